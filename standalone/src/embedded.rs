@@ -17,7 +17,7 @@ use dagmar_common::namespace::Namespace;
 use dagmar_common::namespace::NamespaceSet;
 use dagmar_common::pool::{PoolId, PoolOccupancy};
 use dagmar_common::record::watch::LogText;
-use dagmar_common::time::{BootTime, Span};
+use dagmar_common::time::BootTime;
 use dagmar_common::usage::Enforcement;
 use dagmar_coordinator::background::leader_tasks::TaskThreads;
 use dagmar_coordinator::background::run_sinks::{AlertMode, LocalAlerts, RunSinks};
@@ -45,9 +45,6 @@ use super::live_directory::{self, LOG};
 use crate::exported::ExportStore;
 use crate::interrupted;
 use crate::project::{CATALOG, MUTEXES, lock_directories};
-
-/// Interval at which output of running tasks is flushed to disk.
-const FLUSH_INTERVAL: Span = Span::from_secs(1);
 
 /// How long the end of a run waits for a notifier that does not respond.
 const ALERT_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -189,15 +186,15 @@ impl EmbeddedCluster {
         };
         let blockers = Blockers::default();
         let stages = match &settings.share {
-            None => stages_in_place(settings, state, blockers.clone(), wake.clone()),
+            None => stages_in_place(settings, state, blockers.clone()),
             Some(ProcessShare { store, secrets, .. }) => {
                 config.hide(&secrets.hidden);
                 let (remote, storage) = (Box::new(store.clone()), StorageSettings::single_user());
-                Stages::isolated(&settings.directory, remote, storage, wake.clone())?
+                Stages::isolated(&settings.directory, remote, storage)?
             }
         };
         let blobs = stages.blob_source();
-        let driver = WorkerDriver::start(identity.clone(), config, stages, wake);
+        let driver = WorkerDriver::start_local(identity.clone(), config, stages, wake);
         let driver = driver.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => corruption::records_error(&settings.directory, &error),
             _ => cannot_start("start the supervisor process", &error),
@@ -279,14 +276,9 @@ impl EmbeddedCluster {
 }
 
 /// The stages of a run that shares its project and its `state` directory with other runs.
-fn stages_in_place(
-    settings: &EmbeddedConfig,
-    state: &Path,
-    blockers: Blockers,
-    wake: impl Fn() + Send + Sync + 'static,
-) -> Stages {
+fn stages_in_place(settings: &EmbeddedConfig, state: &Path, blockers: Blockers) -> Stages {
     let (workspaces, blobs) = (settings.directory.join(WORKSPACES), state.join(CATALOG));
-    let mut stages = Stages::in_place(&settings.project, &workspaces, &blobs, wake);
+    let mut stages = Stages::in_place(&settings.project, &workspaces, &blobs);
     let directories = lock_directories(&settings.project, state);
     stages.locks = Some(PathLocks::new(directories, settings.directory.clone(), blockers));
     if let Some(snapshot) = settings.snapshot {
@@ -346,7 +338,6 @@ struct InProcessWorker {
     /// The current stream.
     stream: StreamNo,
     next_stream: u64,
-    next_flush: BootTime,
 }
 
 impl InProcessWorker {
@@ -361,7 +352,6 @@ impl InProcessWorker {
             closed: Vec::new(),
             stream: StreamNo(FIRST_REMOTE_STREAM),
             next_stream: FIRST_REMOTE_STREAM,
-            next_flush: clock::boot() + FLUSH_INTERVAL,
         }
     }
 
@@ -452,15 +442,11 @@ impl WorkerTransport for InProcessWorker {
             arrived.push((stream, StreamEvent::Closed));
             self.reopen(stream);
         }
-        if now.boot >= self.next_flush {
-            self.next_flush = now.boot + FLUSH_INTERVAL;
-            self.driver.flush_logs();
-        }
         Ok(())
     }
 
     fn next_wakeup(&self) -> Option<BootTime> {
-        Some(self.driver.wakes_at().map_or(self.next_flush, |at| at.min(self.next_flush)))
+        Some(self.driver.wakes_at())
     }
 }
 

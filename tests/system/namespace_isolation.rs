@@ -407,6 +407,54 @@ fn a_container_runs_as_its_namespace_which_cannot_reach_the_engine() {
     assert_eq!(engine.containers(), "");
 }
 
+const BROKER_CLIENT: &str = r#"
+import os, socket, sys
+
+os.chdir(os.path.dirname(os.environ["DAGMAR_CONTAINER_BROKER"]))
+
+def connect():
+    connection = socket.socket(socket.AF_UNIX)
+    connection.connect("containers")
+    return connection
+
+idle = [connect() for _ in range(100)]
+held = []
+for token in ["guessed", os.environ["DAGMAR_DATA_TOKEN"], sys.argv[1]]:
+    held.append(connect())
+    held[-1].sendall(token.encode() + b"\n")
+    print(held[-1].recv(100)[4:].decode())
+"#;
+
+#[test]
+fn the_broker_starts_one_process_for_each_step_with_a_container_and_none_for_others() {
+    let engine = Engine::start();
+    let socket = format!("unix://{}", engine.project.path("socket").display());
+    let teams = Teams::start(&[], &[("DOCKER_HOST", &socket)]);
+    let command = "echo $DAGMAR_DATA_TOKEN ready
+                   until [ -e $XDG_CACHE_HOME/go ]; do sleep 0.05; done";
+    teams.submit("ml/container", json!({"container": "tools:1", "command": command}));
+    let token = teams.await_text("logs", "ml/container", "ready").replace(" ready\n", "");
+
+    teams.0.project.write("client.py", BROKER_CLIENT);
+    let replies =
+        teams.shell("ml/r", &format!("python3 client.py {token}; touch $XDG_CACHE_HOME/go"));
+    let refusal = r#"{"error":"the request is not from a running step"}"#;
+    assert_eq!(Vec::from_iter(replies.lines()), [refusal, refusal, r#"{"busy":true}"#]);
+    teams.finish("ml/container");
+}
+
+#[test]
+fn a_namespace_cannot_use_up_the_processes_of_its_host() {
+    const HIERARCHY: &str = "/sys/fs/cgroup/pids";
+    require(Path::new(HIERARCHY).exists(), "cgroups of version 1");
+    let script = format!(
+        "limit={HIERARCHY}$(grep :pids: /proc/self/cgroup | cut -d : -f 3)/../pids.max
+        test ! -w $limit
+        test $(cat $limit) -le $(($(cat /proc/sys/kernel/pid_max) / 2))"
+    );
+    Teams::start(&[], &[]).shell("ml/r", &script);
+}
+
 #[test]
 fn a_worker_that_cannot_separate_refuses_several_namespaces() {
     require_root();

@@ -83,6 +83,21 @@ impl Cgroups {
         Ok(())
     }
 
+    /// Keeps all steps of the task user together to half of the processes and threads that the host
+    /// can have. The user cannot change this limit, unlike those of single steps.
+    pub fn cap_processes(&self) -> io::Result<()> {
+        let mut host_max = u64::MAX;
+        for file in ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"] {
+            let limit = fs::read_to_string(file)?.trim().parse().map_err(io::Error::other)?;
+            host_max = host_max.min(limit);
+        }
+        let steps = match self.parents.version {
+            CgroupVersion::V1 => &self.parents.pids,
+            CgroupVersion::V2 => &self.parents.memory,
+        };
+        write(steps, "pids.max", host_max / 2)
+    }
+
     pub fn has_cpu_weight(&self) -> bool {
         self.cpu.is_some()
     }

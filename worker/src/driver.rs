@@ -1,34 +1,59 @@
 //! The worker driver: feeds events to the agent and carries out its outputs.
 //!
-//! Trials run in their [`Tenant`]. The driver has what tenants share: the agent, the logs, and the
-//! resources of the host.
+//! Trials run in their tenant, which has a thread of its own. The driver has what tenants share:
+//! the agent and the resources of the host. It only exchanges messages with them, so it never
+//! touches a path or the data of a step, and no tenant can keep it from serving the others
+//! (decision 0099).
 
 mod cpu_weight;
+mod mailbox;
+mod recovery;
+mod room;
 mod tenant;
+mod tenant_handle;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use crossbeam_channel::{Receiver, unbounded};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{GPUS, Task, amount_of};
 use dagmar_common::ids::{Digest, Fence, Session, StreamNo};
 use dagmar_common::lease::{
     FromWorker, HeldFence, LeaseState, Sequenced, StartTrial, TenantId, ToWorker,
 };
+use dagmar_common::limits::TERMINATION_GRACE_PERIOD;
 use dagmar_common::namespace::Namespace;
-use dagmar_common::time::{BootTime, Now};
-use dagmar_worker_core::{Agent, AgentInput, AgentOutput, WorkerIdentity};
+use dagmar_common::record::display::format_span_short;
+use dagmar_common::time::{BootTime, Now, Span};
+use dagmar_daemon::{clock, spawn_thread};
+use dagmar_worker_core::{
+    Agent, AgentInput, AgentOutput, RecoveredState, StopCause, WorkerIdentity,
+};
+use mailbox::{Exit, Report, Request, TenantError};
+use recovery::Recovery;
+use room::{Holdings, Room, RoomRequest};
 pub use tenant::TenantParts;
-use tenant::{Host, Tenant};
+use tenant::{Host, Letter};
+use tenant_handle::{CHECK_INTERVAL, Phase, TenantHandle};
+use tokio::sync::oneshot;
+use tracing::{error, warn};
 
 use crate::eviction::Eviction;
 use crate::executor::disk_use::{DiskCulprit, TrialFiles};
+use crate::executor::gpus::GpuClaims;
 use crate::executor::process::ExecutorConfig;
+use crate::limits::{TENANT_LOST_AFTER, TENANT_STALLED_AFTER};
 use crate::logs::segments::LogStore;
 use crate::run_as::StepRights;
 use crate::stages::{Stages, ended_trial, error_text};
-use crate::task::homes::HOME_IDLE_TIME;
+
+/// How long the tenants may take to end, which includes the grace period of their steps.
+const EXIT_TIMEOUT: Span = Span(2 * TERMINATION_GRACE_PERIOD.0);
+/// Users of all namespaces can see this, so it names none.
+const STALL_FAULT: &str = "the work for one namespace is stuck; see the log of the worker";
 
 /// An output of the driver, for the owner of its streams.
 #[derive(Debug)]
@@ -52,123 +77,194 @@ pub enum DriverOutput {
     SupervisorLost,
 }
 
-/// Prepares this host for the confined steps of a namespace.
-pub trait TenantSource: Send {
-    fn prepare(&self, namespace: &Namespace) -> Result<TenantParts, Error>;
+/// Prepares this host for the steps of its tenants.
+pub trait TenantSource: Send + Sync {
+    /// Called on the thread of the tenant.
+    fn prepare(&self, tenant: &TenantId) -> Result<TenantParts, Error>;
+
+    fn directory(&self, tenant: &TenantId) -> PathBuf;
 
     /// The size of the caches of all tenants together.
     fn cache_bytes_max(&self) -> u64;
+}
+
+/// The tenants of a daemon.
+pub struct DaemonTenants {
+    pub unconfined: TenantParts,
+    pub source: Arc<dyn TenantSource>,
+    /// The namespaces that an earlier daemon has served. Others start with their first trial.
+    pub existing: Vec<Namespace>,
+    /// How long the first hello waits for tenants that adopt their trials.
+    pub adoption_timeout: Duration,
+    /// If set, trials that die because this worker is evicted are returned instead of failed.
+    pub eviction: Option<Arc<Eviction>>,
 }
 
 /// One worker on this machine, independent of its transport.
 pub struct WorkerDriver {
     agent: Agent,
     host: Host,
-    tenants: BTreeMap<TenantId, Tenant>,
+    tenants: BTreeMap<TenantId, TenantHandle>,
+    letters: Receiver<Letter>,
     /// None for a local run.
-    source: Option<Box<dyn TenantSource>>,
+    source: Option<Arc<dyn TenantSource>>,
     /// The tenant of each trial that the agent has dispatched, until the leader has answered it.
     owners: HashMap<Fence, TenantId>,
-    /// The dispatched trials that hold resources besides CPUs.
-    holders: HashMap<Fence, Arc<Task>>,
+    room: Room,
     /// For supervisors that start later.
     exclusive_deadline: Option<BootTime>,
     inputs: Vec<AgentInput>,
-    outputs: Vec<AgentOutput>,
+    agent_outputs: Vec<AgentOutput>,
+    outputs: Vec<DriverOutput>,
     host_fault: Option<String>,
     /// Trials of an earlier process that crashed.
     crashed: BTreeMap<Fence, LeaseState>,
-    eviction: Option<Arc<Eviction>>,
+    /// Why this worker cannot go on.
+    failure: Option<(TenantId, TenantError)>,
+    next_check: BootTime,
 }
 
 impl WorkerDriver {
-    /// Starts a worker whose unconfined trials have the [`StepRights`] of this thread. `wake` is
-    /// called from any thread when a tick is due. Adopts what an earlier daemon left running.
-    pub fn start(
+    /// Starts the worker of a local run, whose trials have the [`StepRights`] of this thread.
+    /// `wake` is called from any thread when a tick is due.
+    pub fn start_local(
         identity: WorkerIdentity,
         config: ExecutorConfig,
         stages: Stages,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> io::Result<WorkerDriver> {
-        let host = Host {
-            cpu_millis: identity.cpu_millis,
-            resources: identity.resources.clone(),
-            logs: Arc::new(LogStore::open(&config.root.join("logs"))?),
-            wake: Arc::new(wake),
-        };
-        let mut driver = WorkerDriver {
-            agent: Agent::new(identity),
-            host,
-            tenants: BTreeMap::new(),
-            source: None,
-            owners: HashMap::new(),
-            holders: HashMap::new(),
-            exclusive_deadline: None,
-            inputs: Vec::new(),
-            outputs: Vec::new(),
-            host_fault: None,
-            crashed: BTreeMap::new(),
-            eviction: None,
-        };
+        let mut driver = WorkerDriver::new(identity, &config.root, Arc::new(wake))?;
         let parts = TenantParts { rights: StepRights::current(), config, stages, broker: None };
-        driver.add_tenant(TenantId::Unconfined, parts)?;
+        driver.add_tenant(TenantId::Unconfined, Phase::Adopting, || Ok(parts))?;
+        driver.await_adoption(None);
+        driver.take_failure()?;
         Ok(driver)
     }
 
-    /// Lets this worker run confined trials, and adopts those in the `existing` namespaces. Call
-    /// it before the first stream is connected.
-    pub fn serve_namespaces(
-        &mut self,
-        source: Box<dyn TenantSource>,
-        existing: Vec<Namespace>,
-    ) -> Result<(), Error> {
-        self.source = Some(source);
-        existing.into_iter().try_for_each(|it| self.ensure_tenant(&TenantId::Confined(it)))
+    /// Starts the worker of a daemon, and adopts what an earlier one left running.
+    pub fn start_daemon(
+        identity: WorkerIdentity,
+        tenants: DaemonTenants,
+        wake: impl Fn() + Send + Sync + 'static,
+    ) -> Result<WorkerDriver, Error> {
+        let DaemonTenants { unconfined, source, existing, adoption_timeout, eviction } = tenants;
+        let to_error = |error| TenantError::Start(error).describe(&TenantId::Unconfined);
+        let mut driver = WorkerDriver::new(identity, &unconfined.config.root, Arc::new(wake))
+            .map_err(to_error)?;
+        driver.host.eviction = eviction;
+        driver.source = Some(source.clone());
+
+        let added = driver.add_tenant(TenantId::Unconfined, Phase::Adopting, || Ok(unconfined));
+        added.map_err(to_error)?;
+        for namespace in existing {
+            let id = TenantId::Confined(namespace);
+            driver.add_from_source(&id, Phase::Adopting).map_err(|error| error.describe(&id))?;
+        }
+
+        driver.await_adoption(Some(Instant::now() + adoption_timeout));
+        if let Some((id, failure)) = driver.failure.take() {
+            return Err(failure.describe(&id));
+        }
+
+        // Lease rule L7: a lease that the first hello does not list would end, although it runs.
+        let late = driver.tenants.iter().filter(|(_, tenant)| tenant.phase == Phase::Adopting);
+        let late: Vec<TenantId> = late.map(|(id, _)| id.clone()).collect();
+        for id in late {
+            warn!("connecting while the steps of `{}` are still being adopted", id.namespace());
+            let root = source.directory(&id);
+            let recovery = Recovery::assume_running(&root, &id, &driver.host.gpus.of_tenant(&id))
+                .map_err(|error| Error::storage("read", &root, &error))?;
+            driver.restore(&id, recovery, Phase::AdoptingLate);
+        }
+        Ok(driver)
     }
 
-    fn ensure_tenant(&mut self, id: &TenantId) -> Result<(), Error> {
-        let to_error = |error: io::Error| {
-            let namespace = id.namespace();
-            Error::new(Code::Internal, format!("cannot start processes for `{namespace}`: {error}"))
+    fn new(
+        identity: WorkerIdentity,
+        root: &Path,
+        wake: Arc<dyn Fn() + Send + Sync>,
+    ) -> io::Result<WorkerDriver> {
+        let (sender, letters) = unbounded();
+        let host = Host {
+            cpu_millis: identity.cpu_millis,
+            resources: identity.resources.clone(),
+            logs: Arc::new(LogStore::open(&root.join("logs"))?),
+            gpus: GpuClaims::default(),
+            eviction: None,
+            letters: sender,
+            wake,
         };
-        if !self.tenants.contains_key(id) {
-            let no_source = || Error::new(Code::Usage, "a local run has no namespaces");
-            let parts = self.source.as_ref().ok_or_else(no_source)?.prepare(&id.namespace())?;
-            self.add_tenant(id.clone(), parts).map_err(to_error)?;
-        }
-        self.divide_caches(id.is_confined()).map_err(to_error)
+        Ok(WorkerDriver {
+            room: Room::new(identity.resources.clone()),
+            agent: Agent::new(identity),
+            host,
+            tenants: BTreeMap::new(),
+            letters,
+            source: None,
+            owners: HashMap::new(),
+            exclusive_deadline: None,
+            inputs: Vec::new(),
+            agent_outputs: Vec::new(),
+            outputs: Vec::new(),
+            host_fault: None,
+            crashed: BTreeMap::new(),
+            failure: None,
+            next_check: clock::boot() + CHECK_INTERVAL,
+        })
     }
 
-    fn add_tenant(&mut self, id: TenantId, parts: TenantParts) -> io::Result<()> {
-        let mut tenant = Tenant::start(parts, self.host.clone())?;
-        let leases = tenant.enter_mut().recover(&id, &mut self.crashed);
-        for fence in leases.iter().map(|lease| lease.fence) {
-            self.owners.insert(fence, id.clone());
-            self.holders.extend(tenant.enter().runner.running_task(fence).map(|it| (fence, it)));
-        }
-        self.agent.restore(leases);
-        if let Some(at) = self.exclusive_deadline {
-            tenant.enter().runner.set_deadline(at);
+    fn add_tenant(
+        &mut self,
+        id: TenantId,
+        phase: Phase,
+        prepare: impl FnOnce() -> Result<TenantParts, Error> + Send + 'static,
+    ) -> io::Result<()> {
+        let mailbox = tenant::spawn(id.clone(), self.host.clone(), prepare)?;
+        let mut tenant = TenantHandle::new(mailbox, phase);
+        if let Some(deadline) = self.exclusive_deadline {
+            tenant.send(Request::ExclusiveDeadline(deadline));
         }
         self.tenants.insert(id, tenant);
         Ok(())
     }
 
-    /// Equal shares keep a namespace from evicting the files of another. A cluster confines either
-    /// all of its new trials or none, so the other kind of tenant needs no cache.
-    fn divide_caches(&mut self, is_confined: bool) -> io::Result<()> {
-        let Some(source) = &self.source else { return Ok(()) };
-        let is_in_use = |id: &TenantId| id.is_confined() == is_confined;
-        let count = self.tenants.keys().filter(|id| is_in_use(id)).count();
-        let share = source.cache_bytes_max() / count as u64;
-        self.tenants.iter_mut().try_for_each(|(id, tenant)| {
-            tenant.enter_mut().stages.resize_caches(if is_in_use(id) { share } else { 0 })
-        })
+    fn add_from_source(&mut self, id: &TenantId, phase: Phase) -> Result<(), TenantError> {
+        let Some(source) = self.source.clone() else {
+            let error = Error::new(Code::Usage, "a local run has no namespaces");
+            return Err(TenantError::Prepare(error));
+        };
+        let own_id = id.clone();
+        let prepare = move || source.prepare(&own_id);
+        self.add_tenant(id.clone(), phase, prepare).map_err(TenantError::Start)
     }
 
-    /// From now on, trials that die because this worker is evicted are returned instead of failed.
-    pub fn watch_eviction(&mut self, eviction: Arc<Eviction>) {
-        self.eviction = Some(eviction);
+    fn await_adoption(&mut self, deadline: Option<Instant>) {
+        self.read_letters_while(deadline, |tenant| tenant.phase == Phase::Adopting);
+    }
+
+    /// Waits until no tenant is pending, but not for those that are stalled.
+    fn read_letters_while(
+        &mut self,
+        deadline: Option<Instant>,
+        is_pending: impl Fn(&TenantHandle) -> bool,
+    ) {
+        self.deliver();
+        while self.tenants.values().any(|tenant| is_pending(tenant) && !tenant.is_stalled()) {
+            let letter = match deadline {
+                Some(deadline) => self.letters.recv_deadline(deadline).ok(),
+                None => self.letters.recv().ok(),
+            };
+            let Some(letter) = letter else { return };
+            self.read(letter);
+        }
+    }
+
+    fn take_failure(&mut self) -> io::Result<()> {
+        match self.failure.take() {
+            None => Ok(()),
+            Some((_, TenantError::Start(error))) => Err(error),
+            Some((_, TenantError::Prepare(error))) => Err(io::Error::other(error.to_string())),
+        }
     }
 
     /// Returns all trials that have not started. Running trials continue.
@@ -186,12 +282,27 @@ impl WorkerDriver {
         self.inputs.push(AgentInput::HealthChecked { unhealthy_reason: fault });
     }
 
-    /// Frees up to `bytes` of caches.
-    pub fn evict_caches(&mut self, bytes: u64) -> Result<(), Error> {
+    /// Starts to free up to `bytes` of caches.
+    pub fn evict_caches(&mut self, bytes: u64) {
         let is_idle = self.is_idle();
         // The health check repeats this until enough is free.
         let share = bytes.div_ceil(self.tenants.len() as u64);
-        self.tenants.values_mut().try_for_each(|it| it.enter_mut().evict_caches(share, is_idle))
+        for tenant in self.tenants.values_mut().filter(|tenant| !tenant.is_evicting) {
+            tenant.is_evicting = true;
+            tenant.send(Request::EvictCaches { bytes: share, is_idle });
+        }
+        self.deliver();
+    }
+
+    /// Whether a tenant that responds has yet to finish [`evict_caches`](Self::evict_caches).
+    pub fn is_evicting(&self) -> bool {
+        self.tenants.values().any(|tenant| tenant.is_evicting && !tenant.is_stalled())
+    }
+
+    /// Blocks for that. Call it only before the first stream is connected.
+    pub fn await_eviction(&mut self) {
+        let deadline = Instant::now() + TENANT_STALLED_AFTER.as_std();
+        self.read_letters_while(Some(deadline), |tenant| tenant.is_evicting);
     }
 
     /// Whether no trial waits or runs, and every outcome is in the log.
@@ -203,25 +314,51 @@ impl WorkerDriver {
         self.agent.has_session()
     }
 
-    /// Purges the local data of removed runs, except their log output. Returns false if some of it
-    /// cannot be removed yet.
-    pub fn purge(&mut self, namespace: &Namespace, blobs: &[Digest]) -> Result<bool, Error> {
-        let mut is_purged = true;
+    /// Purges the local data of removed runs, except their log output. It is all gone once every
+    /// reply is true.
+    pub fn purge(
+        &mut self,
+        namespace: &Namespace,
+        blobs: Arc<[Digest]>,
+    ) -> Vec<oneshot::Receiver<bool>> {
+        let mut replies = Vec::new();
         for (id, tenant) in self.tenants.iter_mut().filter(|(id, _)| id.namespace() == *namespace) {
-            let is_idle = self.owners.values().all(|owner| owner != id);
-            is_purged &= tenant.enter_mut().purge(blobs, is_idle)?;
+            let (reply, receiver) = oneshot::channel();
+            replies.push(receiver);
+            if !tenant.is_stalled() {
+                let is_idle = self.owners.values().all(|owner| owner != id);
+                tenant.send(Request::Purge { blobs: blobs.clone(), is_idle, reply });
+            }
         }
-        Ok(is_purged)
+        replies
     }
 
     /// Leaves everything that runs to the next daemon.
-    pub fn detach(self) {
-        self.tenants.into_values().for_each(Tenant::detach);
+    pub fn detach(mut self) {
+        self.exit(Exit::Detach);
     }
 
     /// Stops all tasks and supervisors, and waits for their end.
-    pub fn shut_down(&self) {
-        self.tenants.values().for_each(|tenant| tenant.enter().runner.shut_down());
+    pub fn shut_down(mut self) {
+        self.exit(Exit::ShutDown);
+    }
+
+    fn exit(&mut self, exit: Exit) {
+        let is_alive = |tenant: &TenantHandle| tenant.phase != Phase::Exited;
+        for tenant in self.tenants.values_mut().filter(|tenant| is_alive(tenant)) {
+            tenant.send(Request::Exit(exit));
+        }
+        self.read_letters_while(Some(Instant::now() + EXIT_TIMEOUT.as_std()), is_alive);
+
+        let has_successor = self.source.is_some() && exit != Exit::ShutDown;
+        for (id, tenant) in std::mem::take(&mut self.tenants) {
+            if is_alive(&tenant) {
+                warn!("exiting although the work for `{}` is stuck", id.namespace());
+                if !has_successor && let Some(supervisor) = tenant.mailbox.supervisor() {
+                    supervisor.kill_with_tasks();
+                }
+            }
+        }
     }
 
     /// Every unacknowledged fence, for the hello of an embedded worker. Lease rule L14: trials that
@@ -250,138 +387,329 @@ impl WorkerDriver {
 
     /// Why files of ended trials are not stored yet, if this takes long.
     pub fn publish_stall_reason(&self) -> Option<String> {
-        self.tenants.values().find_map(|tenant| tenant.enter().stages.publish_stall_reason())
+        self.tenants.values().find_map(|tenant| tenant.publish_stall.clone())
     }
 
     /// Processes all events since the last tick. An error means that this host cannot start
     /// processes any more.
     pub fn tick(&mut self, now: Now, out: &mut Vec<DriverOutput>) -> io::Result<()> {
-        for tenant in self.tenants.values_mut() {
-            tenant.enter_mut().poll(self.eviction.as_deref(), &mut self.inputs, out)?;
+        // Only those that have arrived by now, however fast a tenant sends more.
+        for _ in 0..self.letters.len() {
+            if let Ok(letter) = self.letters.try_recv() {
+                self.read(letter);
+            }
         }
-        self.report_fault(out);
-        for fence in self.inputs.iter().filter_map(ended_trial) {
-            self.holders.remove(&fence);
+        self.take_failure()?;
+        if now.boot >= self.next_check {
+            self.next_check = now.boot + CHECK_INTERVAL;
+            self.check_tenants();
         }
+
         if !self.inputs.is_empty() || self.agent.next_wakeup().is_some_and(|at| now.boot >= at) {
-            let mut outputs = std::mem::take(&mut self.outputs);
+            let mut outputs = std::mem::take(&mut self.agent_outputs);
             self.agent.turn(now, &mut self.inputs, &mut outputs);
-            outputs.drain(..).try_for_each(|output| self.carry_out(output, out))?;
-            self.outputs = outputs;
+            for output in outputs.drain(..) {
+                self.carry_out(output);
+            }
+            self.agent_outputs = outputs;
         }
-        self.dispatch_requests()?;
-        self.report_fault(out);
+        self.make_room();
+        self.deliver();
+
+        if !self.inputs.is_empty() {
+            (self.host.wake)();
+        }
+        self.report_fault();
+        out.append(&mut self.outputs);
         Ok(())
     }
 
-    fn report_fault(&mut self, out: &mut Vec<DriverOutput>) {
-        let fault = self.tenants.values().find_map(|tenant| tenant.enter().fault.clone());
-        if fault != self.host_fault {
-            self.host_fault.clone_from(&fault);
-            out.push(DriverOutput::HostFault(fault));
+    fn deliver(&mut self) {
+        for tenant in self.tenants.values_mut() {
+            tenant.deliver();
         }
     }
 
-    fn carry_out(&mut self, output: AgentOutput, out: &mut Vec<DriverOutput>) -> io::Result<()> {
+    fn send(&mut self, id: &TenantId, request: Request) {
+        if let Some(tenant) = self.tenants.get_mut(id) {
+            tenant.send(request);
+        }
+    }
+
+    fn read(&mut self, Letter { tenant: id, reports }: Letter) {
+        for report in reports {
+            let Some(tenant) = self.tenants.get_mut(&id) else { return };
+            match report {
+                Report::Started(recovery) => self.on_started(&id, recovery),
+                Report::Agent(input) => self.forward(&id, input),
+                Report::Owner(output) => self.outputs.push(output),
+                Report::AwaitsRoom(fence) => self.room.wait(id.clone(), fence),
+                Report::Holdings(holdings) => {
+                    tenant.note_progress();
+                    self.room.set_holdings(id.clone(), holdings);
+                }
+                Report::Fault(fault) => {
+                    tenant.fault = fault;
+                    self.report_fault();
+                }
+                Report::PublishStall(reason) => tenant.publish_stall = reason,
+                Report::CachesEvicted => tenant.is_evicting = false,
+                Report::Killed(fences) => self.on_killed(&id, fences),
+                Report::Failed(failure) => self.on_failed(&id, failure),
+                Report::Exited => tenant.phase = Phase::Exited,
+            }
+        }
+    }
+
+    /// Passes an event of a tenant's trial to the agent. A trial ends only once.
+    fn forward(&mut self, id: &TenantId, input: AgentInput) {
+        if let Some(fence) = ended_trial(&input) {
+            let Some(tenant) = self.tenants.get_mut(id) else { return };
+            if !tenant.end(fence) {
+                return;
+            }
+            tenant.note_progress();
+            self.room.release(fence);
+        }
+        self.inputs.push(input);
+    }
+
+    fn on_started(&mut self, id: &TenantId, recovery: Recovery) {
+        let Some(tenant) = self.tenants.get_mut(id) else { return };
+        if std::mem::replace(&mut tenant.phase, Phase::Running) == Phase::Adopting {
+            self.restore(id, recovery, Phase::Running);
+        } else {
+            for lease in recovery.leases {
+                let input = match lease.state {
+                    RecoveredState::Running { .. } => continue,
+                    RecoveredState::Finished(outcome) => AgentInput::ProcessEnded(outcome),
+                    RecoveredState::Gone { .. } => {
+                        AgentInput::ProcessStopped { fence: lease.fence }
+                    }
+                };
+                self.forward(id, input);
+            }
+        }
+        if id.is_confined() {
+            self.divide_caches(true);
+        }
+    }
+
+    /// Gives the agent the leases of an earlier daemon. The tenant is then in `phase`.
+    fn restore(&mut self, id: &TenantId, recovery: Recovery, phase: Phase) {
+        let Some(tenant) = self.tenants.get_mut(id) else { return };
+        tenant.phase = phase;
+        for lease in &recovery.leases {
+            self.owners.insert(lease.fence, id.clone());
+            if matches!(lease.state, RecoveredState::Running { .. }) {
+                tenant.open.insert(lease.fence);
+            }
+        }
+        for (fence, task) in recovery.tasks.iter().filter(|(fence, _)| tenant.open.contains(fence))
+        {
+            self.room.lease(*fence, task);
+        }
+        self.crashed.extend(recovery.crashed);
+        self.agent.restore(recovery.leases);
+    }
+
+    fn on_failed(&mut self, id: &TenantId, failure: TenantError) {
+        let Some(tenant) = self.tenants.get_mut(id) else { return };
+        if std::mem::replace(&mut tenant.phase, Phase::Exited) != Phase::Starting {
+            self.failure.get_or_insert((id.clone(), failure));
+            return;
+        }
+        // It has started nothing, and the next trial tries again.
+        let error = failure.describe(id);
+        for fence in self.tenants.remove(id).into_iter().flat_map(|tenant| tenant.open) {
+            self.owners.remove(&fence);
+            self.room.release(fence);
+            self.refuse(fence, &error);
+        }
+    }
+
+    fn refuse(&mut self, fence: Fence, error: &Error) {
+        let reason = error_text("cannot isolate this step", error);
+        self.outputs.push(DriverOutput::StagingFailed(reason.clone()));
+        self.inputs.push(AgentInput::StagingFailed { fence, reason });
+    }
+
+    /// Equal shares keep a namespace from evicting the files of another. A cluster confines either
+    /// all of its new trials or none, so the other kind of tenant needs no cache.
+    fn divide_caches(&mut self, is_confined: bool) {
+        let Some(source) = &self.source else { return };
+        let is_in_use = |id: &TenantId| id.is_confined() == is_confined;
+        let users = self.tenants.iter().filter(|(id, _)| is_in_use(id));
+        let count = users.filter(|(_, tenant)| tenant.phase != Phase::Starting).count();
+        let Some(share) = source.cache_bytes_max().checked_div(count as u64) else { return };
+        for (id, tenant) in &mut self.tenants {
+            let share = if is_in_use(id) { share } else { 0 };
+            if tenant.cache_share.replace(share) != Some(share) {
+                tenant.replace(Request::ResizeCaches(share));
+            }
+        }
+    }
+
+    fn check_tenants(&mut self) {
+        let ids: Vec<TenantId> = self.tenants.keys().cloned().collect();
+        for id in ids {
+            let Some(tenant) = self.tenants.get_mut(&id) else { continue };
+            let was_stalled = tenant.is_stalled();
+            let is_lost = tenant.check(self.room.is_blocked_by(&id));
+            if tenant.is_stalled() && !was_stalled {
+                self.on_stalled(&id);
+            }
+            if is_lost {
+                self.on_lost(&id);
+            }
+        }
+    }
+
+    /// Frees the CPUs of the trials that the tenant has not taken, for the steps of others.
+    fn on_stalled(&mut self, id: &TenantId) {
+        let namespace = id.namespace();
+        let time = format_span_short(TENANT_STALLED_AFTER);
+        warn!("the work for `{namespace}` has been stuck for {time}; returning its new steps");
+        let Some(tenant) = self.tenants.get(id) else { return };
+        for request in tenant.mailbox.withdraw(|request| matches!(request, Request::Run { .. })) {
+            if let Request::Run { start, .. } = request {
+                self.owners.remove(&start.fence);
+                self.forward(id, AgentInput::ProcessNotStarted { fence: start.fence });
+            }
+        }
+    }
+
+    /// Kills the processes of a tenant without its help. Lease rule L11: its trials have no outcome.
+    fn on_lost(&mut self, id: &TenantId) {
+        let Some(tenant) = self.tenants.get_mut(id) else { return };
+        // Before it has a supervisor, nothing says which processes are its own.
+        if tenant.phase != Phase::Running {
+            return;
+        }
+        let namespace = id.namespace();
+        let time = format_span_short(TENANT_LOST_AFTER);
+        error!("the work for `{namespace}` has been stuck for {time}; killing its steps");
+
+        let fences = Vec::from_iter(tenant.open.iter().copied());
+        for &fence in &fences {
+            tenant.send(Request::Stop { fence, reason: StopCause::NotLeased });
+        }
+        let Some(supervisor) = tenant.mailbox.supervisor() else { return };
+        let host = self.host.clone();
+        let id = id.clone();
+        let kill = move || {
+            supervisor.kill_with_tasks();
+            host.report(id, vec![Report::Killed(fences)]);
+        };
+        if let Err(error) = spawn_thread("kill", kill) {
+            warn!("{error}; retrying later");
+        }
+    }
+
+    fn on_killed(&mut self, id: &TenantId, fences: Vec<Fence>) {
+        for fence in fences {
+            self.forward(id, AgentInput::ProcessStopped { fence });
+        }
+        // A tenant that responds has noticed by itself, and may have started new trials.
+        if self.tenants.get(id).is_some_and(TenantHandle::is_stalled) {
+            self.room.set_holdings(id.clone(), Holdings::default());
+            self.host.gpus.of_tenant(id).set(Vec::new());
+        }
+    }
+
+    fn report_fault(&mut self) {
+        let fault = self.tenants.values().find_map(|tenant| {
+            if tenant.is_stalled() { Some(STALL_FAULT.to_owned()) } else { tenant.fault.clone() }
+        });
+        if fault != self.host_fault {
+            self.host_fault.clone_from(&fault);
+            self.outputs.push(DriverOutput::HostFault(fault));
+        }
+    }
+
+    fn carry_out(&mut self, output: AgentOutput) {
         match output {
             AgentOutput::Send { stream, message } => {
-                out.push(DriverOutput::Message { stream, message });
+                self.outputs.push(DriverOutput::Message { stream, message });
             }
-            AgentOutput::Close { stream, .. } => out.push(DriverOutput::Closed { stream }),
-            AgentOutput::Run(start) => self.run(start, out)?,
+            AgentOutput::Close { stream, .. } => self.outputs.push(DriverOutput::Closed { stream }),
+            AgentOutput::Run(start) => self.run(start),
             AgentOutput::Stop { fence, reason } => {
-                self.with_owners(&[fence], |tenant, _| tenant.enter_mut().stop(fence, reason));
+                let owner = self.owners.get(&fence).and_then(|id| self.tenants.get_mut(id));
+                if let Some(tenant) = owner.filter(|tenant| tenant.open.contains(&fence)) {
+                    tenant.stopping.insert(fence);
+                    tenant.send(Request::Stop { fence, reason });
+                }
             }
-            AgentOutput::Recall(fences) => {
-                self.with_owners(&fences, |tenant, own| tenant.enter_mut().recall(own));
-            }
+            AgentOutput::Recall(fences) => self.send_to_owners(&fences, Request::Recall),
             AgentOutput::Forget(fences) => {
-                self.with_owners(&fences, |tenant, own| tenant.enter().runner.acknowledge(own));
-                fences.iter().for_each(|fence| _ = self.owners.remove(fence));
+                self.send_to_owners(&fences, Request::Forget);
+                for fence in &fences {
+                    self.owners.remove(fence);
+                }
             }
             AgentOutput::ExclusiveDeadline(at) => {
                 self.exclusive_deadline = Some(at);
-                self.tenants.values().for_each(|tenant| tenant.enter().runner.set_deadline(at));
-            }
-            AgentOutput::ReleaseResidents(function) => {
-                for tenant in self.tenants.values() {
-                    tenant.enter().runner.release_residents(function.run, &function.path);
+                for tenant in self.tenants.values_mut() {
+                    tenant.replace(Request::ExclusiveDeadline(at));
                 }
             }
-            AgentOutput::Rejoin => out.push(DriverOutput::Rejected),
+            AgentOutput::ReleaseResidents(function) => {
+                for tenant in self.tenants.values_mut().filter(|tenant| !tenant.is_written_off()) {
+                    tenant.send(Request::ReleaseResidents(function.clone()));
+                }
+            }
+            AgentOutput::Rejoin => self.outputs.push(DriverOutput::Rejected),
         }
-        Ok(())
     }
 
-    /// Calls `action` for each tenant that has some of these trials, with its own.
-    fn with_owners(&mut self, fences: &[Fence], action: impl Fn(&mut Tenant, &[Fence])) {
+    /// Sends a request to each tenant that has some of these trials, with its own.
+    fn send_to_owners(&mut self, fences: &[Fence], request: impl Fn(Vec<Fence>) -> Request) {
         for (id, tenant) in &mut self.tenants {
             let is_own = |fence: &Fence| self.owners.get(fence) == Some(id);
             let own: Vec<Fence> = fences.iter().copied().filter(is_own).collect();
             if !own.is_empty() {
-                action(tenant, &own);
+                tenant.send(request(own));
             }
         }
     }
 
-    fn run(&mut self, start: StartTrial, out: &mut Vec<DriverOutput>) -> io::Result<()> {
-        let (id, fence, task) = (start.tenant(), start.fence, start.task.clone());
-        if let Err(error) = self.ensure_tenant(&id) {
-            let reason = error_text("cannot isolate this step", &error);
-            out.push(DriverOutput::StagingFailed(reason.clone()));
-            self.inputs.push(AgentInput::StagingFailed { fence, reason });
-            (self.host.wake)();
-            return Ok(());
-        }
-        self.owners.insert(fence, id.clone());
-        let holds_resources = !task.placement.amounts.is_empty();
-        self.holders.extend(holds_resources.then(|| (fence, task.clone())));
-        let Some(admitted) = self.tenants[&id].enter().admit(start) else { return Ok(()) };
-        let mut awaited = Vec::new();
-        if holds_resources && self.tenants.len() > 1 {
-            task.placement.amounts.iter().for_each(|(resource, _)| self.make_room(resource));
-            awaited.extend(self.others(&id).flat_map(|it| it.enter().runner.exiting_pools()));
-        }
-        self.tenant_mut(&id).enter_mut().begin_after(awaited, admitted)
-    }
-
-    /// Ends idle resident processes until the dispatched trials fit beside the rest. The tenant
-    /// whose idle processes hold the most goes first.
-    fn make_room(&self, resource: &str) {
-        let leased = self.holders.values().map(|task| amount_of(&task.placement.amounts, resource));
-        let spare = leased.fold(amount_of(&self.host.resources, resource), u64::saturating_sub);
-        let idle = |tenant: &Tenant| tenant.enter().runner.idle_amount(resource);
-        while self.tenants.values().map(idle).fold(0, u64::saturating_add) > spare
-            && let Some(tenant) = self.tenants.values().max_by_key(|tenant| idle(tenant))
+    fn run(&mut self, start: StartTrial) {
+        let id = start.tenant();
+        let fence = start.fence;
+        if !self.tenants.contains_key(&id)
+            && let Err(failure) = self.add_from_source(&id, Phase::Starting)
         {
-            tenant.enter().runner.release_idle_holder(resource);
+            return self.refuse(fence, &failure.describe(&id));
         }
+        self.divide_caches(id.is_confined());
+
+        let is_shared = self.tenants.len() > 1;
+        let Some(tenant) = self.tenants.get_mut(&id).filter(|tenant| !tenant.is_stalled()) else {
+            return self.inputs.push(AgentInput::ProcessNotStarted { fence });
+        };
+        let holds_resources = self.room.lease(fence, &start.task);
+        tenant.open.insert(fence);
+        tenant.send(Request::Run { start, needs_room: holds_resources && is_shared });
+        self.owners.insert(fence, id);
     }
 
-    fn dispatch_requests(&mut self) -> io::Result<()> {
-        let busy = self.tenants.iter().filter(|(_, tenant)| tenant.enter().has_requests());
-        for id in busy.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
-            if amount_of(&self.host.resources, GPUS) > 0 {
-                let held = self.others(&id).flat_map(|it| it.enter().runner.held_gpus()).collect();
-                self.tenants[&id].enter().runner.exclude_gpus(held);
+    fn make_room(&mut self) {
+        for request in self.room.advance() {
+            match request {
+                RoomRequest::ShrinkIdle { tenant, resource, amount_max } => {
+                    self.send(&tenant, Request::ShrinkIdle { resource, amount_max });
+                }
+                RoomRequest::Proceed { tenant, fence } => {
+                    self.send(&tenant, Request::Proceed(fence));
+                }
             }
-            let exiting = self.others(&id).flat_map(|it| it.enter().runner.exiting_pools());
-            let exiting: Vec<u64> = exiting.collect();
-            self.tenant_mut(&id).enter_mut().dispatch_requests(&exiting)?;
         }
-        Ok(())
     }
 
-    fn others(&self, id: &TenantId) -> impl Iterator<Item = &Tenant> {
-        self.tenants.iter().filter(move |(other, _)| *other != id).map(|(_, tenant)| tenant)
-    }
-
-    fn tenant_mut(&mut self, id: &TenantId) -> &mut Tenant {
-        self.tenants.get_mut(id).expect("tenants are never removed")
-    }
-
-    pub fn wakes_at(&self) -> Option<BootTime> {
-        self.agent.next_wakeup()
+    /// The time of the next tick, unless `wake` is called before.
+    pub fn wakes_at(&self) -> BootTime {
+        self.agent.next_wakeup().map_or(self.next_check, |at| at.min(self.next_check))
     }
 
     /// The output of all tasks.
@@ -389,21 +717,26 @@ impl WorkerDriver {
         &self.host.logs
     }
 
-    /// Writes the tasks' output so far to disk.
-    pub fn flush_logs(&self) {
-        self.tenants.values().for_each(|tenant| tenant.enter().runner.flush_logs());
+    /// Asks where the running trials write. Each tenant that responds sends one list.
+    pub(crate) fn list_trial_files(&mut self) -> Receiver<Vec<(Fence, TrialFiles)>> {
+        let (reply, lists) = unbounded();
+        for tenant in self.tenants.values_mut().filter(|tenant| !tenant.is_stalled()) {
+            tenant.replace(Request::ListFiles(reply.clone()));
+        }
+        self.deliver();
+        lists
     }
 
-    /// Removes the homes of runs that have left this worker. Call it regularly.
-    pub fn expire_homes(&mut self) {
-        self.tenants.values_mut().for_each(|it| it.enter_mut().expire_homes(HOME_IDLE_TIME));
+    pub(crate) fn kill_disk_culprit(&mut self, culprit: DiskCulprit) {
+        if let Some(id) = self.owners.get(&culprit.fence).cloned() {
+            self.send(&id, Request::KillDiskCulprit(culprit));
+            self.deliver();
+        }
     }
+}
 
-    pub(crate) fn trial_files(&self) -> Vec<(Fence, TrialFiles)> {
-        self.tenants.values().flat_map(|tenant| tenant.enter().runner.trial_files()).collect()
-    }
-
-    pub(crate) fn kill_disk_culprit(&self, culprit: &DiskCulprit) {
-        self.tenants.values().for_each(|tenant| tenant.enter().runner.kill_disk_culprit(culprit));
+impl Drop for WorkerDriver {
+    fn drop(&mut self) {
+        self.exit(Exit::Disconnect);
     }
 }

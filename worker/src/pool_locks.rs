@@ -3,15 +3,15 @@
 //! A mutex is one file. A pool is a directory with its size and one file for each slot that was
 //! ever in use.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs;
 use std::io::{self, Read as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::pool::{HOLDERS_LISTED_MAX, PoolId, PoolOccupancy};
+use dagmar_storage::regular_file;
 pub use dagmar_supervisor::locks::size_file;
 use dagmar_supervisor::locks::{pool_size, slot_file};
-use rustix::fs::FlockOperation;
+use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
 /// The longest name of a holder that is read.
@@ -32,7 +32,8 @@ pub fn create(locks: &Path, pool: &PoolId) -> io::Result<PathBuf> {
     // Created here, not by the supervisor: under `sudo` it has to belong to the caller.
     if pool.is_mutex {
         fs::create_dir_all(locks)?;
-        OpenOptions::new().create(true).append(true).mode(0o600).open(&path)?;
+        let flags = regular_file::FLAGS | OFlags::WRONLY | OFlags::CREATE;
+        rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR)?;
     } else {
         fs::create_dir_all(&path)?;
     }
@@ -59,7 +60,7 @@ pub fn mutex_holder(locks: &Path, name: &str) -> Option<String> {
 }
 
 fn holder(file: &Path) -> Option<String> {
-    let file = File::open(file).ok()?;
+    let file = regular_file::open(file).ok()?;
     // A shared lock is refused while anybody has the exclusive one.
     let result = rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared);
     if result != Err(Errno::WOULDBLOCK) {

@@ -13,8 +13,9 @@ use rustix::io::Errno;
 
 use crate::run_as::open_directory;
 
-/// Deeper directories are moved to the top, and removed from there.
-const RECURSION_DEPTH_MAX: usize = 64;
+/// Deeper directories are moved to the top, and removed from there. Each level takes two
+/// descriptors, on each thread that removes something.
+const RECURSION_DEPTH_MAX: usize = 8;
 
 /// Removes a file, or a directory with its content. Links are not followed.
 pub fn remove_all(path: &Path) -> io::Result<()> {

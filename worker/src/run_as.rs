@@ -6,22 +6,21 @@
 //! that works for no tenant. Other processes use their own rights.
 
 use std::cell::RefCell;
-use std::ffi::{OsStr, OsString};
+use std::ffi::{CString, OsStr, OsString};
 use std::marker::PhantomData;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
 use dagmar_common::error::{Code, Error};
-use rustix::fs::{AtFlags, Dir, Mode, OFlags, chownat, openat};
+use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, Stat, chownat, fchown, fstat, openat};
 use rustix::io::Errno;
-use rustix::process::{Gid, Uid};
+use rustix::process::{Gid, Resource, Rlimit, Uid, getrlimit, setrlimit};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
 use crate::confinement::Confinement;
@@ -31,6 +30,8 @@ thread_local! {
 }
 
 static IS_REQUIRED: AtomicBool = AtomicBool::new(false);
+/// The limit of open files for steps, if this process has raised its own.
+static STEP_FILE_LIMIT: OnceLock<Rlimit> = OnceLock::new();
 
 /// What the steps of one tenant may do. The default is everything that this process may.
 #[derive(Default)]
@@ -96,6 +97,13 @@ pub fn may_own_process(pid: u32) -> bool {
     current().is_none_or(|user| owner.is_ok_and(|owner| owner == user.uid))
 }
 
+/// Makes room for the budgets of all tenants. Steps keep the original limit, since programs that
+/// use `select` fail with a higher one.
+pub fn raise_own_file_limit() {
+    STEP_FILE_LIMIT.get_or_init(|| getrlimit(Resource::Nofile));
+    dagmar_daemon::raise_open_file_limit();
+}
+
 /// A command that runs with the rights of a step, without the daemon's environment and terminal.
 #[allow(clippy::disallowed_methods)]
 pub fn command(program: impl AsRef<OsStr>) -> Command {
@@ -115,6 +123,11 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
         };
         // SAFETY: the closure only makes system calls; it neither allocates nor takes a lock.
         unsafe { command.pre_exec(switch_user) };
+    }
+    // Last, because the child has all descriptors of the daemon until its exec.
+    if let Some(&limit) = STEP_FILE_LIMIT.get() {
+        // SAFETY: as above.
+        unsafe { command.pre_exec(move || Ok(setrlimit(Resource::Nofile, limit)?)) };
     }
     command
 }
@@ -234,27 +247,37 @@ impl RunAs {
         if fs::symlink_metadata(path)?.uid() == self.uid {
             return Ok(());
         }
-        let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
-        let parent_dir = fs::File::open(path.parent().unwrap_or(Path::new("/")))?;
-        self.chown_entry(parent_dir.as_fd(), name)
-    }
-
-    fn chown_entry(&self, parent_dir: BorrowedFd<'_>, name: &OsStr) -> io::Result<()> {
-        match open_directory(parent_dir, name) {
-            Ok(directory) => {
-                for entry in Dir::read_from(&directory)? {
-                    let entry = entry?;
-                    let child = OsStr::from_bytes(entry.file_name().to_bytes());
-                    if child != "." && child != ".." {
-                        self.chown_entry(directory.as_fd(), child)?;
-                    }
-                }
+        let user = Some(Uid::from_raw(self.uid));
+        let group = Some(Gid::from_raw(self.gid));
+        let mut current = match open_directory(CWD, path) {
+            Err(Errno::NOTDIR | Errno::LOOP) => {
+                return lchown(path, Some(self.uid), Some(self.gid));
             }
-            Err(Errno::NOTDIR | Errno::LOOP) => {}
-            Err(error) => return Err(error.into()),
+            opened => opened?,
+        };
+
+        // Only one level is open, so that a deep tree cannot use up the descriptors of the worker.
+        let mut levels = vec![Level::read(&current)?];
+        while let Some(level) = levels.last_mut() {
+            if let Some(name) = level.remaining.pop() {
+                match open_directory(current.as_fd(), &name) {
+                    Ok(child) => {
+                        levels.push(Level::read(&child)?);
+                        current = child;
+                    }
+                    Err(Errno::NOTDIR | Errno::LOOP) => {
+                        chownat(&current, &name, user, group, AtFlags::SYMLINK_NOFOLLOW)?;
+                    }
+                    Err(errno) => return Err(errno.into()),
+                }
+                continue;
+            }
+            levels.pop();
+            let parent = levels.last().map(|parent| parent.reopen_from(&current)).transpose()?;
+            fchown(&current, user, group)?;
+            current = parent.unwrap_or(current);
         }
-        let (user, group) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
-        Ok(chownat(parent_dir, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?)
+        Ok(())
     }
 
     /// Checks that this process can switch to the user.
@@ -280,6 +303,34 @@ impl RunAs {
         set_thread_groups(&self.groups)?;
         set_thread_res_gid(group, group, group)?;
         Ok(set_thread_res_uid(user, user, user)?)
+    }
+}
+
+/// A directory on the way down a tree.
+struct Level {
+    identity: Stat,
+    remaining: Vec<CString>,
+}
+
+impl Level {
+    fn read(directory: &OwnedFd) -> io::Result<Level> {
+        let mut remaining = Vec::new();
+        for entry in Dir::read_from(directory)? {
+            let entry = entry?;
+            if ![c".", c".."].contains(&entry.file_name()) {
+                remaining.push(entry.file_name().to_owned());
+            }
+        }
+        Ok(Level { identity: fstat(directory)?, remaining })
+    }
+
+    fn reopen_from(&self, child: &OwnedFd) -> io::Result<OwnedFd> {
+        let parent = open_directory(child.as_fd(), c"..")?;
+        let found = fstat(&parent)?;
+        if found.st_dev != self.identity.st_dev || found.st_ino != self.identity.st_ino {
+            return Err(io::Error::other("a directory was moved meanwhile"));
+        }
+        Ok(parent)
     }
 }
 

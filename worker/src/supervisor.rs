@@ -59,6 +59,7 @@ pub struct SupervisorClient {
     write_lock: Mutex<()>,
     child: Mutex<Option<Child>>,
     pid: u32,
+    start_ticks: Option<u64>,
     reader: Mutex<Option<JoinHandle<()>>>,
     closing: Arc<AtomicBool>,
     detaching: Arc<AtomicBool>,
@@ -95,6 +96,25 @@ impl SupervisorMark {
     pub fn random() -> io::Result<Self> {
         let text = std::fs::read_to_string("/proc/sys/kernel/random/uuid")?;
         Ok(SupervisorMark(text.trim().to_owned()))
+    }
+}
+
+/// Identifies a supervisor, so that any thread can end it.
+#[derive(Clone, Debug)]
+pub struct SupervisorProcess {
+    pid: u32,
+    /// Tells it from a later process with its pid.
+    start_ticks: Option<u64>,
+    mark: SupervisorMark,
+}
+
+impl SupervisorProcess {
+    /// Kills the supervisor and every process that it has started, and waits until they are gone.
+    pub fn kill_with_tasks(&self) {
+        let is_running =
+            |stat: procfs::ProcessStat| !stat.zombie && Some(stat.start_ticks) == self.start_ticks;
+        let is_supervisor = |pid| pid == self.pid && procfs::stat(pid).is_some_and(is_running);
+        kill_all(SWEEP_TIMEOUT, |pid| is_supervisor(pid) || is_marked(pid, &self.mark));
     }
 }
 
@@ -184,12 +204,13 @@ impl SupervisorClient {
     ) -> io::Result<Self> {
         socket_end.set_write_timeout(Some(STALL_TIMEOUT))?;
         let (closing, detaching) = (Arc::new(AtomicBool::new(false)), Arc::default());
+        let start_ticks = procfs::stat(pid).map(|stat| stat.start_ticks);
         let reader = Reader {
             socket: socket_end.try_clone()?,
             frames,
             was_ready: child.is_none(),
             pid,
-            start_ticks: procfs::stat(pid).map(|stat| stat.start_ticks),
+            start_ticks,
             outlives_daemon,
             mark: mark.clone(),
             closing: closing.clone(),
@@ -203,6 +224,7 @@ impl SupervisorClient {
             write_lock: Mutex::default(),
             child: Mutex::new(child),
             pid,
+            start_ticks,
             reader: Mutex::new(Some(reader)),
             closing,
             detaching,
@@ -221,7 +243,7 @@ impl SupervisorClient {
         while !rest.is_empty() {
             match (&self.socket).write(rest) {
                 Ok(written) => rest = &rest[written..],
-                // A step can stop its supervisor, which must not stop the other tenants.
+                // A step can stop its supervisor, which must not stop its tenant.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.resume(),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
@@ -244,6 +266,10 @@ impl SupervisorClient {
 
     pub fn pid(&self) -> u32 {
         self.pid
+    }
+
+    pub fn process(&self) -> SupervisorProcess {
+        SupervisorProcess { pid: self.pid, start_ticks: self.start_ticks, mark: self.mark.clone() }
     }
 
     /// Whether SIGTERM was sent to the supervisor, which blocks that signal.

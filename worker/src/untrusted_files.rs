@@ -1,14 +1,17 @@
 //! Files at paths that a submitter controls: opened as the task user, and only if they are regular.
 
 use std::fs::File;
-use std::io::{self, Write};
-use std::os::fd::AsRawFd;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
 
 use dagmar_storage::regular_file::{self, FLAGS, checked};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, mkdirat, openat, unlinkat};
+use rustix::io::Errno;
 
-use crate::run_as;
+use crate::run_as::{self, open_directory};
+
+const OWN_FILE_BYTES_MAX: u64 = 16 << 20;
 
 pub fn open(path: &Path) -> io::Result<File> {
     open_with(path, OFlags::RDONLY)
@@ -19,9 +22,38 @@ pub fn read(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     regular_file::read(open(path)?, max_bytes)
 }
 
-/// Replaces the content of a file that exists.
-pub fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
-    open_with(path, OFlags::WRONLY | OFlags::TRUNC)?.write_all(content)
+/// Reads a small file of the worker itself, which steps can replace unless they have a task user.
+pub fn read_own(path: &Path) -> io::Result<String> {
+    let bytes = regular_file::read(regular_file::open(path)?, OWN_FILE_BYTES_MAX)?;
+    String::from_utf8(bytes).map_err(io::Error::other)
+}
+
+/// Opens a file that exists, to read and write it.
+pub fn open_for_update(path: &Path) -> io::Result<File> {
+    open_with(path, OFlags::RDWR)
+}
+
+/// Creates a new file with its parents below a directory of steps, in place of a link, pipe or file
+/// that is there. No link is followed on the way.
+pub fn create(directory: &Path, relative: &str) -> io::Result<File> {
+    let mut parents = relative.split('/');
+    let name = parents.next_back().unwrap_or_default();
+    run_as::impersonate(|| {
+        let mut current = open_directory(CWD, directory)?;
+        for parent in parents {
+            match mkdirat(&current, parent, Mode::from_bits_retain(0o777)) {
+                Ok(()) | Err(Errno::EXIST) => current = open_directory(current.as_fd(), parent)?,
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+
+        match unlinkat(&current, name, AtFlags::empty()) {
+            Ok(()) | Err(Errno::NOENT) => {}
+            Err(errno) => return Err(errno.into()),
+        }
+        let flags = FLAGS | OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+        Ok(openat(&current, name, flags, Mode::from_bits_retain(0o666))?.into())
+    })
 }
 
 /// Whether an open file is in a directory, whatever path led to it.
@@ -38,4 +70,32 @@ fn open_with(path: &Path, access: OFlags) -> io::Result<File> {
         Some(_) => regular_file::open_outside_proc(path, flags),
     })?;
     checked(opened.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::io::Write;
+    use std::os::unix::fs::symlink;
+
+    use rustix::fs::{FileType, mknodat};
+
+    use super::*;
+
+    #[test]
+    fn a_new_file_replaces_pipes_and_links_and_never_leaves_its_directory() {
+        let root = tempfile::TempDir::new().unwrap();
+        let scratch = root.path().join("scratch");
+        fs::create_dir_all(scratch.join("sub")).unwrap();
+        mknodat(CWD, scratch.join("sub/pipe"), FileType::Fifo, Mode::RWXU, 0).unwrap();
+        symlink("../../outside", scratch.join("sub/link")).unwrap();
+        symlink("..", scratch.join("up")).unwrap();
+
+        for name in ["sub/pipe", "sub/link", "new/deep/file"] {
+            create(&scratch, name).unwrap().write_all(b"text").unwrap();
+            assert_eq!(read(&scratch.join(name), 4).unwrap(), b"text", "{name}");
+        }
+        assert!(create(&scratch, "up/outside").is_err());
+        assert!(!root.path().join("outside").exists());
+    }
 }

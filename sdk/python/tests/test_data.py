@@ -26,7 +26,7 @@ def test_arrays_are_writable_and_leave_their_file_intact(tmp_path: Path, length:
         assert loaded["c"].ctypes.data % 64 == 0
 
 
-def test_request_is_repeated_if_the_worker_ends(
+def test_request_is_repeated_if_the_worker_ends_or_is_busy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = tmp_path / ("long" * 40)
@@ -43,7 +43,7 @@ def test_request_is_repeated_if_the_worker_ends(
     replies = [object_reply, {"reference": file, "path": list(b"/in/a.txt")}, object_reply]
 
     def serve(listener: socket.socket) -> None:
-        for messages in (replies[:1], [*replies, {"end": True}]):
+        for messages in (replies[:1], [{"busy": True}], [*replies, {"end": True}]):
             with listener.accept()[0] as connection:
                 connection.recv(1000)
                 for message in messages:

@@ -6,6 +6,7 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::Command;
 
+use crate::support::assertions::{assert_exit, assert_success};
 use crate::support::isolation::{assert_succeeds, cluster, expand, install, run};
 use crate::support::project::{TestProject, wait_until};
 
@@ -139,6 +140,68 @@ fn a_pipe_that_the_cache_comes_across_blocks_no_worker() {
         &cluster,
         "steps: {a: {cache: true, command: 'mkdir d; mkfifo d/.gitignore; ls d'}}",
     );
+}
+
+const PLANTED_PIPES: &str = r#"
+steps:
+  a: {command: 'true'}
+  b: {command: 'true'}
+  plant:
+    needs: [a, b]
+    command: |
+      touch $DAGMAR_SCRATCH/used
+      for free in $DAGMAR_SCRATCH/../free-*; do
+        [ ! -d $free ] || { mkdir $free/.dagmar; mkfifo $free/.dagmar/objects.json; }
+      done
+      for fence in $(seq $DAGMAR_FENCE $((DAGMAR_FENCE + 5))); do
+        mkfifo $(dirname $DAGMAR_PARAMETERS)/$fence.failures.json
+      done
+  fresh: {needs: [plant], command: 'test -z "$(ls -A $DAGMAR_SCRATCH)"'}
+  finalizer: {needs: [fresh], when: always(), command: 'test -f "$DAGMAR_FAILURES"'}
+"#;
+
+#[test]
+fn pipes_that_a_step_plants_for_later_steps_are_removed() {
+    assert_success(TestProject::with(PLANTED_PIPES).dagmar(&["run", "--jobs", "2"]));
+}
+
+const HOARDER: &str = r#"
+import json, os, socket
+
+os.chdir(os.path.dirname(os.environ["DAGMAR_DATA_SOCKET"]))
+request = json.dumps({"token": os.environ["DAGMAR_DATA_TOKEN"], "parameter": "none"}) + "\n"
+connections = [socket.socket(socket.AF_UNIX) for _ in range(200)]
+served = 0
+for number, connection in enumerate(connections):
+    connection.connect("socket")
+    # The first ones stay idle, and no reply is acknowledged.
+    if number >= 150:
+        connection.sendall(request.encode())
+        served += b"busy" not in connection.recv(100)
+assert served == 8, served
+assert all(b"busy" in idle.recv(100) for idle in connections[:100])
+"#;
+
+#[test]
+fn a_step_holds_only_a_few_connections_of_its_worker() {
+    let project = TestProject::with("steps: {a: {command: python3 hoard.py}}");
+    project.write("hoard.py", HOARDER);
+    assert_success(project.dagmar(&["run"]));
+}
+
+#[test]
+fn a_secret_that_is_too_large_to_mask_is_refused() {
+    let project =
+        TestProject::with("secrets: {type: dotenv}\nsteps: {a: {secrets: [A], command: 'true'}}");
+    project.write(".env", &format!("A={}\n", "x/".repeat(500_000)));
+    assert_exit(project.dagmar(&["run"]), 1, &["with `A`", "exceed the limit of 128 KiB"]);
+}
+
+#[test]
+fn a_step_cannot_have_countless_outputs() {
+    let project =
+        TestProject::with("steps: {a: {command: 'seq -f a%.0f=1 200000 >$DAGMAR_OUTPUT'}}");
+    assert_exit(project.dagmar(&["run"]), 1, &["at most 100000 outputs"]);
 }
 
 /// Removes a tree on drop that would overflow the stack of the test's own cleanup.

@@ -1,11 +1,12 @@
 //! The broker runs the containers of a namespace, whose user must not reach the engine's socket.
 //!
-//! A client chooses the image, the process and its limits. The broker chooses everything that gives
-//! access to the host: the user, the privileges, and the only mount, which is the directory of the
+//! A client chooses the image and the process. The broker chooses everything that gives access to
+//! the host: the user, the privileges, the limits, and the only mount, which is the directory of the
 //! namespace. No path of a client is mounted, since a step could replace it with a link.
 //!
-//! Each connection gets a process of its own, which outlives the daemon like the step. The client
-//! sends its stdout and stderr, then a [`Request`], and later a byte for each SIGTERM. The process
+//! A client first sends the token of its attempt, as the line of a [`StepSocket`]. An attempt with
+//! a container gets one process at a time, which outlives the daemon like the step. The client then
+//! sends its stdout and stderr, a [`Request`], and later a byte for each SIGTERM. The process
 //! removes the container when it has exited or the client has hung up, and then sends a [`Reply`].
 
 use std::ffi::OsString;
@@ -13,36 +14,42 @@ use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, lchown};
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use std::{env, fs};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_daemon::spawn_thread;
-use dagmar_storage::files;
 use rustix::fs::FileType;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, Shutdown, recvmsg, sendmsg,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::client::{self, ABANDONED, ContainerExit, ContainerProcess, Interrupt};
 use super::engine::Engine;
 use super::mounts::{Mount, Source};
 use super::reaper::Reaper;
-use super::spec::ContainerSpec;
+use super::spec::{ContainerLimits, ContainerSpec};
 use super::{ARGUMENT, images};
+use crate::executor::StepLimits;
+use crate::limits::LINGERING_CONTAINERS_MAX;
 use crate::run_as::{self, RunAs, set_mode};
+use crate::stages::Attempts;
+use crate::step_socket::{self, Refusal, Slots, StepSocket};
 use crate::supervisor::{current_exe, short_socket_path};
+use crate::task::variables::DATA_TOKEN;
 
 /// Names the socket of the broker, for clients.
 pub const BROKER_VARIABLE: &str = "DAGMAR_CONTAINER_BROKER";
-/// The second argument of the process for one connection; the user and the directory follow.
+/// The second argument of the process for one connection; its [`Grant`] follows, as JSON, and then
+/// the directory of the namespace.
 pub const SERVE_ARGUMENT: &str = "serve";
 
 const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
@@ -64,16 +71,37 @@ pub enum Reply {
     Ended(Result<ContainerExit, String>),
 }
 
+/// What the daemon has decided about the container of one attempt.
+#[derive(Serialize, Deserialize)]
+struct Grant {
+    /// `UID:GID`.
+    user: String,
+    limits: ContainerLimits,
+}
+
 /// Accepts connections until it is dropped.
-pub struct Broker(UnixListener);
+pub struct Broker {
+    socket: StepSocket,
+    root: PathBuf,
+    user: String,
+}
+
+/// Decides which connections get a process.
+struct Gatekeeper {
+    root: PathBuf,
+    user: String,
+    attempts: Attempts,
+    limits: StepLimits,
+    processes: Slots,
+}
 
 impl Broker {
     pub fn socket_in(root: &Path) -> PathBuf {
         root.join("containers")
     }
 
-    /// Starts the broker of this thread's tenant. Fails if its steps could bypass it.
-    pub fn start(root: &Path, user: &RunAs) -> Result<Broker, Error> {
+    /// Opens the socket of this thread's tenant. Fails if its steps could bypass it.
+    pub fn bind(root: &Path, user: &RunAs) -> Result<Broker, Error> {
         let is_open =
             |socket: &PathBuf| run_as::impersonate(|| UnixStream::connect(socket).is_ok());
         if let Some(socket) = engine_sockets().find(is_open) {
@@ -82,26 +110,72 @@ impl Broker {
             return Err(Error::new(Code::Forbidden, message)
                 .with_help(format!("chown root:docker {socket} && chmod 660 {socket}")));
         }
-        let socket = Broker::socket_in(root);
-        files::remove_if_exists(&socket)?;
+        let path = Broker::socket_in(root);
         let listen = || {
-            let (_directory, short) = short_socket_path(&socket)?;
-            let listener = UnixListener::bind(short)?;
-            lchown(&socket, None, Some(user.gid))?;
-            set_mode(&socket, 0o660)?;
-            io::Result::Ok((listener.try_clone()?, listener))
+            let socket = StepSocket::bind(&path)?;
+            lchown(&path, None, Some(user.gid))?;
+            set_mode(&path, 0o660).map(|()| socket)
         };
-        let (listener, incoming) = listen().map_err(|it| Error::storage("make", &socket, &it))?;
-        let arguments = [format!("{}:{}", user.uid, user.gid).into(), root.into()];
-        spawn_thread("broker", move || accept(&incoming, &arguments))?;
-        Ok(Broker(listener))
+        let socket = listen().map_err(|error| Error::storage("make", &path, &error))?;
+        Ok(Broker { socket, root: root.to_owned(), user: format!("{}:{}", user.uid, user.gid) })
+    }
+
+    /// Starts to serve the clients of these attempts.
+    pub fn serve(&self, attempts: Attempts, limits: StepLimits) -> io::Result<()> {
+        let gatekeeper = Gatekeeper {
+            root: self.root.clone(),
+            user: self.user.clone(),
+            attempts,
+            limits,
+            processes: Slots::default(),
+        };
+        self.socket.serve("broker", move |connection, token| gatekeeper.admit(connection, token))
     }
 }
 
-impl Drop for Broker {
-    fn drop(&mut self) {
-        // Ends the thread in `accept`.
-        let _ = rustix::net::shutdown(&self.0, Shutdown::Both);
+impl Gatekeeper {
+    fn admit(&self, connection: &UnixStream, token: &[u8]) -> Result<(), Refusal> {
+        let attempt = self.attempts.authenticate(&String::from_utf8_lossy(token));
+        let attempt = attempt.filter(|attempt| attempt.start.task.environment.container.is_some());
+        let attempt = attempt.ok_or(Refusal::UnknownStep)?;
+        let fence = attempt.start.fence;
+        let task = &attempt.start.task;
+
+        // A process lasts as long as its connection, which a step can pass on to another.
+        let slot = self.processes.take(fence, |holders| {
+            let lingering = holders.iter().filter(|holder| !self.attempts.is_running(**holder));
+            !holders.contains(&fence) && lingering.count() < LINGERING_CONTAINERS_MAX
+        })?;
+        let limits = ContainerLimits::new(task, self.limits.for_task(task));
+        let grant = Grant { user: self.user.clone(), limits };
+        let mut child = self.spawn(connection, &grant).map_err(|error| {
+            tracing::warn!("cannot start a container: {error}; retrying");
+            Refusal::Busy
+        })?;
+
+        step_socket::send_first_reply(connection, &json!({}));
+        // Without this thread, the process stays a zombie until the daemon ends.
+        let _ = spawn_thread("broker", move || {
+            let _ = child.wait();
+            drop(slot);
+        });
+        Ok(())
+    }
+
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the process needs the daemon's access to the engine"
+    )]
+    fn spawn(&self, connection: &UnixStream, grant: &Grant) -> io::Result<Child> {
+        Command::new(current_exe())
+            .arg0("dagmar-broker")
+            .args([ARGUMENT, SERVE_ARGUMENT, &serde_json::to_string(grant)?])
+            .arg(&self.root)
+            .process_group(0)
+            .stdin(OwnedFd::from(connection.try_clone()?))
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
     }
 }
 
@@ -114,34 +188,6 @@ fn engine_sockets() -> impl Iterator<Item = PathBuf> {
 /// The groups whose members can use an engine of this host.
 pub fn engine_groups() -> impl Iterator<Item = u32> {
     engine_sockets().flat_map(fs::metadata).map(|socket| socket.gid())
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the process needs the daemon's access to the engine"
-)]
-fn accept(listener: &UnixListener, arguments: &[OsString]) {
-    loop {
-        let spawned = listener.accept().and_then(|(connection, _)| {
-            Command::new(current_exe())
-                .arg0("dagmar-broker")
-                .args([ARGUMENT, SERVE_ARGUMENT])
-                .args(arguments)
-                .process_group(0)
-                .stdin(OwnedFd::from(connection))
-                .stdout(Stdio::null())
-                .stderr(Stdio::null())
-                .spawn()
-        });
-        match spawned {
-            Ok(mut child) => drop(spawn_thread("broker", move || drop(child.wait()))),
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
-            Err(error) => {
-                tracing::warn!("cannot start a container: {error}");
-                std::thread::sleep(RETRY_DELAY);
-            }
-        }
-    }
 }
 
 /// In a client: runs the command line `argv` in the specified container.
@@ -177,35 +223,52 @@ pub async fn request(
     serde_json::from_slice(&reply).map_err(|error| to_message(error.into()))
 }
 
-/// Waits for the next daemon if there is none.
+/// Returns a connection that has a process of the broker. Waits while the broker is busy, and for
+/// the next daemon if there is none.
 fn connect(socket: &Path) -> io::Result<UnixStream> {
-    use io::ErrorKind::{ConnectionRefused, NotFound, PermissionDenied};
+    use io::ErrorKind::{
+        ConnectionRefused, ConnectionReset, NotFound, PermissionDenied, UnexpectedEof,
+    };
+
     let (_directory, socket) = short_socket_path(socket)?;
+    let line = format!("{}\n", env::var(DATA_TOKEN).unwrap_or_default());
     loop {
-        match UnixStream::connect(&socket) {
-            Err(error)
-                if matches!(error.kind(), ConnectionRefused | NotFound | PermissionDenied) =>
-            {
-                std::thread::sleep(RETRY_DELAY);
+        let answered = UnixStream::connect(&socket).and_then(|mut connection| {
+            // If the broker has hung up, the reply says why.
+            let _ = connection.write_all(line.as_bytes());
+            Ok((step_socket::read_reply(&connection)?, connection))
+        });
+        match answered {
+            Ok((reply, connection)) => {
+                if let Some(reason) = reply["error"].as_str() {
+                    return Err(io::Error::other(reason.to_owned()));
+                }
+                if reply.get("busy").is_none() {
+                    return Ok(connection);
+                }
             }
-            connected => return connected,
+            Err(error) => match error.kind() {
+                ConnectionRefused | ConnectionReset | NotFound | PermissionDenied
+                | UnexpectedEof => {}
+                _ => return Err(error),
+            },
         }
+        std::thread::sleep(RETRY_DELAY);
     }
 }
 
 /// Serves the connection that is stdin.
 pub async fn serve(mut arguments: impl Iterator<Item = OsString>) -> io::Result<()> {
-    let (user, root) = arguments.next().zip(arguments.next()).ok_or(io::ErrorKind::InvalidInput)?;
+    let grant = arguments.next().ok_or(io::ErrorKind::InvalidInput)?;
+    let grant: Grant = serde_json::from_slice(grant.as_encoded_bytes())?;
+    let root = arguments.next().ok_or(io::ErrorKind::InvalidInput)?;
     let connection = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let request = Request::receive(&connection)?;
     let mut connection = into_async(connection)?;
     let next_interrupt =
         async || connection.read_u8().await.map_or(Interrupt::Abandon, |_| Interrupt::Terminate);
     let reply = match Engine::connect().await {
-        Ok(engine) => {
-            let user = user.to_string_lossy();
-            Reply::Ended(request.run(&engine, &user, root.into(), next_interrupt).await)
-        }
+        Ok(engine) => Reply::Ended(request.run(&engine, &grant, root.into(), next_interrupt).await),
         Err(reason) => Reply::NoEngine(reason),
     };
     connection.write_all(&serde_json::to_vec(&reply)?).await
@@ -250,11 +313,11 @@ impl Request {
     async fn run(
         self,
         engine: &Engine,
-        user: &str,
+        grant: &Grant,
         root: PathBuf,
         mut next_interrupt: impl AsyncFnMut() -> Interrupt,
     ) -> Result<ContainerExit, String> {
-        let spec = ContainerSpec { tools: None, ..self.spec };
+        let spec = ContainerSpec { tools: None, limits: grant.limits, ..self.spec };
         let mut names = spec.recorded_image.iter().chain([&spec.image]);
         if let Some(invalid) = names.find(|name| !images::is_reference(name)) {
             return Err(format!("`{invalid}` is not a valid name for an image"));
@@ -267,7 +330,7 @@ impl Request {
             vec![Mount { source: Source::Host(root.clone()), target: root, is_read_only: false }];
         let hide = |path: &PathBuf| Mount::hiding(path.clone(), self.hidden_dirs.contains(path));
         mounts.extend(spec.hidden.iter().map(hide));
-        let mut body = client::create_body(&spec, self.process, user, mounts);
+        let mut body = client::create_body(&spec, self.process, &grant.user, mounts);
         client::forbid_privileges(&mut body);
         body.host_config.get_or_insert_default().cap_drop = Some(vec!["ALL".to_owned()]);
         let name = format!("dagmar-{:016x}", getrandom::u64().map_err(|error| error.to_string())?);

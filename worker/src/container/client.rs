@@ -172,7 +172,7 @@ pub async fn execute(
     };
     let was_oom_killed = code != 0 && engine.was_oom_killed(name).await;
     if was_oom_killed {
-        let limit_mib = spec.memory >> 20;
+        let limit_mib = spec.limits.memory >> 20;
         eprintln!("dagmar: the container exceeded the step's memory limit ({limit_mib} MiB)");
     }
     Ok(ContainerExit {
@@ -198,12 +198,12 @@ pub fn create_body(
         // An init process forwards SIGTERM, which PID 1 would ignore without a handler.
         init: Some(true),
         cpu_period: Some(PERIOD_US),
-        cpu_quota: Some(i64::from(spec.cpu_millis) * PERIOD_US / 1_000),
-        memory: Some(i64::try_from(spec.memory).unwrap_or(i64::MAX)),
+        cpu_quota: Some(i64::from(spec.limits.cpu_millis) * PERIOD_US / 1_000),
+        memory: Some(i64::try_from(spec.limits.memory).unwrap_or(i64::MAX)),
         // No swap beyond the memory.
-        memory_swap: Some(i64::try_from(spec.memory).unwrap_or(i64::MAX)),
-        pids_limit: spec.max_processes.map(i64::from),
-        oom_score_adj: spec.is_best_effort.then_some(BEST_EFFORT_OOM_SCORE),
+        memory_swap: Some(i64::try_from(spec.limits.memory).unwrap_or(i64::MAX)),
+        pids_limit: spec.limits.max_processes.map(i64::from),
+        oom_score_adj: spec.limits.is_best_effort.then_some(BEST_EFFORT_OOM_SCORE),
         mounts: Some(mounts.into_iter().map(engine_mount).collect()),
         // The client forwards the output, so the engine need not store it too.
         log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use dagmar_common::code_identity::PINNED_IMAGE_VARIABLE;
 use dagmar_common::graph::{MEMORY, SecretSource, Task, amount_of};
+use dagmar_supervisor::protocol::Limits;
 use serde::{Deserialize, Serialize};
 
 use super::ARGUMENT;
@@ -35,11 +36,27 @@ pub struct ContainerSpec {
     pub tools: Option<PathBuf>,
     /// The variables that the step declares. The worker's other variables are not passed in.
     pub variables: BTreeSet<String>,
+    pub limits: ContainerLimits,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct ContainerLimits {
     pub cpu_millis: u32,
     /// In bytes; 0: no limit.
     pub memory: u64,
     pub max_processes: Option<u32>,
     pub is_best_effort: bool,
+}
+
+impl ContainerLimits {
+    pub fn new(task: &Task, limits: Limits) -> ContainerLimits {
+        ContainerLimits {
+            cpu_millis: task.resources.cpu_millis,
+            memory: amount_of(&task.placement.amounts, MEMORY),
+            max_processes: limits.processes,
+            is_best_effort: limits.is_best_effort,
+        }
+    }
 }
 
 /// Runs a task in a container of Docker, Podman or Apptainer.
@@ -67,10 +84,7 @@ impl ContainerSpec {
                 .unwrap_or_else(|_| python.library().to_owned()),
             tools: None,
             variables: variables::declared_by(task),
-            cpu_millis: task.resources.cpu_millis,
-            memory: amount_of(&task.placement.amounts, MEMORY),
-            max_processes: limits.processes,
-            is_best_effort: limits.is_best_effort,
+            limits: ContainerLimits::new(task, limits),
         }
     }
 

@@ -21,48 +21,71 @@ pub struct HealthCheck {
     directories: Vec<PathBuf>,
     min_free_bytes: Option<u64>,
     next_check: BootTime,
+    /// Whether a check has begun, and may be waiting for the tenants to evict their caches.
+    is_checking: bool,
     last_fault: Option<String>,
     search: Option<JoinHandle<Option<DiskCulprit>>>,
 }
 
 impl HealthCheck {
-    pub fn new(data_dir: &Path, min_free_bytes: Option<u64>) -> Self {
+    /// Makes the first check, whose result belongs in the first hello.
+    pub fn start(data_dir: &Path, min_free_bytes: Option<u64>, driver: &mut WorkerDriver) -> Self {
         let directories =
             [data_dir.to_owned()].into_iter().chain(MONITORED_DIRS.map(|name| data_dir.join(name)));
-        let directories = directories.collect();
-        let (next_check, last_fault, search) = (BootTime(0), None, None);
-        HealthCheck { directories, min_free_bytes, next_check, last_fault, search }
+        let mut health = HealthCheck {
+            directories: directories.collect(),
+            min_free_bytes,
+            next_check: BootTime(0),
+            is_checking: false,
+            last_fault: None,
+            search: None,
+        };
+        health.evict_if_short(driver);
+        driver.await_eviction();
+        health.conclude(driver);
+        health
     }
 
     /// Checks the disks if that is due. Caches are evicted before the worker counts as unhealthy,
     /// and before a step that fills the disk is killed. Returns whether it was due.
     pub fn run_if_due(&mut self, now: BootTime, driver: &mut WorkerDriver) -> bool {
-        if now < self.next_check {
-            return false;
+        let is_due = now >= self.next_check;
+        if is_due {
+            self.next_check = now + CHECK_INTERVAL;
         }
-        self.next_check = now + CHECK_INTERVAL;
-        let evicted = self
-            .find_fault()
-            .map_or(Ok(()), |(_, space, fault)| driver.evict_caches(space.bytes_to_evict(fault)));
+        if is_due && !self.is_checking {
+            self.is_checking = true;
+            self.evict_if_short(driver);
+        }
+        if self.is_checking && !driver.is_evicting() {
+            self.is_checking = false;
+            self.conclude(driver);
+        }
+        is_due
+    }
+
+    fn evict_if_short(&self, driver: &mut WorkerDriver) {
+        if let Some((_, space, fault)) = self.find_fault() {
+            driver.evict_caches(space.bytes_to_evict(fault));
+        }
+    }
+
+    fn conclude(&mut self, driver: &mut WorkerDriver) {
         let found = self.find_fault().map(|(directory, _, fault)| (directory.to_owned(), fault));
         if let Some(search) = self.search.take_if(|search| search.is_finished()) {
-            if let Some(culprit) = search.join().ok().flatten().filter(|_| found.is_some()) {
-                driver.kill_disk_culprit(&culprit);
+            if found.is_some()
+                && let Ok(Some(culprit)) = search.join()
+            {
+                driver.kill_disk_culprit(culprit);
             }
         } else if let (Some((directory, _)), None) = (&found, &self.search) {
+            let lists = driver.list_trial_files();
             // Without a thread, the next check tries again.
-            self.search =
-                start_search(directory.clone(), self.min_free_bytes, driver.trial_files()).ok();
+            self.search = start_search(directory.clone(), self.min_free_bytes, lists).ok();
         }
-        let fault = found.map(|(directory, fault)| describe(&directory, fault));
-        if fault != self.last_fault {
-            if let Err(error) = evicted {
-                tracing::warn!("{error}");
-            }
-            self.last_fault.clone_from(&fault);
-        }
-        driver.report_health(fault);
-        true
+
+        self.last_fault = found.map(|(directory, fault)| describe(&directory, fault));
+        driver.report_health(self.last_fault.clone());
     }
 
     /// What the last check has found.

@@ -32,7 +32,7 @@ use dagmar_common::lease::{
 };
 use dagmar_common::limits::STEP_PROCESSES_DEFAULT;
 use dagmar_common::namespace::{Granted, Namespace};
-use dagmar_common::time::{BootTime, Span};
+use dagmar_common::time::Span;
 use dagmar_daemon::log::LogArguments;
 use dagmar_daemon::{clock, config, host_name, systemd};
 use dagmar_storage::bucket::ObjectUrl;
@@ -49,15 +49,15 @@ use tenants::Tenants;
 use tokio::sync::{oneshot, watch};
 use users::TaskUsers;
 
-use crate::driver::{DriverOutput, WorkerDriver};
+use crate::driver::{DriverOutput, TenantSource, WorkerDriver};
 use crate::eviction::Eviction;
 use crate::resources;
-use crate::run_as::StepRights;
+use crate::run_as::{self, StepRights};
 use crate::stages::single_line;
 use crate::task::secret_grants::SecretGrants;
 
-/// How often output of running tasks is written to its segments, from where it is uploaded.
-const FLUSH_INTERVAL: Span = Span::from_millis(200);
+/// The longest sleep of the loop, which also checks the health of the host.
+const POLL_INTERVAL: Span = Span::from_millis(200);
 
 /// The flags of the worker daemon.
 #[derive(Clone, Debug, clap::Args)]
@@ -177,8 +177,8 @@ enum DaemonEvent {
     Opened(StreamNo, LeaseSender),
     Received(StreamNo, Sequenced<ToWorker>),
     Closed(StreamNo),
-    /// Runs with these blobs were removed. The reply is true once this worker has no trace of them.
-    RunsRemoved(Namespace, Vec<Digest>, oneshot::Sender<bool>),
+    /// Runs with these blobs were removed. The reply has the answer of each tenant.
+    RunsRemoved(Namespace, Vec<Digest>, oneshot::Sender<Vec<oneshot::Receiver<bool>>>),
     /// Something happened in the executor.
     Wake,
     /// Stops this daemon and leaves its tasks running.
@@ -202,6 +202,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     set_dumpable_behavior(DumpableBehavior::NotDumpable)
         .map_err(|errno| Error::new(Code::Internal, errno.to_string()))?;
     StepRights::require();
+    run_as::raise_own_file_limit();
     let users = TaskUsers::new(&arguments, &data_dir)?;
     let namespaces = users.served_namespaces(&arguments.namespaces, arguments.mix_namespaces)?;
     let credentials =
@@ -223,7 +224,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         credentials: credentials.clone(),
         events: events.clone(),
     };
-    let unconfined = tenants.parts(&TenantId::Unconfined)?;
+    let unconfined = tenants.prepare(&TenantId::Unconfined)?;
     let limits = unconfined.config.limits.clone().unwrap_or_default();
     let identity = WorkerIdentity {
         worker,
@@ -238,7 +239,11 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         enforcement: limits.enforcement(),
         namespaces,
     };
-    let mut driver = tenants.start_driver(identity.clone(), unconfined)?;
+    let eviction = Arc::new(Eviction::default());
+    let is_ephemeral = arguments.exit_when_idle.or(arguments.max_lifetime).is_some();
+    let watched_eviction = is_ephemeral.then(|| eviction.clone());
+    let mut driver = tenants.start_driver(identity.clone(), unconfined, watched_eviction)?;
+    let health = HealthCheck::start(&data_dir, arguments.min_free_space, &mut driver);
     let segments = driver.logs().clone();
     let (fault_sender, fault) = watch::channel(String::new());
     let join_config = lease_stream::JoinConfig {
@@ -250,20 +255,14 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         segments,
         fault,
     };
-    let eviction = Arc::new(Eviction::default());
-    if arguments.exit_when_idle.or(arguments.max_lifetime).is_some() {
-        driver.watch_eviction(eviction.clone());
-    }
     let runtime = lease_stream::start(join_config, eviction, events)?;
     // The coordinator may be down for long, and systemd would restart a service that waits for it.
     systemd::ready(format_args!("connecting to {join}"));
     let retirement =
         Retirement::new(clock::boot(), arguments.exit_when_idle, arguments.max_lifetime);
-    let (health, next_flush) = (HealthCheck::new(&data_dir, arguments.min_free_space), BootTime(0));
     let daemon = Daemon {
         driver,
         lease_stream: None,
-        next_flush,
         fault: None,
         fault_sender,
         retirement,
@@ -281,7 +280,6 @@ const DRAIN_TIMEOUT: Span = Span::from_millis(500);
 struct Daemon {
     driver: WorkerDriver,
     lease_stream: Option<(StreamNo, LeaseSender)>,
-    next_flush: BootTime,
     /// Why this host cannot start steps.
     fault: Option<String>,
     /// Reports to the coordinator why this host cannot start steps, or cannot store their files.
@@ -297,10 +295,9 @@ impl Daemon {
         loop {
             let now = clock::now();
             if self.health.run_if_due(now.boot, &mut self.driver) {
-                self.driver.expire_homes();
                 self.monitor.update(self.observe());
             }
-            let wakes_at = self.driver.wakes_at().unwrap_or(self.next_flush).min(self.next_flush);
+            let wakes_at = self.driver.wakes_at().min(now.boot + POLL_INTERVAL);
             let timeout = Duration::from_micros(wakes_at.0.saturating_sub(now.boot.0));
             let first = match events.recv_timeout(timeout) {
                 Ok(event) => Some(event),
@@ -319,7 +316,8 @@ impl Daemon {
                         self.lease_stream.take_if(|(current, _)| *current == stream);
                     }
                     DaemonEvent::RunsRemoved(namespace, blobs, reply) => {
-                        self.purge(&namespace, &blobs, reply)
+                        // Without a reader the connection has ended, and the next one asks again.
+                        let _ = reply.send(self.driver.purge(&namespace, blobs.into()));
                     }
                     DaemonEvent::Wake => {}
                     DaemonEvent::Detach if self.retirement.expire_now(now.boot) => {}
@@ -360,15 +358,6 @@ impl Daemon {
         }
     }
 
-    fn purge(&mut self, namespace: &Namespace, blobs: &[Digest], reply: oneshot::Sender<bool>) {
-        let is_purged = self.driver.purge(namespace, blobs).unwrap_or_else(|error| {
-            tracing::warn!("cannot delete the files of removed runs: {error}; retrying");
-            false
-        });
-        // Without a reader the connection has ended, and the next one asks again.
-        let _ = reply.send(is_purged);
-    }
-
     /// Returns the trials that have not started, so that they do not wait for the next daemon.
     fn return_unstarted(
         &mut self,
@@ -389,13 +378,7 @@ impl Daemon {
     }
 
     fn tick(&mut self, outputs: &mut Vec<DriverOutput>) -> Result<(), Error> {
-        let now = clock::now();
-        if now.boot >= self.next_flush {
-            self.next_flush = now.boot + FLUSH_INTERVAL;
-            self.driver.flush_logs();
-            self.report_faults();
-        }
-        self.driver.tick(now, outputs).map_err(|error| {
+        self.driver.tick(clock::now(), outputs).map_err(|error| {
             Error::new(Code::Internal, format!("cannot start processes on this host: {error}"))
         })?;
         for output in outputs.drain(..) {
@@ -427,6 +410,7 @@ impl Daemon {
                 }
             }
         }
+        self.report_faults();
         Ok(())
     }
 

@@ -19,6 +19,8 @@ use crate::logs::segments::LogStore;
 
 /// The delay before retrying an incomplete purge. New removals are announced by the coordinator.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How long the logs of all namespaces wait for one tenant, which then goes on by itself.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The removals of one coordinator, which tracks which of them this worker has applied.
 pub struct Removals {
@@ -86,10 +88,16 @@ impl Removals {
 
     /// Removes everything except log output. Returns false if some data could not be removed yet.
     async fn purge(&self, namespace: Namespace, blobs: Vec<Digest>) -> bool {
-        let (reply, purged) = oneshot::channel();
+        let (reply, answers) = oneshot::channel();
         // Without a reply this daemon ends, and the next one asks again.
-        send_event(&self.events, DaemonEvent::RunsRemoved(namespace, blobs, reply)).is_ok()
-            && purged.await.unwrap_or(false)
+        let _ = send_event(&self.events, DaemonEvent::RunsRemoved(namespace, blobs, reply));
+        let Ok(answers) = answers.await else { return false };
+        for answer in answers {
+            if !matches!(tokio::time::timeout(PURGE_TIMEOUT, answer).await, Ok(Ok(true))) {
+                return false;
+            }
+        }
+        true
     }
 }
 

@@ -26,10 +26,12 @@ use super::users::TaskUsers;
 use super::{DaemonEvent, WorkerArguments};
 use crate::confinement::Confinement;
 use crate::container::{self, Broker};
-use crate::driver::{TenantParts, TenantSource, WorkerDriver};
+use crate::driver::{DaemonTenants, TenantParts, TenantSource, WorkerDriver};
+use crate::eviction::Eviction;
 use crate::executor::StepLimits;
 use crate::executor::gpus::GpuOffer;
 use crate::executor::process::ExecutorConfig;
+use crate::limits::TENANT_STALLED_AFTER;
 use crate::run_as::{self, RunAs, StepRights, set_mode};
 use crate::stages::{STEP_DIRS, Stages, StorageSettings};
 use crate::supervisor::{OnDisconnect, SupervisorClient};
@@ -59,8 +61,12 @@ pub struct Tenants {
 }
 
 impl TenantSource for Tenants {
-    fn prepare(&self, namespace: &Namespace) -> Result<TenantParts, Error> {
-        self.parts(&TenantId::Confined(namespace.clone()))
+    fn prepare(&self, tenant: &TenantId) -> Result<TenantParts, Error> {
+        self.parts(tenant)
+    }
+
+    fn directory(&self, tenant: &TenantId) -> PathBuf {
+        directory(&self.data_dir, tenant)
     }
 
     fn cache_bytes_max(&self) -> u64 {
@@ -74,6 +80,7 @@ impl Tenants {
         self,
         identity: WorkerIdentity,
         unconfined: TenantParts,
+        eviction: Option<Arc<Eviction>>,
     ) -> Result<WorkerDriver, Error> {
         let existing = existing(&self.data_dir);
         if !self.users.can_separate()
@@ -85,18 +92,20 @@ impl Tenants {
                 .with_detail("steps run as the worker's user, and could read them")
                 .with_help(format!("--namespace {other}    or another --data directory")));
         }
-        let entered = unconfined.rights.enter();
-        let driver =
-            WorkerDriver::start(identity, unconfined.config, unconfined.stages, self.waker());
-        drop(entered);
-        let mut driver = driver.map_err(|error| {
-            Error::new(Code::Internal, format!("cannot start the supervisor process: {error}"))
-        })?;
-        driver.serve_namespaces(Box::new(self), existing)?;
-        Ok(driver)
+        let events = self.events.clone();
+        // Events sent after the end have no reader.
+        let wake = move || events.send(DaemonEvent::Wake).unwrap_or_default();
+        let tenants = DaemonTenants {
+            unconfined,
+            source: Arc::new(self),
+            existing,
+            adoption_timeout: TENANT_STALLED_AFTER.as_std(),
+            eviction,
+        };
+        WorkerDriver::start_daemon(identity, tenants, wake)
     }
 
-    pub fn parts(&self, id: &TenantId) -> Result<TenantParts, Error> {
+    fn parts(&self, id: &TenantId) -> Result<TenantParts, Error> {
         let (arguments, namespace) = (&self.arguments, id.namespace());
         let root = directory(&self.data_dir, id);
         create_private_dir(&root.join(WORK_DIR))?;
@@ -124,8 +133,9 @@ impl Tenants {
             let _ = run_as::impersonate(|| create_private_dir(&root.join(CACHE_DIR)));
             if let Some(user) = &rights.user {
                 secrets.check_files_are_private()?;
-                broker = Some(Broker::start(&root, user)?);
+                broker = Some(Broker::bind(&root, user)?);
                 limits.group_cpu_time();
+                limits.cap_processes();
             }
         }
         // A step that asks for no GPU sees none, so that no GPU is shared by accident.
@@ -147,14 +157,8 @@ impl Tenants {
         let cache_bytes_max = self.cache_bytes_max();
         let settings = StorageSettings { allowed_inputs, secrets, cache_bytes_max, min_free_bytes };
         let store = Box::new(ClusterStore::new(&self.endpoints, &self.credentials, namespace)?);
-        let stages = Stages::isolated(&root, store, settings, self.waker())?;
+        let stages = Stages::isolated(&root, store, settings)?;
         Ok(TenantParts { rights, config, stages, broker })
-    }
-
-    fn waker(&self) -> impl Fn() + Send + Sync + use<> {
-        let events = self.events.clone();
-        // Events sent after the end have no reader.
-        move || events.send(DaemonEvent::Wake).unwrap_or_default()
     }
 }
 

@@ -1,39 +1,45 @@
 //! A tenant: the part of a worker that runs the trials of one namespace (decision 0087).
 //!
 //! It has its own directory, supervisor, threads and caches, and knows nothing of other tenants.
+//! Its state belongs to one thread, which has its rights and may block on whatever a step controls.
 
-use std::collections::BTreeMap;
-use std::io;
-use std::ops::{Deref, DerefMut};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
-use dagmar_common::lease::{LeaseState, Outcome, StartTrial, TenantId};
-use dagmar_supervisor::protocol::ExitCause;
-use dagmar_worker_core::{AgentInput, RecoveredLease, RecoveredState, StopCause};
+use dagmar_common::lease::{Outcome, StartTrial, TenantId};
+use dagmar_worker_core::{AgentInput, StopCause};
 use rustix::io::Errno;
+use tracing::{error, warn};
 
 use super::DriverOutput;
 use super::cpu_weight::CpuWeight;
+use super::mailbox::{Exit, Mailbox, Report, Request, TenantError};
+use super::recovery::Recovery;
+use super::room::Holdings;
 use crate::container::Broker;
 use crate::eviction::Eviction;
+use crate::executor::gpus::GpuClaims;
 use crate::executor::process::{Admitted, ExecutorConfig, TrialRunner};
 use crate::executor::residents::{Assignment, Residents};
 use crate::executor::{TrialReport, spawn_failure_outcome};
 use crate::logs::segments::LogStore;
-use crate::run_as::{Entered, StepRights};
+use crate::run_as::StepRights;
 use crate::stages::{
     ExecutorLink, StagedTrial, Stages, ended_trial, error_text, is_staging_failure,
 };
-use crate::trial_records::{OpenTrial, RecordedTrial};
+use crate::task::homes::HOME_IDLE_TIME;
 
 /// The delay before restarting a supervisor that exited during startup.
 const RESTART_DELAY: Duration = Duration::from_millis(250);
 const NO_SUPERVISOR: &str =
     "the supervisor process exits on startup; check the process limit (`ulimit -u`)";
+/// That of a main thread, for values and directories that are deeply nested.
+const STACK_BYTES: usize = 8 << 20;
 
 /// What all tenants share.
 #[derive(Clone)]
@@ -41,7 +47,17 @@ pub(super) struct Host {
     pub cpu_millis: u32,
     pub resources: Vec<(String, u64)>,
     pub logs: Arc<LogStore>,
+    pub gpus: GpuClaims,
+    pub eviction: Option<Arc<Eviction>>,
+    pub letters: Sender<Letter>,
+    /// Makes the driver read its letters.
     pub wake: Arc<dyn Fn() + Send + Sync>,
+}
+
+/// Reports that the driver reads together.
+pub(super) struct Letter {
+    pub tenant: TenantId,
+    pub reports: Vec<Report>,
 }
 
 /// A tenant that has not started yet.
@@ -52,44 +68,49 @@ pub struct TenantParts {
     pub broker: Option<Broker>,
 }
 
-/// Hands out its state only to a thread that has entered its rights.
-pub(super) struct Tenant {
-    rights: Arc<StepRights>,
-    state: TenantState,
-    _broker: Option<Broker>,
-}
-
-/// A reference to the state of a tenant, whose rights this thread has meanwhile.
-pub(super) struct TenantGuard<R> {
-    state: R,
-    _entered: Entered,
-}
-
-pub(super) struct TenantState {
+struct Tenant {
+    id: TenantId,
     host: Host,
+    mailbox: Arc<Mailbox>,
     config: ExecutorConfig,
-    pub runner: TrialRunner,
-    pub stages: Stages,
-    /// Reports from the supervisor's listener; `wake` announces each.
-    reports: Receiver<Vec<TrialReport>>,
+    runner: TrialRunner,
+    stages: Stages,
+    _broker: Option<Broker>,
+    /// Reports from the supervisor's listener.
+    trial_reports: Receiver<Vec<TrialReport>>,
     report_sender: ReportSender,
+    needs_supervisor: bool,
+    /// Events for the agent, which the stages have yet to see.
     inputs: Vec<AgentInput>,
     requests: ExecutorRequests,
-    /// Trials that wait until these pools of other tenants have freed their resources.
-    deferred: Vec<(Vec<u64>, Admitted)>,
+    /// Trials that wait until other tenants have freed their resources.
+    deferred: BTreeMap<Fence, Admitted>,
+    /// Trials that the supervisor was asked to stop, until they are forgotten.
+    stopping: BTreeSet<Fence>,
     cpu_weight: Option<CpuWeight>,
     /// Why it cannot start trials.
-    pub fault: Option<String>,
+    fault: Option<String>,
+    has_eviction_failed: bool,
+    outbox: Vec<Report>,
+    reported: Reported,
 }
 
-/// The channel from the listener thread to the driver.
+/// What the driver was told last.
+#[derive(Default)]
+struct Reported {
+    holdings: Option<Holdings>,
+    fault: Option<String>,
+    publish_stall: Option<String>,
+}
+
+/// The channel from the listener thread to the tenant.
 #[derive(Clone)]
 struct ReportSender {
     reports: Sender<Vec<TrialReport>>,
-    wake: Arc<dyn Fn() + Send + Sync>,
+    mailbox: Arc<Mailbox>,
 }
 
-/// The requests of one tick to the executor, in batches.
+/// The requests of one turn to the executor, in batches.
 #[derive(Default)]
 struct ExecutorRequests {
     starts: Vec<StartTrial>,
@@ -97,104 +118,226 @@ struct ExecutorRequests {
     kills: Vec<Fence>,
 }
 
+/// Starts the thread of a tenant, which begins by calling `prepare`.
+pub(super) fn spawn(
+    id: TenantId,
+    host: Host,
+    prepare: impl FnOnce() -> Result<TenantParts, Error> + Send + 'static,
+) -> io::Result<Arc<Mailbox>> {
+    let mailbox = Arc::new(Mailbox::default());
+    let own_mailbox = mailbox.clone();
+    let work = move || {
+        let result = prepare().map_err(TenantError::Prepare).and_then(|parts| {
+            let _entered = parts.rights.enter();
+            let tenant = Tenant::start(id.clone(), parts, host.clone(), own_mailbox);
+            tenant.and_then(Tenant::serve).map_err(TenantError::Start)
+        });
+        host.report(id, vec![result.map_or_else(Report::Failed, |()| Report::Exited)]);
+    };
+    thread::Builder::new().name("tenant".to_owned()).stack_size(STACK_BYTES).spawn(work)?;
+    Ok(mailbox)
+}
+
+impl Host {
+    pub fn report(&self, tenant: TenantId, reports: Vec<Report>) {
+        // Sending fails only after the driver was dropped; the reports are then of no use.
+        if self.letters.send(Letter { tenant, reports }).is_ok() {
+            (self.wake)();
+        }
+    }
+}
+
 impl Tenant {
     /// Adopts what an earlier daemon left running.
-    pub fn start(parts: TenantParts, host: Host) -> io::Result<Tenant> {
-        let TenantParts { rights, mut config, stages, broker } = parts;
-        let _entered = rights.enter();
+    fn start(
+        id: TenantId,
+        parts: TenantParts,
+        host: Host,
+        mailbox: Arc<Mailbox>,
+    ) -> io::Result<Tenant> {
+        let TenantParts { mut config, mut stages, broker, .. } = parts;
         config.secret_caches = stages.secret_caches();
         config.read_large_value = stages.large_value_reader();
         config.attempts = Some(stages.attempts());
+        config.gpu_claims = host.gpus.of_tenant(&id);
         let residents = Residents::new(host.cpu_millis, host.resources.clone());
         config.residents = Arc::new(Mutex::new(residents));
         stages.set_environment(config.secret_variables());
-        let (sender, reports) = unbounded();
-        let report_sender = ReportSender { reports: sender, wake: host.wake.clone() };
-        let (logs, listener) = (host.logs.clone(), report_sender.clone().listener());
-        let runner =
+        let bell = mailbox.clone();
+        stages.set_wake(move || bell.ring());
+
+        let (sender, trial_reports) = unbounded();
+        let report_sender = ReportSender { reports: sender, mailbox: mailbox.clone() };
+        let listener = report_sender.clone().listener();
+        let logs = host.logs.clone();
+        let mut runner =
             TrialRunner::adopt_or_start(logs, &config, host.cpu_millis, &stages, listener)?;
+        mailbox.set_supervisor(runner.supervisor.process());
         stages.link_executor(ExecutorLink {
             inherited: config.inherited_variables(),
             logs: Some(host.logs.clone()),
             has_terminal: config.terminal.is_some(),
             shared_python: config.shared_python.clone(),
         });
-        let (inputs, requests, deferred, fault) = Default::default();
-        let cpu_weight = config.limits.as_ref().and_then(|it| CpuWeight::of(it.cgroups.as_ref()?));
-        let state = TenantState {
+        // Only now are the adopted attempts known.
+        if let Some(broker) = &broker {
+            broker.serve(stages.attempts(), config.limits.clone().unwrap_or_default())?;
+        }
+
+        let recovery = Recovery::take_from(&mut runner, &id);
+        let cgroups = config.limits.as_ref().and_then(|limits| limits.cgroups.as_ref());
+        let mut cpu_weight = cgroups.and_then(CpuWeight::of);
+        if let Some(weight) = &mut cpu_weight {
+            for (fence, task) in &recovery.tasks {
+                weight.add(*fence, task.resources.cpu_millis);
+            }
+        }
+
+        Ok(Tenant {
+            id,
             host,
+            mailbox,
             config,
             runner,
             stages,
-            reports,
+            _broker: broker,
+            trial_reports,
             report_sender,
-            inputs,
-            requests,
-            deferred,
+            needs_supervisor: false,
+            inputs: Vec::new(),
+            requests: ExecutorRequests::default(),
+            deferred: BTreeMap::new(),
+            stopping: BTreeSet::new(),
             cpu_weight,
-            fault,
+            fault: None,
+            has_eviction_failed: false,
+            outbox: vec![Report::Started(recovery)],
+            reported: Reported::default(),
+        })
+    }
+
+    /// Takes turns until the driver asks for the end.
+    fn serve(mut self) -> io::Result<()> {
+        self.report();
+        let mut next_chores = Instant::now();
+        let exit = loop {
+            if Instant::now() >= next_chores {
+                next_chores = self.host.logs.flush_if_due(Instant::now());
+                self.runner.sample_oom_kills();
+                self.expire_homes(HOME_IDLE_TIME);
+            }
+            if let Some(exit) = self.turn()? {
+                break exit;
+            }
+            if self.inputs.is_empty() {
+                self.mailbox.wait(next_chores);
+            }
         };
-        Ok(Tenant { rights, state, _broker: broker })
-    }
 
-    pub fn enter(&self) -> TenantGuard<&TenantState> {
-        TenantGuard { state: &self.state, _entered: self.rights.enter() }
-    }
-
-    pub fn enter_mut(&mut self) -> TenantGuard<&mut TenantState> {
-        TenantGuard { state: &mut self.state, _entered: self.rights.enter() }
-    }
-
-    /// Leaves everything that runs to the next daemon.
-    pub fn detach(self) {
-        let _entered = self.rights.enter();
-        self.state.stages.detach();
-        self.state.runner.detach();
-    }
-}
-
-impl<R: Deref> Deref for TenantGuard<R> {
-    type Target = R::Target;
-
-    fn deref(&self) -> &R::Target {
-        &self.state
-    }
-}
-
-impl<R: DerefMut> DerefMut for TenantGuard<R> {
-    fn deref_mut(&mut self) -> &mut R::Target {
-        &mut self.state
-    }
-}
-
-impl TenantState {
-    /// Takes the leases of an earlier daemon. If it has crashed, they are also added to `crashed`.
-    pub fn recover(
-        &mut self,
-        id: &TenantId,
-        crashed: &mut BTreeMap<Fence, LeaseState>,
-    ) -> Vec<RecoveredLease> {
-        let (leftovers, adopted) = (self.runner.take_leftovers(), self.runner.take_adopted());
-        if self.runner.follows_crash() {
-            crashed.extend(leftovers.iter().filter_map(state_at_crash));
+        match exit {
+            Exit::Detach => {
+                self.stages.detach();
+                self.runner.detach();
+            }
+            Exit::ShutDown => self.runner.shut_down(),
+            Exit::Disconnect => {}
         }
-        let recover =
-            |(fence, open)| recovered_lease(fence, id.clone(), open, adopted.get(&fence).copied());
-        let leases: Vec<RecoveredLease> = leftovers.into_iter().map(recover).collect();
-        if let Some(weight) = &mut self.cpu_weight {
-            let running =
-                leases.iter().filter(|it| matches!(it.state, RecoveredState::Running { .. }));
-            running.for_each(|lease| weight.add(lease.fence, lease.cpu_millis));
-        }
-        leases
+        Ok(())
     }
 
-    pub fn evict_caches(&mut self, bytes: u64, is_idle: bool) -> Result<(), Error> {
+    fn turn(&mut self) -> io::Result<Option<Exit>> {
+        // Outcomes leave first, so that the leader works on them meanwhile.
+        self.drain_trial_reports()?;
+        self.drain_staged();
+        self.settle_inputs()?;
+        self.report();
+
+        // A lost tenant finds its stops here, before it starts anything.
+        let mut exit = None;
+        for request in self.mailbox.take() {
+            exit = self.handle(request)?.or(exit);
+        }
+        self.dispatch();
+        self.report();
+        Ok(exit)
+    }
+
+    fn handle(&mut self, request: Request) -> io::Result<Option<Exit>> {
+        match request {
+            Request::Run { start, needs_room } => self.run(start, needs_room)?,
+            Request::Proceed(fence) => {
+                if let Some(admitted) = self.deferred.remove(&fence) {
+                    self.begin_admitted(admitted)?;
+                }
+            }
+            Request::Stop { fence, reason } => self.stop(fence, reason),
+            Request::Recall(fences) => self.recall(&fences),
+            Request::Forget(fences) => {
+                for fence in &fences {
+                    self.stopping.remove(fence);
+                }
+                self.runner.acknowledge(&fences);
+            }
+            Request::ExclusiveDeadline(at) => self.runner.set_deadline(at),
+            Request::ReleaseResidents(function) => {
+                self.runner.release_residents(function.run, &function.path);
+            }
+            Request::ShrinkIdle { resource, amount_max } => {
+                self.runner.shrink_idle(&resource, amount_max);
+                // The driver waits for an answer, also if nothing has changed.
+                self.reported.holdings = None;
+            }
+            Request::ResizeCaches(bytes_max) => self.stages.resize_caches(bytes_max)?,
+            Request::EvictCaches { bytes, is_idle } => self.evict_caches(bytes, is_idle),
+            Request::Purge { blobs, is_idle, reply } => {
+                let is_purged = self.purge(&blobs, is_idle).unwrap_or_else(|error| {
+                    warn!("cannot delete the files of removed runs: {error}; retrying");
+                    false
+                });
+                // Whoever has stopped waiting asks again.
+                let _ = reply.send(is_purged);
+            }
+            Request::ListFiles(reply) => drop(reply.send(self.runner.trial_files())),
+            Request::KillDiskCulprit(culprit) => self.runner.kill_disk_culprit(&culprit),
+            Request::Exit(exit) => return Ok(Some(exit)),
+        }
+        Ok(None)
+    }
+
+    /// Sends the driver what is new. Holdings travel with the ends and starts that changed them.
+    fn report(&mut self) {
+        let holdings =
+            Holdings { idle: self.runner.idle_amounts(), exiting: self.runner.exiting_pools() };
+        if self.reported.holdings.as_ref() != Some(&holdings) {
+            self.reported.holdings = Some(holdings.clone());
+            self.outbox.push(Report::Holdings(holdings));
+        }
+        if self.reported.fault != self.fault {
+            self.reported.fault.clone_from(&self.fault);
+            self.outbox.push(Report::Fault(self.fault.clone()));
+        }
+        let publish_stall = self.stages.publish_stall_reason();
+        if self.reported.publish_stall != publish_stall {
+            self.reported.publish_stall.clone_from(&publish_stall);
+            self.outbox.push(Report::PublishStall(publish_stall));
+        }
+
+        if !self.outbox.is_empty() {
+            self.host.report(self.id.clone(), std::mem::take(&mut self.outbox));
+        }
+    }
+
+    fn evict_caches(&mut self, bytes: u64, is_idle: bool) {
         self.expire_homes(Duration::ZERO);
-        self.stages.evict_caches(bytes, is_idle)
+        let evicted = self.stages.evict_caches(bytes, is_idle);
+        let had_failed = std::mem::replace(&mut self.has_eviction_failed, evicted.is_err());
+        if !had_failed && let Err(error) = evicted {
+            warn!("{error}");
+        }
+        self.outbox.push(Report::CachesEvicted);
     }
 
-    pub fn purge(&mut self, blobs: &[Digest], is_idle: bool) -> Result<bool, Error> {
+    fn purge(&mut self, blobs: &[Digest], is_idle: bool) -> Result<bool, Error> {
         if is_idle {
             self.expire_homes(Duration::ZERO);
         }
@@ -203,47 +346,43 @@ impl TenantState {
         self.stages.purge(blobs, is_idle)
     }
 
-    pub fn expire_homes(&mut self, idle_time: Duration) {
-        for home in self.config.homes.iter().flat_map(|it| it.expire(Instant::now(), idle_time)) {
+    fn expire_homes(&mut self, idle_time: Duration) {
+        let Some(homes) = &self.config.homes else { return };
+        for home in homes.expire(Instant::now(), idle_time) {
             if let Err(error) = self.stages.remove_later(home) {
-                tracing::warn!("cannot remove the home directory of a run: {error}");
+                warn!("cannot remove the home directory of a run: {error}");
             }
         }
     }
 
-    /// Processes all events since the last tick, and appends those for the agent to `inputs`.
-    pub fn poll(
-        &mut self,
-        eviction: Option<&Eviction>,
-        inputs: &mut Vec<AgentInput>,
-        out: &mut Vec<DriverOutput>,
-    ) -> io::Result<()> {
-        self.drain_reports(eviction, out)?;
-        self.drain_staged(out);
-        for input in &mut self.inputs {
+    /// Releases what the ended trials have used, and passes the inputs on to the agent.
+    fn settle_inputs(&mut self) -> io::Result<()> {
+        let mut inputs = std::mem::take(&mut self.inputs);
+        for input in &mut inputs {
             if let AgentInput::ProcessEnded(Outcome { fence, status, .. }) = input
-                && eviction.is_some_and(|eviction| eviction.caused(status))
+                && self.host.eviction.as_ref().is_some_and(|eviction| eviction.caused(status))
             {
                 *input = AgentInput::ProcessStopped { fence: *fence };
             }
+            if let Some(locks) = &mut self.stages.locks {
+                locks.observe(input);
+            }
+            self.stages.observe(input)?;
         }
-        if let Some(locks) = &mut self.stages.locks {
-            self.inputs.iter().for_each(|input| locks.observe(input));
+        for fence in inputs.iter().filter_map(ended_trial) {
+            self.runner.release_outputs(fence);
+            if let Some(assignment) = self.runner.end_resident_trial(fence, &self.stages) {
+                self.begin_in_resident(assignment)?;
+            }
         }
-        self.inputs.iter_mut().try_for_each(|input| self.stages.observe(input))?;
-        let ended = self.inputs.iter().filter_map(ended_trial);
-        let next = ended.filter_map(|fence| self.runner.end_resident_trial(fence, &self.stages));
-        for assignment in next.collect::<Vec<_>>() {
-            self.begin_in_resident(assignment)?;
-        }
-        self.update_cpu_weight();
-        inputs.append(&mut self.inputs);
+        self.update_cpu_weight(&inputs);
+        self.outbox.extend(inputs.into_iter().map(Report::Agent));
         Ok(())
     }
 
-    fn update_cpu_weight(&mut self) {
+    fn update_cpu_weight(&mut self, inputs: &[AgentInput]) {
         let Some(weight) = &mut self.cpu_weight else { return };
-        for input in &self.inputs {
+        for input in inputs {
             if let AgentInput::ProcessStarted { fence, .. } = *input
                 && let Some(task) = self.runner.running_task(fence)
             {
@@ -255,17 +394,19 @@ impl TenantState {
         weight.apply();
     }
 
-    /// Decides which process serves a trial. None if it waits for a resident one.
-    pub fn admit(&self, start: StartTrial) -> Option<Admitted> {
-        self.runner.admit(start, &self.stages)
+    fn run(&mut self, start: StartTrial, needs_room: bool) -> io::Result<()> {
+        let fence = start.fence;
+        // Without one, it waits for a resident process.
+        let Some(admitted) = self.runner.admit(start, &self.stages) else { return Ok(()) };
+        if !needs_room {
+            return self.begin_admitted(admitted);
+        }
+        self.deferred.insert(fence, admitted);
+        self.outbox.push(Report::AwaitsRoom(fence));
+        Ok(())
     }
 
-    /// Prepares and starts a trial once the `awaited` pools of other tenants are gone.
-    pub fn begin_after(&mut self, awaited: Vec<u64>, admitted: Admitted) -> io::Result<()> {
-        if !awaited.is_empty() {
-            self.deferred.push((awaited, admitted));
-            return Ok(());
-        }
+    fn begin_admitted(&mut self, admitted: Admitted) -> io::Result<()> {
         match admitted {
             Admitted::Fresh(start) => self.begin(start),
             Admitted::Resident(assignment) => self.begin_in_resident(assignment),
@@ -288,7 +429,7 @@ impl TenantState {
         Ok(())
     }
 
-    pub fn recall(&mut self, fences: &[Fence]) {
+    fn recall(&mut self, fences: &[Fence]) {
         for &fence in fences {
             if self.withdraw(fence) {
                 self.inputs.push(AgentInput::ProcessNotStarted { fence });
@@ -300,55 +441,84 @@ impl TenantState {
         self.runner.recall(fences);
     }
 
-    pub fn stop(&mut self, fence: Fence, reason: StopCause) {
+    fn stop(&mut self, fence: Fence, reason: StopCause) {
         if self.withdraw(fence) {
             return self.inputs.push(AgentInput::ProcessNotStarted { fence });
         }
-        match (self.stages.abandon(fence), reason) {
-            (Some(input), _) => self.inputs.push(input),
-            (None, StopCause::Cancelled) => self.requests.cancels.push(fence),
-            (None, StopCause::NotLeased) => self.requests.kills.push(fence),
+        if let Some(input) = self.stages.abandon(fence) {
+            return self.inputs.push(input);
+        }
+        self.stopping.insert(fence);
+        match reason {
+            StopCause::Cancelled => self.requests.cancels.push(fence),
+            StopCause::NotLeased => self.requests.kills.push(fence),
         }
     }
 
-    /// Removes a trial that waits for a resident process to be free or gone; false if it does not.
+    /// Removes a trial that is in no stage and not at the supervisor; false if it is.
     fn withdraw(&mut self, fence: Fence) -> bool {
-        let mut deferred = self.deferred.extract_if(.., |(_, it)| it.start().fence == fence);
-        deferred.next().is_some() || self.runner.withdraw(fence)
+        let starts = &mut self.requests.starts;
+        if let Some(index) = starts.iter().position(|start| start.fence == fence) {
+            starts.remove(index);
+            self.runner.discard_workspace(fence);
+            return true;
+        }
+        self.deferred.remove(&fence).is_some() || self.runner.withdraw(fence)
     }
 
     /// Takes the listener's reports. If the supervisor died, a new one is started.
-    fn drain_reports(
-        &mut self,
-        eviction: Option<&Eviction>,
-        out: &mut Vec<DriverOutput>,
-    ) -> io::Result<()> {
-        while let Ok(mut reports) = self.reports.try_recv() {
-            if let Some(eviction) = eviction {
+    fn drain_trial_reports(&mut self) -> io::Result<()> {
+        while let Ok(mut reports) = self.trial_reports.try_recv() {
+            if let Some(eviction) = &self.host.eviction {
                 eviction.invalidate_successes(&mut reports, &self.runner.supervisor);
             }
             if reports.iter().any(|report| !matches!(report, TrialReport::Started(_))) {
                 self.stages.note_process_end();
             }
             for report in reports {
-                if let TrialReport::NeedsPublishing(outcome) = report {
-                    self.publish(outcome)?;
-                    continue;
+                match report {
+                    TrialReport::NeedsPublishing(outcome) => self.publish(outcome)?,
+                    TrialReport::SupervisorLost { was_ready } => self.on_supervisor_lost(was_ready),
+                    report => self.inputs.extend(to_agent_input(report)),
                 }
-                if let TrialReport::SupervisorLost { was_ready } = report {
-                    if was_ready {
-                        tracing::error!("the supervisor died; returning its steps to the queue");
-                        out.push(DriverOutput::SupervisorLost);
-                    } else {
-                        self.fault = Some(NO_SUPERVISOR.to_owned());
-                        std::thread::sleep(RESTART_DELAY);
-                    }
-                    let (logs, listener) =
-                        (self.runner.logs().clone(), self.report_sender.clone().listener());
-                    self.runner =
-                        TrialRunner::with_logs(logs, &self.config, self.host.cpu_millis, listener)?;
+            }
+        }
+        if self.needs_supervisor {
+            self.replace_supervisor()?;
+        }
+        Ok(())
+    }
+
+    fn on_supervisor_lost(&mut self, was_ready: bool) {
+        self.needs_supervisor = true;
+        if was_ready {
+            error!("the supervisor died; returning its steps to the queue");
+            self.outbox.push(Report::Owner(DriverOutput::SupervisorLost));
+        } else {
+            self.fault = Some(NO_SUPERVISOR.to_owned());
+            thread::sleep(RESTART_DELAY);
+        }
+    }
+
+    /// Steps can use up the processes of their user or the disk, which must not end the worker.
+    /// Until a later turn succeeds, the old runner returns all trials.
+    fn replace_supervisor(&mut self) -> io::Result<()> {
+        use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull, WouldBlock};
+
+        let listener = self.report_sender.clone().listener();
+        let logs = self.host.logs.clone();
+        match TrialRunner::with_logs(logs, &self.config, self.host.cpu_millis, listener) {
+            Ok(runner) => {
+                self.mailbox.set_supervisor(runner.supervisor.process());
+                self.runner = runner;
+                self.needs_supervisor = false;
+            }
+            Err(error) => {
+                if !matches!(error.kind(), WouldBlock | OutOfMemory | StorageFull | QuotaExceeded) {
+                    return Err(error);
                 }
-                self.inputs.extend(to_agent_input(report));
+                self.fault = Some(format!("cannot start the supervisor process: {error}"));
+                thread::sleep(RESTART_DELAY);
             }
         }
         Ok(())
@@ -363,12 +533,18 @@ impl TenantState {
         if let Some(workspace) = &mut ended.workspace {
             workspace.is_reusable = !self.runner.supervisor.may_have_orphans();
         }
-        self.stages.publish(outcome, ended)
+        let fence = outcome.fence;
+        self.stages.publish(outcome, ended)?;
+        // Its process ended before the stop arrived, which must not wait for the store.
+        if self.stopping.contains(&fence) {
+            self.inputs.extend(self.stages.abandon(fence));
+        }
+        Ok(())
     }
 
     /// Starts the trials that are prepared, and returns those that this host cannot prepare at
     /// the moment.
-    fn drain_staged(&mut self, out: &mut Vec<DriverOutput>) {
+    fn drain_staged(&mut self) {
         while let Some(staged) = self.stages.poll() {
             match staged {
                 StagedTrial::Published(outcome, ended) => {
@@ -388,7 +564,8 @@ impl TenantState {
                     if is_staging_failure(&error) {
                         let reason = error_text("cannot fetch input files", &error);
                         let reason = reason.replace('\n', "; ");
-                        out.push(DriverOutput::StagingFailed(reason.clone()));
+                        let output = DriverOutput::StagingFailed(reason.clone());
+                        self.outbox.push(Report::Owner(output));
                         self.inputs.push(AgentInput::StagingFailed { fence, reason });
                         continue;
                     }
@@ -400,20 +577,12 @@ impl TenantState {
         }
     }
 
-    pub fn has_requests(&self) -> bool {
-        let ExecutorRequests { starts, cancels, kills } = &self.requests;
-        starts.len() + cancels.len() + kills.len() + self.deferred.len() + self.inputs.len() > 0
-    }
-
-    /// `exiting` are the pools of other tenants that still hold their resources.
-    pub fn dispatch_requests(&mut self, exiting: &[u64]) -> io::Result<()> {
-        for (mut awaited, admitted) in std::mem::take(&mut self.deferred) {
-            awaited.retain(|pool| exiting.contains(pool));
-            self.begin_after(awaited, admitted)?;
-        }
+    fn dispatch(&mut self) {
         let ExecutorRequests { starts, cancels, kills } = &mut self.requests;
         if !starts.is_empty() {
-            self.fault = None;
+            if !self.needs_supervisor {
+                self.fault = None;
+            }
             for report in self.runner.run(starts) {
                 if let TrialReport::StagingFailed { reason, .. } = &report {
                     self.fault = Some(reason.clone());
@@ -430,57 +599,18 @@ impl TenantState {
             self.runner.kill(kills);
             kills.clear();
         }
-        if !self.inputs.is_empty() {
-            (self.report_sender.wake)();
-        }
-        Ok(())
     }
 }
 
 impl ReportSender {
     fn listener(self) -> impl FnMut(Vec<TrialReport>) + Send + 'static {
         move |reports| {
-            // Sending fails only after the driver was dropped; the reports are then of no use.
+            // Sending fails only after the tenant has ended; the reports are then of no use.
             if self.reports.send(reports).is_ok() {
-                (self.wake)();
+                self.mailbox.ring();
             }
         }
     }
-}
-
-/// How far a trial without an outcome had come when its worker crashed.
-fn state_at_crash((fence, open): (&Fence, &OpenTrial)) -> Option<(Fence, LeaseState)> {
-    let state = if open.process.is_some() { LeaseState::Running } else { LeaseState::Queued };
-    open.outcome.is_none().then_some((*fence, state))
-}
-
-/// The state of a trial that an earlier daemon left. Its processes were swept unless it was
-/// adopted.
-fn recovered_lease(
-    fence: Fence,
-    tenant: TenantId,
-    open: OpenTrial,
-    adopted: Option<ExitCause>,
-) -> RecoveredLease {
-    let RecordedTrial { run, path, cpu_millis } = open.trial;
-    let state = match (open.outcome, adopted) {
-        (Some(outcome), _) => RecoveredState::Finished(outcome),
-        (None, Some(cause)) => RecoveredState::Running {
-            stopping: match cause {
-                ExitCause::Stopped => Some(StopCause::Cancelled),
-                ExitCause::Killed => Some(StopCause::NotLeased),
-                ExitCause::Natural
-                | ExitCause::TimeLimit
-                | ExitCause::LoadTimeLimit
-                | ExitCause::MemoryLimit
-                | ExitCause::ProcessLimit
-                | ExitCause::Shutdown
-                | ExitCause::Deadline => None,
-            },
-        },
-        (None, None) => RecoveredState::Gone { started: true },
-    };
-    RecoveredLease { fence, tenant, run, path, cpu_millis, state }
 }
 
 fn to_agent_input(report: TrialReport) -> Option<AgentInput> {
@@ -498,7 +628,7 @@ fn to_agent_input(report: TrialReport) -> Option<AgentInput> {
         TrialReport::StagingFailed { fence, reason } => {
             Some(AgentInput::StagingFailed { fence, reason })
         }
-        // The driver handles these itself.
+        // The tenant handles these itself.
         TrialReport::NeedsPublishing(_) | TrialReport::SupervisorLost { .. } => None,
     }
 }

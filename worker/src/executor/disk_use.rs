@@ -5,8 +5,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
-use std::{fs, io};
+use std::time::{Duration, Instant};
+use std::{fs, io, iter};
 
+use crossbeam_channel::Receiver;
 use dagmar_common::ids::Fence;
 use dagmar_common::record::display::{format_bytes, format_count};
 use dagmar_common::time::WallTime;
@@ -18,6 +20,8 @@ use crate::run_as::{self, StepRights};
 
 /// File times come from a clock that lags by up to one timer tick.
 const FILE_CLOCK_LAG_US: i64 = 10_000;
+/// How long a search waits for the tenants to list their trials.
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The directories of one trial.
 #[derive(Clone)]
@@ -30,7 +34,7 @@ pub(crate) struct TrialFiles {
 
 /// The trial that has filled a disk, and its error message.
 pub struct DiskCulprit {
-    pub(super) fence: Fence,
+    pub(crate) fence: Fence,
     pub(super) message: String,
 }
 
@@ -48,9 +52,12 @@ pub fn measure(directory: &Path) -> Option<FileSystemStats> {
 pub(crate) fn start_search(
     directory: PathBuf,
     min_free_bytes: Option<u64>,
-    trials: Vec<(Fence, TrialFiles)>,
+    lists: Receiver<Vec<(Fence, TrialFiles)>>,
 ) -> io::Result<JoinHandle<Option<DiskCulprit>>> {
     thread::Builder::new().name("disk-use".to_owned()).spawn(move || {
+        let deadline = Instant::now() + LIST_TIMEOUT;
+        let lists = iter::from_fn(|| lists.recv_deadline(deadline).ok());
+        let trials: Vec<(Fence, TrialFiles)> = lists.flatten().collect();
         let files = trials.iter().map(|(_, files)| files);
         let (index, message) = find_culprit(&directory, min_free_bytes, files)?;
         Some(DiskCulprit { fence: trials[index].0, message })

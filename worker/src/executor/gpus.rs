@@ -1,11 +1,13 @@
 //! The GPUs of this worker: each belongs to one trial or one resident process at a time.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 
 use dagmar_common::graph::{GPUS, Task, amount_of};
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::StartTrial;
+use dagmar_common::lease::{StartTrial, TenantId};
 use dagmar_supervisor::packed::PackedStrings;
+use dagmar_supervisor::sync::lock;
 
 use crate::resources::VISIBLE_GPUS;
 
@@ -18,38 +20,65 @@ pub struct GpuOffer {
     pub default_visible: Option<String>,
 }
 
+/// One tenant's entry in the table of who holds which GPUs, which all tenants of a worker share.
+#[derive(Clone, Debug, Default)]
+pub struct GpuClaims {
+    table: Arc<Mutex<BTreeMap<TenantId, Vec<String>>>>,
+    tenant: TenantId,
+}
+
+impl GpuClaims {
+    pub fn of_tenant(&self, tenant: &TenantId) -> GpuClaims {
+        GpuClaims { table: self.table.clone(), tenant: tenant.clone() }
+    }
+
+    pub fn set(&self, names: Vec<String>) {
+        lock(&self.table).insert(self.tenant.clone(), names);
+    }
+
+    /// Adds `count` of the `offered` GPUs that nobody holds; None if there are too few.
+    fn claim(&self, offered: &[String], count: usize) -> Option<Vec<String>> {
+        let mut table = lock(&self.table);
+        let is_free = |name: &&String| !table.values().flatten().any(|held| held == *name);
+        let names: Vec<String> = offered.iter().filter(is_free).take(count).cloned().collect();
+        if names.len() < count {
+            return None;
+        }
+        table.entry(self.tenant.clone()).or_default().extend(names.iter().cloned());
+        Some(names)
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct GpuAllocator {
     offered: GpuOffer,
     holders: BTreeMap<Fence, Vec<String>>,
     /// The GPUs that resident processes keep between their trials, by pool.
     pools: BTreeMap<u64, Vec<String>>,
-    /// The GPUs that other tenants hold.
-    pub excluded: Vec<String>,
+    claims: GpuClaims,
 }
 
 impl GpuAllocator {
-    pub fn new(offered: GpuOffer) -> Self {
-        GpuAllocator { offered, ..GpuAllocator::default() }
+    pub fn new(offered: GpuOffer, claims: GpuClaims) -> Self {
+        GpuAllocator { offered, claims, ..GpuAllocator::default() }
     }
 
     /// Allocates the GPUs that a task requests. Returns false if too few are free: a stopping
     /// process may hold one slightly longer than its lease.
     pub fn allocate(&mut self, fence: Fence, task: &Task) -> bool {
         let count = usize::try_from(amount_of(&task.placement.amounts, GPUS)).unwrap_or(usize::MAX);
-        let held = || self.held().chain(&self.excluded);
-        let is_allocated = |name: &&String| held().any(|held| held == *name);
-        let free = self.offered.names.iter().filter(|name| !is_allocated(name));
-        let names: Vec<String> = free.take(count).cloned().collect();
-        let is_enough = names.len() == count;
-        if is_enough && count > 0 {
-            self.holders.insert(fence, names);
+        if count == 0 {
+            return true;
         }
-        is_enough
+        let Some(names) = self.claims.claim(&self.offered.names, count) else { return false };
+        self.holders.insert(fence, names);
+        true
     }
 
-    pub fn held(&self) -> impl Iterator<Item = &String> {
-        self.holders.values().chain(self.pools.values()).flatten()
+    /// Tells the other tenants what this one holds.
+    pub fn update_claims(&self) {
+        let held = self.holders.values().chain(self.pools.values()).flatten();
+        self.claims.set(held.cloned().collect());
     }
 
     /// The same for a trial in a resident process, whose trials all get the same GPUs.
@@ -66,7 +95,9 @@ impl GpuAllocator {
     }
 
     pub fn release_pool(&mut self, pool: u64) {
-        self.pools.remove(&pool);
+        if self.pools.remove(&pool).is_some() {
+            self.update_claims();
+        }
     }
 
     /// Records the GPUs of a trial that an earlier daemon started.
@@ -77,7 +108,9 @@ impl GpuAllocator {
     }
 
     pub fn release(&mut self, fence: Fence) {
-        self.holders.remove(&fence);
+        if self.holders.remove(&fence).is_some() {
+            self.update_claims();
+        }
     }
 
     pub fn allocated_to(&self, fence: Fence) -> &[String] {
@@ -111,7 +144,10 @@ mod tests {
     #[test]
     fn each_gpu_belongs_to_one_trial() {
         let names = ["0", "1", "2"].map(str::to_owned).to_vec();
-        let mut gpus = GpuAllocator::new(GpuOffer { names, default_visible: Some(String::new()) });
+        let mut gpus = GpuAllocator::new(
+            GpuOffer { names, default_visible: Some(String::new()) },
+            GpuClaims::default(),
+        );
         let allocate = |gpus: &mut GpuAllocator, fence, count| {
             let mut task = (*testing::start(fence, "true").task).clone();
             task.placement.amounts = vec![(GPUS.to_owned(), count)];

@@ -48,9 +48,17 @@ impl Listener {
         mut report: impl FnMut(Vec<TrialReport>) + Send + 'static,
     ) -> impl FnMut(SupervisorMessage<'_>) + Send + 'static {
         move |message| {
-            let reports = self.handle(message);
+            let mut reports = self.handle(message);
+            let is_full = self.shared.backlog.is_full();
+            if is_full {
+                // Only trials that were reported can make room.
+                reports.append(&mut self.handle(SupervisorMessage::EndOfBatch));
+            }
             if !reports.is_empty() {
                 report(reports);
+            }
+            if is_full {
+                self.shared.backlog.wait_for_room();
             }
         }
     }
@@ -226,6 +234,7 @@ impl Listener {
             let masks = running.masks.map(Box::new);
             let ended = EndedTrial { task, directory, output, workspace, masks };
             self.shared.trials().ended.insert(fence, ended);
+            self.shared.backlog.add(fence, outcome.bytes());
             TrialReport::NeedsPublishing(outcome)
         } else {
             TrialReport::Finished(outcome)

@@ -4,11 +4,12 @@
 //! delivers cancellation, and captures and masks the output. An [`Executor`] only decides which
 //! process that is, so these guarantees hold for all of them.
 
+mod backlog;
 mod command_line;
 pub(crate) mod disk_use;
 mod exit_recovery;
 pub mod gpus;
-mod journal;
+pub(crate) mod journal;
 mod listener;
 mod oom;
 pub(crate) mod plugin;
@@ -47,7 +48,7 @@ pub struct TaskLaunch<'a> {
 pub trait Executor {
     /// The program and arguments that are put in front of the command.
     ///
-    /// This is called on the agent's thread and must not block. Slow work belongs in the launcher,
+    /// This is called on the tenant's thread and must not block. Slow work belongs in the launcher,
     /// which forwards output, exit code and SIGTERM for as long as the command runs.
     fn launcher(&self, launch: TaskLaunch<'_>) -> Vec<String>;
 

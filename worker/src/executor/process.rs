@@ -31,6 +31,7 @@ use refusal::StartRefusal;
 use rustix::io::Errno;
 use tracing::{debug, warn};
 
+use super::backlog::BacklogGuard;
 use super::command_line::{CommandLine, command_line};
 use super::disk_use::{DiskCulprit, TrialFiles};
 use super::gpus::GpuAllocator;
@@ -55,6 +56,8 @@ use crate::{pool_locks, run_as};
 
 /// A running executor. When it is dropped, [`OnDisconnect`] decides about its processes.
 pub struct TrialRunner {
+    /// First, because dropping the supervisor waits for the listener.
+    _backlog: BacklogGuard,
     pub(crate) supervisor: SupervisorClient,
     shared: Arc<Shared>,
     directory: PackedStrings,
@@ -121,7 +124,7 @@ impl TrialRunner {
             environments: config.environments(&python, &mut hello),
             records: TrialRecords::create(&records_path, &mark, leftovers.open.clone())
                 .map_err(with_path(&records_path))?,
-            gpus: GpuAllocator::new(config.gpus.clone()),
+            gpus: GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone()),
             journal: Journal::create(&journal, BTreeMap::new()).map_err(with_path(&journal))?,
             unconfirmed: BTreeSet::new(),
             workspaces: HashMap::new(),
@@ -131,6 +134,8 @@ impl TrialRunner {
             pending_requests: RequestBatch::default(),
             supervisor_lost: false,
         };
+        // The processes that held GPUs are gone.
+        trials.gpus.update_claims();
         let shared = Shared::new(trials, logs, config.limits.clone());
         let mut listener = Listener::new(shared.clone());
         exit_recovery::recover(config, &starts, &mut leftovers.open, &shared, &mut listener);
@@ -164,6 +169,7 @@ impl TrialRunner {
         let python = config.install_python()?;
         shared.limits.iter().for_each(|limits| limits.share_with(&supervisor));
         Ok(TrialRunner {
+            _backlog: BacklogGuard(shared.backlog.clone()),
             supervisor,
             shared,
             directory,
@@ -222,9 +228,19 @@ impl TrialRunner {
         self.shared.trials().workspaces.insert(fence, workspace);
     }
 
+    /// Gives up the workspace of a trial that will not be run after all.
+    pub fn discard_workspace(&self, fence: Fence) {
+        self.shared.trials().workspaces.remove(&fence);
+    }
+
     /// Takes the trial of [`TrialReport::NeedsPublishing`], to store its files.
     pub fn take_ended(&self, fence: Fence) -> Option<EndedTrial> {
         self.shared.trials().ended.remove(&fence)
+    }
+
+    /// Notes that the outputs of a trial no longer wait to be published.
+    pub fn release_outputs(&self, fence: Fence) {
+        self.shared.backlog.remove(fence);
     }
 
     /// Records the outcome of a published trial before the agent sees it. Only then may the trial's
@@ -308,6 +324,12 @@ impl TrialRunner {
         let (roots, secret_cache) = ([project, &self.project], self.secret_caches.for_trial(start));
         let secrets = secrets::look_up(&start.task, &self.environment, &secret_cache, roots)
             .map_err(|reason| StartRefusal::permanent(fence, &reason, Errno::NOKEY))?;
+        if !self.secret_caches.has_room_for_masks(&secrets) {
+            return Err(StartRefusal::Returned(None));
+        }
+        let masks = self.secret_caches.masks(&secrets).map_err(|too_large| {
+            StartRefusal::permanent(fence, &too_large.to_string(), Errno::TOOBIG)
+        })?;
         if !self.allocate(trials, start) {
             return Err(StartRefusal::Returned(None));
         }
@@ -363,12 +385,12 @@ impl TrialRunner {
         }));
         trials.records.requested(fence, recorded_trial(start));
         let running = RunningTrial {
-            metrics: Arc::new(MetricFile::new(fence, &output, secrets.masks())),
+            metrics: Arc::new(MetricFile::new(fence, &output, masks.clone())),
             key,
             output,
             parameters: line.collects_exports.then(|| given_parameters(start, attempt.as_deref())),
             returns: start.task.returns.clone(),
-            masks: secrets.masks(),
+            masks,
             kinds: Arc::clone(&start.kinds),
             program: line.program,
             fork_step: fork.flatten(),
@@ -518,14 +540,14 @@ impl TrialRunner {
         self.send_all([Request::Deadline { at_us: deadline.0 }]);
     }
 
-    /// Writes the tasks' output so far to disk; called by a timer.
-    pub fn flush_logs(&self) {
-        self.shared.logs.flush();
+    /// Call it regularly, so that old kills are not blamed on a trial.
+    pub fn sample_oom_kills(&self) {
         self.shared.oom.sample(Instant::now());
     }
 
     /// Stops all tasks and the supervisor, and waits for their end.
     pub fn shut_down(&self) {
+        self.shared.backlog.close();
         self.supervisor.shut_down(Span(self.grace_us).as_std());
     }
 

@@ -5,7 +5,7 @@
 //! that holds resources or has a directory is a pool of its own, and takes one trial at a time. The
 //! other trials wait here for whichever is free first, so that none is stuck behind a slow one.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};
 use std::sync::Arc;
 
@@ -171,24 +171,32 @@ impl Residents {
         }
     }
 
-    /// How much of a resource the idle processes hold.
-    pub fn idle_amount(&self, resource: &str) -> u64 {
-        self.idle_holders(resource).map(|(_, amount)| amount).fold(0, u64::saturating_add)
+    /// The resources that the idle processes hold.
+    pub fn idle_amounts(&self) -> BTreeMap<String, u64> {
+        let mut amounts = BTreeMap::<String, u64>::new();
+        for group in self.groups.values() {
+            let idle_pools = group.pools.iter().filter(|pool| pool.trials == 0).count() as u64;
+            for (resource, amount) in &group.amounts {
+                let total = amounts.entry(resource.clone()).or_default();
+                *total = total.saturating_add(amount.saturating_mul(idle_pools));
+            }
+        }
+        amounts.retain(|_, amount| *amount > 0);
+        amounts
     }
 
     /// Releases the least recently used idle pool that holds a resource; false if there is none.
     pub fn release_oldest_holder(&mut self, resource: &str) -> bool {
-        let oldest = self.idle_holders(resource).map(|(pool, _)| pool.last_used).min();
+        let oldest = self.idle_holders(resource).map(|pool| pool.last_used).min();
         let Some(oldest) = oldest else { return false };
         self.release_idle(|_, _, pool| pool.last_used == oldest);
         true
     }
 
-    fn idle_holders(&self, resource: &str) -> impl Iterator<Item = (&Pool, u64)> {
+    fn idle_holders(&self, resource: &str) -> impl Iterator<Item = &Pool> {
         self.groups.values().flat_map(move |group| {
             let amount = amount_of(&group.amounts, resource);
-            let idle = group.pools.iter().filter(move |pool| amount > 0 && pool.trials == 0);
-            idle.map(move |pool| (pool, amount))
+            group.pools.iter().filter(move |pool| amount > 0 && pool.trials == 0)
         })
     }
 

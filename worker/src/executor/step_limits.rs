@@ -44,11 +44,18 @@ impl StepLimits {
         }
     }
 
+    /// Keeps the steps from using up the process IDs that other namespaces need.
+    pub fn cap_processes(&self) {
+        if let Some(Err(error)) = self.cgroups.as_ref().map(Cgroups::cap_processes) {
+            warn!("cannot limit the processes of a namespace: {error}");
+        }
+    }
+
     pub fn enforcement(&self) -> Enforcement {
         self.cgroups.as_ref().map_or(Enforcement::Watchdog, Cgroups::enforcement)
     }
 
-    pub(super) fn for_task(&self, task: &Task) -> Limits {
+    pub(crate) fn for_task(&self, task: &Task) -> Limits {
         // A plugin passes the request on to wherever the step runs.
         let is_here = task.environment.executor.is_none();
         let memory = amount_of(&task.placement.amounts, MEMORY);

@@ -17,6 +17,7 @@ use dagmar_supervisor::protocol::{Limits, Request, RequestBatch};
 use dagmar_supervisor::sync::lock;
 
 use super::StepLimits;
+use super::backlog::Backlog;
 use super::disk_use::TrialFiles;
 use super::gpus::GpuAllocator;
 use super::journal::{Journal, JournalEntry};
@@ -61,6 +62,7 @@ pub enum TrialReport {
 pub(super) struct Shared {
     trials: Mutex<Trials>,
     pub(super) logs: Arc<LogStore>,
+    pub(super) backlog: Arc<Backlog>,
     pub(super) oom: OomDetector,
     pub(super) limits: Option<StepLimits>,
 }
@@ -146,7 +148,8 @@ impl Shared {
         limits: Option<StepLimits>,
     ) -> Arc<Self> {
         let oom = OomDetector::detect(limits.as_ref().and_then(|limits| limits.cgroups.as_ref()));
-        let shared = Arc::new(Shared { trials: Mutex::new(trials), logs, oom, limits });
+        let backlog = Arc::default();
+        let shared = Arc::new(Shared { trials: Mutex::new(trials), logs, backlog, oom, limits });
         let (weak, logs) = (Arc::downgrade(&shared), shared.logs.clone());
         let work = run_as::inherit(move || follow_metrics(&weak, &logs));
         if let Err(error) = spawn_thread("metrics", work) {

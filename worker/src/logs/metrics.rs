@@ -6,6 +6,7 @@
 //! - a JSON object, such as `{"loss": 0.25, "step": 3}`;
 //! - [`MARK`] and a [`MetricRecord`], which the Python SDK writes.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::os::unix::fs::FileExt;
@@ -13,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use dagmar_common::graph::{Return, ReturnKind};
-use dagmar_common::ids::Fence;
+use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::lease::{OutputSource, OutputValue};
 use dagmar_common::limits::{METRIC_LINE_BYTES_MAX, METRIC_NAMES_MAX, METRICS_BYTES_MAX};
 use dagmar_common::output::{OutputId, OutputKind};
@@ -124,7 +125,7 @@ impl MetricFile {
             // The Python runtime records its own, with a name in lower case.
             let recorded = follower.summary.metrics.get(&name.to_lowercase());
             if let Some(OutputValue { value, .. }) = outputs.iter().find(|it| it.key == key)
-                && recorded.is_none_or(|last| last.json != value.raw_json())
+                && recorded.is_none_or(|last| last.json != retained(value.raw_json()))
             {
                 follower.add(MetricRecord::tracked(name.clone(), None, value, clock::wall()));
             }
@@ -240,6 +241,11 @@ impl Follower {
             // Writing to a string cannot fail.
             let _ = writeln!(self.pending, "{record}");
         }
+        for (_, json) in &mut record.values {
+            if let Cow::Owned(digest) = retained(json) {
+                *json = digest.into();
+            }
+        }
         self.summary.add(&record);
     }
 
@@ -254,6 +260,15 @@ impl Follower {
             self.pending.clear();
         }
     }
+}
+
+/// What a summary keeps of a value. One that is too large for an outcome is only compared, so its
+/// hash is enough. That is no JSON, which marks the summary as partial.
+fn retained(json: &str) -> Cow<'_, str> {
+    if json.len() <= LAST_VALUE_BYTES_MAX {
+        return Cow::Borrowed(json);
+    }
+    Cow::Owned(format!("#{}", Digest::of(json.as_bytes())))
 }
 
 fn parse_words(line: &str) -> Option<Map<String, Json>> {
@@ -388,8 +403,17 @@ mod tests {
     }
 
     #[test]
+    fn a_large_value_is_logged_and_not_kept_in_memory() {
+        let fixture = Fixture::new(None);
+        let text = "x".repeat(2 * LAST_VALUE_BYTES_MAX);
+        fixture.append(&format!("a={text}\n"));
+        assert!(lock(&fixture.file.0).summary.metrics["a"].json.len() < 100);
+        assert_eq!(fixture.finish().0, [format!(" a \"{text}\"")]);
+    }
+
+    #[test]
     fn secrets_are_masked() {
-        let fixture = Fixture::new(Masks::from_secrets([&b"two words=x"[..]].into_iter()));
+        let fixture = Fixture::new(Masks::from_secrets([&b"two words=x"[..]].into_iter()).unwrap());
         fixture.append("a=two words=x\n\u{1e}log\t5\t\ttwo words=x\t\"two words=x\"\n");
         assert_eq!(fixture.finish().0, [" a \"***\"", " *** \"***\""]);
     }

@@ -11,7 +11,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::LogRange;
@@ -33,6 +33,8 @@ const PENDING_BYTES: usize = 1 << 20;
 const BACKLOG_BYTES_MAX: usize = 16 << 20;
 /// The size beyond which a segment takes no new attempts.
 const SEGMENT_BYTES: u64 = 64 << 20;
+/// How often the output of running attempts is written, from where it is uploaded.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 /// How many ended attempts with metrics are remembered.
 const RECENT_ATTEMPTS_MAX: usize = 4_096;
 
@@ -57,6 +59,7 @@ struct Inner {
     written: u64,
     /// Bytes appended since everything was last written.
     unwritten: usize,
+    next_flush: Instant,
 }
 
 struct Segment {
@@ -119,6 +122,7 @@ impl LogStore {
             loss_reason: None,
             written: 0,
             unwritten: 0,
+            next_flush: Instant::now(),
         };
         Ok(LogStore { inner: Mutex::new(inner) })
     }
@@ -234,8 +238,18 @@ impl LogStore {
         lock(&self.inner).write_all();
     }
 
-    /// Writes all output in memory, also of running attempts. Called periodically, so that the
-    /// output survives the death of the worker.
+    /// Flushes periodically, so that the output survives the death of the worker. Any number of
+    /// threads may call this. Returns the time of the next flush.
+    pub fn flush_if_due(&self, now: Instant) -> Instant {
+        let mut inner = lock(&self.inner);
+        if now >= inner.next_flush {
+            inner.next_flush = now + FLUSH_INTERVAL;
+            inner.flush();
+        }
+        inner.next_flush
+    }
+
+    /// Writes all output in memory, also of running attempts.
     pub fn flush(&self) {
         lock(&self.inner).flush();
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, DirBuilder};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
@@ -33,9 +33,11 @@ use super::resident_files::ResidentFiles;
 use super::returned_paths::ReturnedPaths;
 use super::shared_inputs::InputGuard;
 use super::workspaces::Workspaces;
+use crate::limits::REQUESTED_PATTERNS_BYTES_MAX;
+use crate::remove_dir::remove_all;
 use crate::task::parameters::{self, Parameters};
 use crate::task::variables::{DATA_SOCKET, DATA_TOKEN, SCRATCH};
-use crate::{executor, run_as};
+use crate::{executor, run_as, untrusted_files};
 
 /// In a scratch directory: the paths of the inputs to mount in a container, each ended by NUL.
 pub const MOUNTS_FILE: &str = ".dagmar/mounts";
@@ -58,7 +60,7 @@ const FREE_PREFIX: &str = "free-";
 const FREE_DIRS_MAX: usize = 256;
 
 pub struct Attempt {
-    pub(super) start: StartTrial,
+    pub(crate) start: StartTrial,
     /// Its private directory, which may not exist yet.
     pub scratch: PathBuf,
     pub(super) environment: OnceLock<Arc<Recording>>,
@@ -80,6 +82,24 @@ pub struct DataRequests {
     pub parameters: BTreeSet<String>,
     /// The patterns that `catalog.get` does not cover.
     pub artifacts: BTreeSet<String>,
+    pattern_bytes: usize,
+}
+
+impl DataRequests {
+    pub(super) fn add_pattern(&mut self, pattern: &str) -> Result<(), Error> {
+        if self.artifacts.contains(pattern) {
+            return Ok(());
+        }
+        if self.pattern_bytes + pattern.len() > REQUESTED_PATTERNS_BYTES_MAX {
+            let limit_mib = REQUESTED_PATTERNS_BYTES_MAX >> 20;
+            let message = format!("the names that a traced step fetches exceed {limit_mib} MiB");
+            return Err(Error::new(Code::BadProject, message)
+                .with_help("a pattern or a directory in `catalog.get`"));
+        }
+        self.pattern_bytes += pattern.len();
+        self.artifacts.insert(pattern.to_owned());
+        Ok(())
+    }
 }
 
 /// The attempts of a worker, from their preparation to their outcome.
@@ -175,10 +195,7 @@ impl AttemptTable {
     pub(super) fn release(&self, fence: Fence) -> Option<PathBuf> {
         lock(&self.by_fence).remove(&fence);
         let scratch = self.scratch_dir(fence);
-        let metadata = fs::symlink_metadata(&scratch).ok()?;
-        let is_pristine = metadata.is_dir()
-            && metadata.mode() & 0o777 == SCRATCH_MODE
-            && fs::read_dir(&scratch).is_ok_and(|mut entries| entries.next().is_none());
+        let is_pristine = is_pristine(&scratch).ok()?;
         let (mut free, renamed) =
             (lock(&self.free), self.root.join(format!("{FREE_PREFIX}{fence}")));
         if is_pristine && free.len() < FREE_DIRS_MAX && fs::rename(&scratch, &renamed).is_ok() {
@@ -206,12 +223,24 @@ impl AttemptTable {
         }
         let free = lock(&self.free).pop();
         if free.is_some_and(|free| fs::rename(free, scratch).is_ok()) {
-            return Ok(());
+            // Other steps could write there while it was free.
+            if is_pristine(scratch)? {
+                return Ok(());
+            }
+            remove_all(scratch)?;
         }
         fs::create_dir_all(&self.root)?;
         DirBuilder::new().recursive(true).mode(SCRATCH_MODE).create(scratch)?;
         run_as::current().map_or(Ok(()), |user| lchown(scratch, Some(user.uid), Some(user.gid)))
     }
+}
+
+/// Whether a scratch directory is as good as a new one.
+fn is_pristine(scratch: &Path) -> io::Result<bool> {
+    let metadata = fs::symlink_metadata(scratch)?;
+    Ok(metadata.is_dir()
+        && metadata.mode() & 0o777 == SCRATCH_MODE
+        && fs::read_dir(scratch).is_ok_and(|mut entries| entries.next().is_none()))
 }
 
 impl Attempts {
@@ -235,11 +264,8 @@ impl Attempts {
         if start.task.environment.container.is_some() && attempt.has_inputs() {
             let inputs = attempt.inputs();
             let paths = inputs.iter().flat_map(|it| [it.path.as_os_str().as_bytes(), b"\0"]);
-            let (file, text) = (scratch.join(MOUNTS_FILE), paths.collect::<Vec<_>>().concat());
-            run_as::impersonate(|| {
-                fs::create_dir_all(file.parent().unwrap_or(&scratch))?;
-                fs::write(&file, text)
-            })?;
+            let text = paths.collect::<Vec<_>>().concat();
+            untrusted_files::create(&scratch, MOUNTS_FILE)?.write_all(&text)?;
         }
         Ok(attempt)
     }
@@ -267,6 +293,16 @@ impl Attempts {
     /// Answers the requests of adopted trials. Call it when all are adopted.
     pub fn resume_serving(&self) {
         self.socket();
+    }
+
+    /// The running attempt that has this `$DAGMAR_DATA_TOKEN`.
+    pub fn authenticate(&self, token: &str) -> Option<Arc<Attempt>> {
+        let table = &self.0.attempts;
+        table.get(table.socket.get()?.as_ref()?.authenticate(token)?)
+    }
+
+    pub fn is_running(&self, fence: Fence) -> bool {
+        self.0.attempts.get(fence).is_some()
     }
 
     /// The socket, which is opened for the first attempt.
@@ -309,14 +345,10 @@ impl Workspaces {
             return Ok(());
         }
         let scratch = self.attempts.scratch_dir(attempt.start.fence);
-        let file = scratch.join(OBJECTS_FILE);
-        let write = || {
-            fs::create_dir_all(file.parent().unwrap_or(&scratch))?;
-            fs::write(&file, parameters::file_text(&objects))
-        };
-        let written = self.attempts.create_scratch(&scratch);
-        written
-            .and_then(|()| run_as::impersonate(write))
+        self.attempts
+            .create_scratch(&scratch)
+            .and_then(|()| untrusted_files::create(&scratch, OBJECTS_FILE))
+            .and_then(|mut file| file.write_all(parameters::file_text(&objects).as_bytes()))
             .map_err(|error| Error::storage("write to", &scratch, &error))
     }
 
@@ -349,18 +381,18 @@ impl Workspaces {
         run_as::impersonate(|| fs::create_dir_all(&objects)).map_err(to_error)?;
         let mut provided = Vec::new();
         for reference in values.values().flat_map(data::references_in) {
-            let path = self.inputs.path_of(&reference);
-            let path = path.unwrap_or_else(|| objects.join(reference.hash().to_string()));
+            let copy_name = format!("{OBJECTS_SUBDIR}/{}", reference.hash());
+            let path = self.inputs.path_of(&reference).unwrap_or_else(|| scratch.join(&copy_name));
             if let DataRef::Object { blob, .. } = reference {
                 let mut blob = self.open_blob(blob)?;
-                let copy = run_as::impersonate(|| fs::File::create(&path));
+                let copy = untrusted_files::create(&scratch, &copy_name);
                 copy.and_then(|mut copy| io::copy(&mut blob, &mut copy)).map_err(to_error)?;
             }
             let reference = reference.to_value().to_json();
             provided.push(json!({ "reference": reference, "path": path.as_os_str().as_bytes() }));
         }
-        let write = || fs::write(scratch.join(PROVIDED_FILE), json!(provided).to_string());
-        run_as::impersonate(write).map_err(to_error)
+        let mut listing = untrusted_files::create(&scratch, PROVIDED_FILE).map_err(to_error)?;
+        listing.write_all(json!(provided).to_string().as_bytes()).map_err(to_error)
     }
 
     /// Returns the path of a file or directory, which stays there until the attempt ends. Returns

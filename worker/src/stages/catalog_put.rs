@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::io::{self, Read};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use dagmar_common::artifact::{ArtifactFile, ArtifactTree, PathPattern, is_artifact_path};
@@ -26,7 +26,7 @@ use super::matches::{Match, Matches};
 use crate::task::secrets::mask_path;
 use crate::{run_as, untrusted_files};
 
-/// A larger notebook cannot be masked in memory, and fails its step.
+/// A larger notebook is not searched for secrets, and fails its step.
 const NOTEBOOK_BYTES_MAX: u64 = 512 << 20;
 /// A smaller tree is not worth remembering for the next one.
 const REMEMBERED_BYTES_MIN: u64 = 64 << 10;
@@ -316,7 +316,8 @@ impl<'a> PreviousTree<'a> {
     }
 
     fn offer(&self, writer: &mut TreeWriter<'_>) {
-        let root = fs::read_to_string(&self.pointer).ok().and_then(|text| Digest::from_hex(&text));
+        let root =
+            untrusted_files::read_own(&self.pointer).ok().and_then(|text| Digest::from_hex(&text));
         let Some(root) = root else { return };
         let _ = tree::for_each_entry(self.store, root, Path::new(""), &mut |entry| {
             entry.content().into_iter().for_each(|content| writer.reuse(content));
@@ -338,20 +339,36 @@ pub fn mask_notebook(ended: &EndedTrial) -> Result<(), Error> {
         return Ok(());
     };
     let path = ended.directory.join(&notebook.output_path);
-    let text = match untrusted_files::read(&path, NOTEBOOK_BYTES_MAX) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
-            return Err(Error::storage("mask the secrets in", &path, &error));
+    // A notebook that never started has no output file.
+    let Ok(file) = untrusted_files::open(&path) else { return Ok(()) };
+    let mask = || {
+        if file.metadata()?.len() > NOTEBOOK_BYTES_MAX {
+            let message = format!("the file is larger than {NOTEBOOK_BYTES_MAX} bytes");
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
         }
-        // A notebook that never started has no output file.
-        Err(_) => return Ok(()),
+        if masks.occur_in((&file).take(NOTEBOOK_BYTES_MAX))? {
+            mask_in_place(Masks::clone(masks), &untrusted_files::open_for_update(&path)?)?;
+        }
+        Ok(())
     };
-    let masked = masks.mask_bytes(&text);
-    if masked == text {
-        return Ok(());
+    mask().map_err(|error| Error::storage("mask the secrets in", &path, &error))
+}
+
+/// Needs little memory. A mask is shorter than any secret, so no write overtakes the reads.
+fn mask_in_place(mut masks: Masks, file: &File) -> io::Result<()> {
+    let mut unread = file.take(NOTEBOOK_BYTES_MAX);
+    let mut chunk = vec![0; 64 << 10];
+    let mut written = 0;
+    loop {
+        let length = unread.read(&mut chunk)?;
+        let masked =
+            if length == 0 { masks.finish(0) } else { masks.mask_chunk(0, &chunk[..length]) };
+        file.write_all_at(&masked, written)?;
+        written += masked.len() as u64;
+        if length == 0 {
+            return file.set_len(written);
+        }
     }
-    untrusted_files::overwrite(&path, &masked)
-        .map_err(|error| Error::storage("write", &path, &error))
 }
 
 fn no_match_error(pattern: &str, directory: &Path) -> Error {
@@ -363,4 +380,18 @@ fn no_match_error(pattern: &str, directory: &Path) -> Error {
     Error::new(Code::NotFound, format!("the step did not write `{pattern}`"))
         .with_detail(format!("its working directory contains: {}", names.join(", ")))
         .with_help("`optional: true` in the step's `catalog`, if the file may be missing")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_of_many_chunks_is_masked_in_place() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, "a hunter22 ".repeat(20_000) + "hunter").unwrap();
+        let masks = Masks::from_secrets([&b"hunter22"[..]].into_iter()).unwrap().unwrap();
+        mask_in_place(masks, file.as_file()).unwrap();
+        assert!(fs::read_to_string(&file).unwrap() == "a *** ".repeat(20_000) + "hunter");
+    }
 }

@@ -29,7 +29,7 @@ use super::catalog_put::{OutputWriter, PutSource};
 use super::matches::{Match, Matches};
 use super::workspaces::{Workspaces, is_staging_failure};
 use super::{spawn_stage_thread, task_directory};
-use crate::run_as;
+use crate::{run_as, untrusted_files};
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const STATE_FILE_NAME: &str = "note";
@@ -106,7 +106,7 @@ impl Workspaces {
     fn unpack_checkpoint(&self, key: Digest, directory: &Path) -> Result<(), Error> {
         let root = match &self.remote {
             Some(remote) => remote.checkpoint(key)?,
-            None => fs::read_to_string(self.local_pointer(key))
+            None => untrusted_files::read_own(&self.local_pointer(key))
                 .ok()
                 .and_then(|it| Digest::from_hex(&it)),
         };
@@ -116,10 +116,11 @@ impl Workspaces {
 
     /// Stores a trial's checkpoint if it has changed. After a success, clears it instead.
     pub fn store_checkpoint(&self, fence: Fence, has_succeeded: bool) -> Result<(), Error> {
-        let Ok(text) = fs::read(self.checkpoint_dir(fence).join(STATE_FILE_NAME)) else {
+        let state_file = self.checkpoint_dir(fence).join(STATE_FILE_NAME);
+        let Ok(text) = untrusted_files::read_own(&state_file) else {
             return Ok(());
         };
-        let checkpoint: CheckpointState = serde_json::from_slice(&text)
+        let checkpoint: CheckpointState = serde_json::from_str(&text)
             .map_err(|error| Error::new(Code::Damaged, error.to_string()))?;
         let Some(key) = Digest::from_hex(&checkpoint.key) else { return Ok(()) };
         if has_succeeded {
@@ -190,8 +191,9 @@ impl Workspaces {
         let path = self.local_pointer(key);
         let written = match list {
             None => fs::remove_file(&path).or(Ok(())),
-            Some(list) => fs::create_dir_all(path.parent().unwrap_or(&path))
-                .and_then(|()| fs::write(&path, list.to_string())),
+            Some(list) => fs::create_dir_all(path.parent().unwrap_or(&path)).and_then(|()| {
+                AtomicFile::write(&path, list.to_string().as_bytes(), Durability::None).map(drop)
+            }),
         };
         written.map_err(|error| Error::storage("write", &path, &error))
     }

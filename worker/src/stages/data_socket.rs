@@ -1,18 +1,18 @@
 //! The socket on which running steps ask for data in their scope.
 //!
-//! A connection carries one request: a line of JSON with the attempt's token. Each reply is a
-//! 32-bit big-endian length and a JSON object, possibly with an open file attached, and the client
-//! acknowledges it with one byte. The last reply has `end` or `error`. Open files reach steps that
-//! cannot see the store: those of another user, and those in containers.
+//! A connection carries one request: a line of JSON with the attempt's token. Each reply is a frame
+//! of [`step_socket`], possibly with an open file attached, and the client acknowledges it with one
+//! byte. The last reply has `end`, `error` or `busy`. Open files reach steps that cannot see the
+//! store: those of another user, and those in containers.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
-use std::io::{self, BufRead, BufReader, IoSlice, Read, Write};
+use std::io::{self, IoSlice, Read, Write};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -21,12 +21,11 @@ use dagmar_common::artifact::{PathPattern, is_literal};
 use dagmar_common::data::{self, DataRef};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
-use dagmar_storage::BlobSource;
-use dagmar_storage::files::{self, AtomicFile, Durability};
+use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::tree::{self, ContentReader};
+use dagmar_storage::{BlobSource, regular_file};
 use dagmar_supervisor::sync::lock;
-use rustix::io::Errno;
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, Shutdown};
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
@@ -34,11 +33,11 @@ use super::attempts::Attempt;
 use super::jobs::spawn_stage_thread;
 use super::project_modules::{DeletedModule, ModuleSource};
 use super::workspaces::{Workspaces, is_staging_failure, is_transient, single_line};
+use crate::limits::{ATTEMPT_DATA_REQUESTS_MAX, DATA_REQUESTS_MAX};
 use crate::run_as;
+use crate::step_socket::{self, Refusal, Slots, StepSocket};
 use crate::task::resident::process_arguments;
 
-const REQUEST_BYTES_MAX: u64 = 64 << 10;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// For how long an unavailable store is tried again, and how often.
 const RETRY_PERIOD: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -46,7 +45,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub struct DataSocket {
     path: PathBuf,
     key: Key,
-    listener: UnixListener,
+    _socket: StepSocket,
 }
 
 /// The secret from which tokens are derived. It is stored, so that they survive a restart.
@@ -85,16 +84,14 @@ impl DataSocket {
         let parent = path.parent().unwrap_or(root);
         fs::create_dir_all(parent)?;
         let key = Key::load_or_create(&root.join("key"))?;
-        files::remove_if_exists(&path).map_err(io::Error::other)?;
-        // The address of a socket has at most 107 bytes.
-        let parent = File::open(parent)?;
-        let listener = UnixListener::bind(format!("/proc/self/fd/{}/socket", parent.as_raw_fd()))?;
+        let socket = StepSocket::bind(&path)?;
         // The socket has the group of the task user, if there is one.
         let mode = if run_as::current().is_some() { 0o660 } else { 0o600 };
         fs::set_permissions(&path, Permissions::from_mode(mode))?;
-        let incoming = listener.try_clone()?;
-        spawn_stage_thread("data", move || accept(&incoming, key, &workspaces))?;
-        Ok(DataSocket { path, key, listener })
+
+        let slots = Slots::default();
+        socket.serve("data", move |stream, line| admit(&workspaces, key, &slots, stream, line))?;
+        Ok(DataSocket { path, key, _socket: socket })
     }
 
     pub fn path(&self) -> &Path {
@@ -104,18 +101,16 @@ impl DataSocket {
     pub fn token(&self, fence: Fence) -> String {
         self.key.token(fence)
     }
-}
 
-impl Drop for DataSocket {
-    fn drop(&mut self) {
-        // Ends the thread in `accept`.
-        let _ = rustix::net::shutdown(&self.listener, Shutdown::Both);
+    pub fn authenticate(&self, token: &str) -> Option<Fence> {
+        self.key.authenticate(token)
     }
 }
 
 impl Key {
     fn load_or_create(path: &Path) -> io::Result<Key> {
-        if let Some(key) = fs::read(path).ok().and_then(|bytes| bytes.try_into().ok()) {
+        let stored = regular_file::open(path).and_then(|file| regular_file::read(file, 32));
+        if let Some(key) = stored.ok().and_then(|bytes| bytes.try_into().ok()) {
             return Ok(Key(key));
         }
         let (mut key, file) = ([0; 32], AtomicFile::create_private(path)?);
@@ -135,31 +130,38 @@ impl Key {
     }
 }
 
-fn accept(listener: &UnixListener, key: Key, workspaces: &Weak<Workspaces>) {
-    loop {
-        match listener.accept() {
-            Ok((stream, _)) => {
-                let Some(workspaces) = workspaces.upgrade() else { return };
-                // If a connection ends early, its client makes another.
-                drop(spawn_stage_thread("data", move || drop(serve(&workspaces, key, &stream))));
-            }
-            Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => return,
-            Err(_) => std::thread::sleep(RETRY_DELAY),
-        }
-    }
+/// Starts the thread that serves a request, if the budgets of its attempt and its tenant allow it.
+fn admit(
+    workspaces: &Weak<Workspaces>,
+    key: Key,
+    slots: &Slots,
+    stream: &UnixStream,
+    line: &[u8],
+) -> Result<(), Refusal> {
+    let workspaces = workspaces.upgrade().ok_or(Refusal::Busy)?;
+    let Request { token, subject } = serde_json::from_slice(line).or(Err(Refusal::UnknownStep))?;
+    let fence = key.authenticate(&token).ok_or(Refusal::UnknownStep)?;
+    let attempt = workspaces.attempts.get(fence).ok_or(Refusal::UnknownStep)?;
+
+    let slot = slots.take(fence, |holders| {
+        let own = holders.iter().filter(|holder| **holder == fence).count();
+        holders.len() < DATA_REQUESTS_MAX && own < ATTEMPT_DATA_REQUESTS_MAX
+    })?;
+    let stream = stream.try_clone().or(Err(Refusal::Busy))?;
+    let work = move || {
+        // If a connection ends early, its client makes another.
+        let _ = serve(&workspaces, attempt, subject, &stream);
+        drop(slot);
+    };
+    spawn_stage_thread("data", work).map(drop).or(Err(Refusal::Busy))
 }
 
-fn serve(workspaces: &Workspaces, key: Key, stream: &UnixStream) -> io::Result<()> {
-    let mut line = String::new();
-    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
-    BufReader::new(stream.take(REQUEST_BYTES_MAX)).read_line(&mut line)?;
-    stream.set_read_timeout(None)?;
-    let request = serde_json::from_str(&line).ok().and_then(|Request { token, subject }| {
-        Some((workspaces.attempts.get(key.authenticate(&token)?)?, subject))
-    });
-    let Some((attempt, subject)) = request else {
-        return reply(stream, &json!({ "error": "the request is not from a running step" }), None);
-    };
+fn serve(
+    workspaces: &Workspaces,
+    attempt: Arc<Attempt>,
+    subject: Subject,
+    stream: &UnixStream,
+) -> io::Result<()> {
     let session = Session { workspaces, attempt, stream };
     let served = match &subject {
         Subject::Parameter(name) | Subject::Argument(name) => session.send_parameter(name),
@@ -241,7 +243,7 @@ impl Session<'_> {
             return Ok(());
         };
         if attempt.start.task.is_traced() {
-            lock(&attempt.requests).artifacts.insert(text.to_owned());
+            lock(&attempt.requests).add_pattern(text).map_err(Failure::Data)?;
         }
         let artifacts = attempt.start.scope.artifacts();
         let tree = self.retry(|| tree::select(*workspaces, &artifacts, &pattern))?;
@@ -318,9 +320,7 @@ impl Session<'_> {
 
 /// Sends a reply and waits for its acknowledgement, since the number of files in flight is limited.
 fn reply(mut stream: &UnixStream, message: &Json, file: Option<&File>) -> io::Result<()> {
-    let text = message.to_string();
-    let length = u32::try_from(text.len()).map_err(io::Error::other)?;
-    let frame = [&length.to_be_bytes()[..], text.as_bytes()].concat();
+    let frame = step_socket::frame(message)?;
     let attached = Vec::from_iter(file.map(File::as_fd));
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);

@@ -21,7 +21,9 @@ use tracing::{debug, warn};
 use super::workspaces::Workspaces;
 use super::{Attempt, Attempts};
 use crate::host_environment::{EnvironmentSource, StepLocation, Watched};
+use crate::limits::RECORDING_THREADS_MAX;
 use crate::run_as;
+use crate::step_socket::Slots;
 use crate::task::variables::ENVIRONMENT_REPORT;
 use crate::virtual_environment::{self, VirtualEnvironment};
 
@@ -33,7 +35,10 @@ const RECORDINGS_MAX: usize = 1_024;
 /// The recordings that further steps can share. Each run stores the blob anew, since only a run
 /// that names it keeps it from being collected.
 #[derive(Default)]
-pub(super) struct Recordings(Mutex<HashMap<(RunNo, EnvironmentSource), Arc<Recording>>>);
+pub(super) struct Recordings {
+    shared: Mutex<HashMap<(RunNo, EnvironmentSource), Arc<Recording>>>,
+    threads: Slots,
+}
 
 pub(super) struct Recording {
     source: EnvironmentSource,
@@ -97,7 +102,7 @@ impl Attempts {
             }
             return;
         }
-        let (key, mut recordings) = ((start.name.run, source), lock(&workspaces.recordings.0));
+        let (key, mut recordings) = ((start.name.run, source), lock(&workspaces.recordings.shared));
         if let Some(shared) = recordings.get(&key).filter(|it| it.can_be_shared()) {
             attempt.environment.get_or_init(|| shared.clone());
             return;
@@ -107,8 +112,14 @@ impl Attempts {
         }
         let recording = attempt.environment.get_or_init(|| new(&key.1)).clone();
         recordings.insert(key, recording.clone());
+
+        let has_room = |holders: &[_]| holders.len() < RECORDING_THREADS_MAX;
+        let Ok(slot) = workspaces.recordings.threads.take(start.fence, has_room) else { return };
         let workspaces = workspaces.clone();
-        let work = run_as::inherit(move || workspaces.complete(&recording));
+        let work = run_as::inherit(move || {
+            workspaces.complete(&recording);
+            drop(slot);
+        });
         if let Err(error) = spawn_thread("environment", work) {
             debug!("{error}; recording the environment when the step has ended");
         }

@@ -1,7 +1,7 @@
 //! The stages around a trial: *preparing* fetches its inputs, *publishing* stores its artifacts.
 //!
-//! All disk and network I/O happens on this module's threads, so that the worker's loop never
-//! blocks.
+//! All disk and network I/O happens on this module's threads, so that the tenant's loop keeps
+//! serving its other trials.
 
 mod attempts;
 mod cache;
@@ -186,27 +186,25 @@ pub enum StagedTrial {
 impl Stages {
     /// Trials run in `directory`, those with a project in directories of their own in `workspaces`.
     /// The store in `blobs` has all files. Nothing is touched before the first trial that needs it.
-    pub fn in_place(
-        directory: &Path,
-        workspaces: &Path,
-        blobs: &Path,
-        wake: impl Fn() + Send + Sync + 'static,
-    ) -> Stages {
-        Stages::new(Workspaces::in_place(directory, workspaces, blobs), wake)
+    pub fn in_place(directory: &Path, workspaces: &Path, blobs: &Path) -> Stages {
+        Stages::new(Workspaces::in_place(directory, workspaces, blobs))
     }
 
-    /// Trials with a project or with files run in workspaces in `data_dir`. `wake` is called when
-    /// a trial has passed a stage.
+    /// Trials with a project or with files run in workspaces in `data_dir`.
     pub fn isolated(
         data_dir: &Path,
         remote: Box<dyn RemoteStore>,
         settings: StorageSettings,
-        wake: impl Fn() + Send + Sync + 'static,
     ) -> Result<Stages, Error> {
         let root = data_dir.join("workspaces");
         fs::create_dir_all(&root).map_err(|error| Error::storage("make", &root, &error))?;
         let blobs = data_dir.join("blobs");
-        Ok(Stages::new(Workspaces::isolated(&root, &blobs, remote, settings)?, wake))
+        Ok(Stages::new(Workspaces::isolated(&root, &blobs, remote, settings)?))
+    }
+
+    /// Sets what is called when a trial has passed a stage. Call it before the first trial.
+    pub fn set_wake(&mut self, wake: impl Fn() + Send + Sync + 'static) {
+        self.wake = Arc::new(wake);
     }
 
     /// The workspace of a trial that an earlier daemon started; None if it runs in place.
@@ -296,7 +294,7 @@ impl Stages {
         self.workspaces.detach();
     }
 
-    fn new(workspaces: Workspaces, wake: impl Fn() + Send + Sync + 'static) -> Stages {
+    fn new(workspaces: Workspaces) -> Stages {
         let ((jobs, job_queue), (sender, results)) = (unbounded(), unbounded());
         Stages {
             workspaces: Arc::new(workspaces),
@@ -304,7 +302,7 @@ impl Stages {
             results,
             unstarted_channels: Some((job_queue, sender)),
             overflow: None,
-            wake: Arc::new(wake),
+            wake: Arc::new(|| ()),
             preparing: HashSet::new(),
             publishing: HashMap::new(),
             has_checkpoint_thread: AtomicBool::new(false),

@@ -20,6 +20,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::python_objects;
 use dagmar_common::value::Value;
 use dagmar_storage::disk_space::Footprint;
+use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::tree::{
     ContentReader, Entry, EntryKind, Existing, Found, PACKED_FILE_BYTES_MAX, Tree, Unpacker, Walk,
     for_each_entry,
@@ -35,6 +36,7 @@ use walkdir::WalkDir;
 use super::spare_inputs;
 use super::workspaces::Workspaces;
 use crate::remove_dir::remove_all;
+use crate::untrusted_files;
 
 /// The disk space that a file takes besides its content.
 const FILE_OVERHEAD_BYTES: u64 = 4096;
@@ -568,16 +570,16 @@ pub(super) struct CheckRecord {
 impl CheckRecord {
     /// Inputs are not synced, so the time holds only until the host restarts.
     pub fn read(directory: &Path) -> Option<CheckRecord> {
-        let text = fs::read(directory.with_extension(VERIFIED_EXTENSION)).ok()?;
-        let (reference, time, boot): (Json, FileTime, String) =
-            serde_json::from_slice(&text).ok()?;
+        let text = untrusted_files::read_own(&directory.with_extension(VERIFIED_EXTENSION)).ok()?;
+        let (reference, time, boot): (Json, FileTime, String) = serde_json::from_str(&text).ok()?;
         let verified_at = if boot == boot_id() { time } else { (0, 0) };
         Some(CheckRecord { reference: DataRef::from_json(&reference)?, verified_at })
     }
 
     fn write(&self, directory: &Path) -> io::Result<()> {
         let record = json!([self.reference.to_value().to_json(), self.verified_at, boot_id()]);
-        fs::write(directory.with_extension(VERIFIED_EXTENSION), record.to_string())
+        let path = directory.with_extension(VERIFIED_EXTENSION);
+        AtomicFile::write(&path, record.to_string().as_bytes(), Durability::None).map(drop)
     }
 }
 

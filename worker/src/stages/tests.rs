@@ -65,13 +65,13 @@ impl Fixture {
         let directory = TempDir::new().unwrap();
         let (wake, woken) = unbounded();
         let wake = move || wake.send(()).unwrap_or_default();
-        let stages = Stages::isolated(
+        let mut stages = Stages::isolated(
             directory.path(),
             Box::new(remote.clone()),
             StorageSettings::single_user(),
-            wake,
         )
         .unwrap();
+        stages.set_wake(wake);
         Fixture { directory, stages, woken, fences: HashSet::new() }
     }
 
@@ -81,7 +81,8 @@ impl Fixture {
         let wake = move || wake.send(()).unwrap_or_default();
         let blobs = directory.path().join(".dagmar/catalog");
         let workspaces = directory.path().join("workspaces");
-        let stages = Stages::in_place(directory.path(), &workspaces, &blobs, wake);
+        let mut stages = Stages::in_place(directory.path(), &workspaces, &blobs);
+        stages.set_wake(wake);
         Fixture { directory, stages, woken, fences: HashSet::new() }
     }
 
@@ -195,7 +196,6 @@ fn workspaces_of_an_earlier_daemon_are_kept_only_for_running_trials() {
         directory.path(),
         Box::new(MemoryStore::default()),
         StorageSettings::single_user(),
-        || {},
     )
     .unwrap();
     stages.remove_stale(|fence| fence == Fence(2));

@@ -374,7 +374,7 @@ impl Environments {
         }
         if let Some(preceding) = &start.preceding_steps {
             let failures = failures_path(&file);
-            fs::write(&failures, preceding.failures.as_bytes())?;
+            write_once(&failures, &preceding.failures)?;
             entries.push_entry("DAGMAR_STATE", preceding.state.as_bytes());
             entries.push_entry("DAGMAR_FAILURES", failures.as_os_str().as_bytes());
         }

@@ -25,6 +25,7 @@ use rustix::io::Errno;
 
 use super::exported_variables;
 use super::output_error::{BadOutput, OutputLocation};
+use crate::limits::OUTPUTS_MAX;
 use crate::remove_dir::remove_all;
 use crate::run_as;
 
@@ -207,13 +208,7 @@ enum Precedence {
 /// name wins.
 pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, BadOutput> {
     let mut values: BTreeMap<&str, Ranked> = BTreeMap::new();
-    let mut others = Vec::new();
-    let mut add = |name, precedence, value| match values.get(name) {
-        Some((stronger, _)) if *stronger > precedence => {}
-        _ => {
-            values.insert(name, (precedence, value));
-        }
-    };
+    let mut others: BTreeMap<Arc<str>, OutputValue> = BTreeMap::new();
     let mut lines = Lines { rest: bytes, number: 0 };
     while let Some(line) = lines.next()? {
         if line.is_empty() {
@@ -224,15 +219,21 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             location: OutputLocation::Line(number),
             reason: reason.to_owned(),
         };
+        if values.len() + others.len() > OUTPUTS_MAX {
+            return Err(bad(&format!(
+                "a step can have at most {OUTPUTS_MAX} outputs; combine them into one JSON value"
+            )));
+        }
         if let Some(other) = parse_other(line) {
-            others.push(other.ok_or_else(|| bad("invalid file record"))?);
+            let other = other.ok_or_else(|| bad("invalid file record"))?;
+            others.insert(other.key.clone(), other);
             continue;
         }
         if let Some(typed) = line.strip_prefix(MARK) {
             let Some((name, precedence, value)) = parse_typed(typed, kinds) else {
                 return Err(bad("invalid typed value; expected `name=value`"));
             };
-            add(name, precedence, value);
+            add_ranked(&mut values, name, (precedence, value));
             continue;
         }
         let (split_at, heredoc) = match (line.find('='), line.find("<<")) {
@@ -256,7 +257,7 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             kinds.parse(name, &line[split_at + 1..])
         };
         check_is_data(name, &value).map_err(|reason| bad(&reason))?;
-        add(name, Precedence::Line, value);
+        add_ranked(&mut values, name, (Precedence::Line, value));
     }
     let size: usize =
         values.iter().map(|(name, (_, value))| name.len() + value.raw_json().len()).sum();
@@ -266,8 +267,17 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
     Ok(by_name(others, values))
 }
 
+fn add_ranked<'a>(values: &mut BTreeMap<&'a str, Ranked>, name: &'a str, ranked: Ranked) {
+    if values.get(name).is_none_or(|(earlier, _)| *earlier <= ranked.0) {
+        values.insert(name, ranked);
+    }
+}
+
 /// All outputs, sorted by name.
-fn by_name(others: Vec<OutputValue>, values: BTreeMap<&str, Ranked>) -> Vec<OutputValue> {
+fn by_name(
+    others: BTreeMap<Arc<str>, OutputValue>,
+    values: BTreeMap<&str, Ranked>,
+) -> Vec<OutputValue> {
     let output = |(name, (precedence, value))| OutputValue {
         key: OutputKind::Parameter.key(name),
         value,
@@ -277,7 +287,7 @@ fn by_name(others: Vec<OutputValue>, values: BTreeMap<&str, Ranked>) -> Vec<Outp
             OutputSource::File
         },
     };
-    let all = others.into_iter().chain(values.into_iter().map(output));
+    let all = others.into_values().chain(values.into_iter().map(output));
     let sorted: BTreeMap<Arc<str>, OutputValue> =
         all.map(|output| (output.key.clone(), output)).collect();
     sorted.into_values().collect()

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -12,9 +13,12 @@ use dagmar_common::graph::{SecretSource, Task};
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::lease::StartTrial;
 use dagmar_integrations::secrets::{self, SecretLookup};
+use dagmar_supervisor::masks::{MaskCache, Masks, TooLargeToMask};
 use dagmar_supervisor::sync::lock;
 
 use super::secret_grants::HostSecrets;
+use super::secrets::TaskSecrets;
+use crate::limits::{CACHED_SECRETS_BYTES_MAX, MASKS_BYTES_MAX};
 use crate::run_as;
 
 pub const SECRET_FAILURES: &str = "dagmar_worker_secret_failures_total";
@@ -28,10 +32,11 @@ const CACHES_MAX: usize = 4_096;
 type Variables = [(OsString, OsString)];
 
 /// The secret caches of a tenant: one for each distinct workspace content in which commands run.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct SecretCaches {
     host: Arc<HostSecrets>,
     caches: Mutex<HashMap<SecretCacheKey, (Instant, Arc<SecretCache>)>>,
+    masks: Mutex<MaskCache>,
 }
 
 /// Everything about a trial that a command can see. Variables are the same for all trials of a
@@ -46,12 +51,12 @@ enum SecretCacheKey {
 
 impl SecretCaches {
     pub fn new(host: HostSecrets) -> SecretCaches {
-        SecretCaches { host: Arc::new(host), caches: Mutex::default() }
+        SecretCaches { host: Arc::new(host), ..SecretCaches::default() }
     }
 
     /// The cache that is valid for this trial.
     pub fn for_trial(&self, start: &StartTrial) -> Arc<SecretCache> {
-        let new = || Arc::new(SecretCache { host: self.host.clone(), by_source: Mutex::default() });
+        let new = || Arc::new(SecretCache { host: self.host.clone(), ..SecretCache::default() });
         if !start.task.secrets.all().any(|(source, _)| source.is_external()) {
             return new();
         }
@@ -63,10 +68,25 @@ impl SecretCaches {
         {
             caches.retain(|_, (last_used, _)| *last_used > oldest);
         }
+        while caches.values().map(|(_, cache)| cache.bytes()).sum::<usize>()
+            > CACHED_SECRETS_BYTES_MAX
+            && let Some(oldest) = caches.values().map(|(last_used, _)| *last_used).min()
+        {
+            caches.retain(|_, (last_used, _)| *last_used > oldest);
+        }
         let (last_used, secret_cache) =
             caches.entry(key).or_insert_with(|| (Instant::now(), new()));
         *last_used = Instant::now();
         secret_cache.clone()
+    }
+
+    /// None if there is nothing to mask.
+    pub fn masks(&self, secrets: &TaskSecrets) -> Result<Option<Masks>, TooLargeToMask> {
+        lock(&self.masks).get(secrets.values.view())
+    }
+
+    pub fn has_room_for_masks(&self, secrets: &TaskSecrets) -> bool {
+        lock(&self.masks).has_room_for(secrets.values.view(), MASKS_BYTES_MAX)
     }
 }
 
@@ -92,6 +112,8 @@ impl SecretCacheKey {
 pub struct SecretCache {
     pub(super) host: Arc<HostSecrets>,
     by_source: Mutex<HashMap<SecretSource, HashMap<String, CachedSecret>>>,
+    /// The size of all values.
+    bytes: AtomicUsize,
 }
 
 #[derive(Debug)]
@@ -128,8 +150,16 @@ impl SecretCache {
             let names = names.into_iter().map(str::to_owned);
             let cached =
                 names.zip(lookup).map(|(name, lookup)| (name, CachedSecret { lookup, fetched_at }));
-            lock(&self.by_source).entry(source.clone()).or_default().extend(cached);
+            let mut by_source = lock(&self.by_source);
+            by_source.entry(source.clone()).or_default().extend(cached);
+            let values = by_source.values().flat_map(HashMap::values);
+            let bytes = values.flat_map(|cached| &cached.lookup).map(Vec::len).sum();
+            self.bytes.store(bytes, Ordering::Relaxed);
         }
+    }
+
+    fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
     }
 
     /// The cached lookup of a secret; None if it was never fetched.

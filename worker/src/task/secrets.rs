@@ -18,6 +18,7 @@ use serde_json::Value as Json;
 
 use super::secret_cache::SecretCache;
 use super::secret_grants::HostSecrets;
+use crate::limits::SECRETS_BYTES_MAX;
 use crate::{run_as, untrusted_files};
 
 /// The directory of secrets that systemd gives to a service.
@@ -37,6 +38,28 @@ pub struct TaskSecrets {
     pub variables: Vec<(String, Vec<u8>)>,
     /// All values, to be masked.
     pub values: PackedStrings,
+    /// The size of the secrets themselves, without their parts.
+    bytes: usize,
+}
+
+/// Why a step cannot have a secret.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum BadSecret {
+    HasNul,
+    TooLarge,
+}
+
+impl BadSecret {
+    fn describe(self, name: &str) -> String {
+        match self {
+            BadSecret::HasNul => format!("secret `{name}` contains a NUL character"),
+            BadSecret::TooLarge => format!(
+                "with `{name}`, the secrets of the pipeline exceed the limit of {} KiB; keep \
+                 large values in a file that the step reads",
+                SECRETS_BYTES_MAX >> 10
+            ),
+        }
+    }
 }
 
 impl TaskSecrets {
@@ -45,27 +68,32 @@ impl TaskSecrets {
         // The process may have ended meanwhile.
         let environment =
             run_as::impersonate(|| fs::read(format!("/proc/{pid}/environ"))).unwrap_or_default();
+        let mut original = TaskSecrets::default();
         for entry in environment.split(|byte| *byte == 0) {
             let value_of = |name: &String| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"=");
-            task.secrets.exposed().filter_map(value_of).for_each(|value| {
-                self.mask(value);
-            });
+            for value in task.secrets.exposed().filter_map(value_of) {
+                // The process was not started with a value that fails here.
+                let _ = original.mask(value);
+            }
+        }
+        for value in original.values.view().iter() {
+            self.values.push(value.to_bytes());
         }
     }
 
-    /// Adds a value to be masked, and what programs read out of it. False if it holds a NUL.
-    fn mask(&mut self, value: &[u8]) -> bool {
+    /// Adds a value to be masked, and what programs read out of it.
+    fn mask(&mut self, value: &[u8]) -> Result<(), BadSecret> {
+        self.bytes += value.len();
+        if self.bytes > SECRETS_BYTES_MAX {
+            return Err(BadSecret::TooLarge);
+        }
         if value.trim_ascii_start().starts_with(b"{") {
             let parts = serde_json::from_slice(value).map(|json| strings_in(&json));
             for part in parts.unwrap_or_default() {
                 self.values.push(part.as_bytes());
             }
         }
-        self.values.push(value)
-    }
-
-    pub fn masks(&self) -> Option<Masks> {
-        Masks::new(self.values.view())
+        if self.values.push(value) { Ok(()) } else { Err(BadSecret::HasNul) }
     }
 }
 
@@ -92,23 +120,33 @@ pub fn look_up(
         let Some(value) = source.find(name) else {
             return Err(format!("cannot read secret `{name}`: {}", source.missing_reason(name)));
         };
-        if !resolved.mask(&value) {
-            return Err(format!("secret `{name}` contains a NUL character"));
-        }
+        resolved.mask(&value).map_err(|bad| bad.describe(name))?;
         resolved.variables.push((name.clone(), value));
     }
+
+    // The step can do without the others. It must not run with one unmasked, though.
+    let mut mask_optional = |source: &OpenSource<'_>, name: &String| {
+        let Some(value) = source.find(name) else { return Ok(None) };
+        match resolved.mask(&value) {
+            Ok(()) => Ok(Some((name.clone(), value))),
+            Err(BadSecret::HasNul) => Ok(None),
+            Err(bad @ BadSecret::TooLarge) => Err(bad.describe(name)),
+        }
+    };
+    let mut on_demand = Vec::new();
     for name in &secrets.on_demand {
-        let value = source.find(name).filter(|value| resolved.mask(value));
-        resolved.variables.extend(value.map(|value| (name.clone(), value)));
+        on_demand.extend(mask_optional(&source, name)?);
     }
-    let masked = secrets.masked.iter().filter_map(|name| source.find(name));
-    let others = secrets.other_sources.iter().flat_map(|(other, names)| {
+    for name in &secrets.masked {
+        mask_optional(&source, name)?;
+    }
+    for (other, names) in &secrets.other_sources {
         let source = OpenSource::open(other, environment, secret_cache, roots);
-        names.iter().filter_map(move |name| source.find(name))
-    });
-    masked.chain(others).for_each(|value| {
-        resolved.mask(&value);
-    });
+        for name in names {
+            mask_optional(&source, name)?;
+        }
+    }
+    resolved.variables.append(&mut on_demand);
     Ok(resolved)
 }
 
@@ -296,6 +334,7 @@ fn variable<'a>(variables: &'a [(OsString, OsString)], name: &str) -> Option<&'a
 #[cfg(test)]
 mod tests {
     use dagmar_common::lease::OutputSource;
+    use dagmar_supervisor::masks::MaskCache;
     use tempfile::TempDir;
 
     use super::*;
@@ -350,7 +389,8 @@ mod tests {
 
     #[test]
     fn outputs_hold_no_secret() {
-        let masks = Masks::from_secrets([&b"12345678"[..], b"pass\"word"].into_iter()).unwrap();
+        let masks =
+            Masks::from_secrets([&b"12345678"[..], b"pass\"word"].into_iter()).unwrap().unwrap();
         let check = |name: &str, value: &str, expected: [&str; 2]| {
             let (name, value) = (name.into(), Value::infer(value));
             let mut output = OutputValue { key: name, value, source: OutputSource::File };
@@ -371,9 +411,10 @@ mod tests {
     fn the_texts_in_a_json_object_are_secrets_too() {
         let mut secrets = TaskSecrets::default();
         let secret = r#"{"user": "production", "keys": ["hunter22", "a b"], "port": 12345678}"#;
-        assert!(secrets.mask(secret.as_bytes()));
+        secrets.mask(secret.as_bytes()).unwrap();
         let text = "production hunter22 a b 12345678";
-        let masked = secrets.masks().unwrap().mask_bytes(text.as_bytes());
+        let masks = MaskCache::default().get(secrets.values.view()).unwrap().unwrap();
+        let masked = masks.mask_bytes(text.as_bytes());
         assert_eq!(String::from_utf8_lossy(&masked), "production *** a b 12345678");
     }
 }

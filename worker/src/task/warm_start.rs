@@ -14,6 +14,7 @@ use dagmar_supervisor::protocol::{Request, RequestBatch};
 use super::environment::{BASE_ID, PYTHON_PATH, with_library};
 use super::python::PythonSdk;
 use super::thread_counts;
+use crate::limits::COLD_STEPS_MAX;
 use crate::stages::task_directory;
 use crate::untrusted_files;
 use crate::virtual_environment::VirtualEnvironment;
@@ -110,6 +111,9 @@ impl ColdSteps {
         let failed = |reason: &_| matches!(reason, ExitReason::Signal(_) | ExitReason::TimeLimit);
         if matches!(status, TrialStatus::Failed(reason) if failed(reason)) {
             self.0.extend(step);
+        }
+        if self.0.len() > COLD_STEPS_MAX {
+            self.0.pop_first();
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::limits::{
     POLL_TIMEOUT_MAX_US,
 };
 use crate::locks::Lock;
-use crate::masks::Masks;
+use crate::masks::{MaskCache, Masks};
 use crate::outgoing::Outgoing;
 use crate::output::PipeState;
 use crate::procfs::Orphans;
@@ -80,6 +80,7 @@ pub struct Supervisor {
     pub(crate) locks: BTreeMap<u64, Lock>,
     /// Secrets of tasks that are about to be spawned, by fence.
     pub(crate) masks: BTreeMap<u64, Masks>,
+    pub(crate) mask_cache: MaskCache,
     /// Fork keys of tasks that are about to be spawned, by fence.
     pub(crate) fork_keys: BTreeMap<u64, ForkKey>,
     /// Pools of tasks that are about to be spawned, by fence.
@@ -151,6 +152,7 @@ impl Supervisor {
             started_fences: StartedFences::default(),
             locks: BTreeMap::new(),
             masks: BTreeMap::new(),
+            mask_cache: MaskCache::default(),
             fork_keys: BTreeMap::new(),
             pools: BTreeMap::new(),
             awaiting_released: BTreeSet::new(),

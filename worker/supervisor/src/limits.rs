@@ -32,6 +32,10 @@ pub const DRAIN_BYTES_MAX: usize = 1 << 20;
 /// Output at the end of a task that is kept after a stream has reached its limit.
 pub const TAIL_BYTES: usize = 1 << 20;
 
+/// All forms in which the secrets of one task are masked. A task with more does not start. The
+/// search needs about 20 bytes of memory for each of these.
+pub const MASKED_FORMS_BYTES_MAX: usize = 4 << 20;
+
 /// How long a spawn thread waits for the process that it started. Most tasks end sooner, so the
 /// loop never wakes for them. A stop request takes effect only after this time.
 pub const EXIT_WAIT_US: u64 = 5_000;

@@ -1,7 +1,16 @@
 //! Masks for secrets in the output of tasks: each secret in the forms in which programs print it.
 
+mod automaton;
 mod forms;
 
+use std::collections::{HashMap, VecDeque};
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use automaton::{Automaton, State};
+
+use crate::limits::MASKED_FORMS_BYTES_MAX;
 use crate::packed::PackedView;
 
 /// The replacement for a secret.
@@ -10,78 +19,101 @@ pub const MASK: &[u8] = b"***";
 /// Shorter values are not masked, because they occur by chance too often.
 pub const LENGTH_MIN: usize = 4;
 
-/// The number of pairs of bytes.
-const PAIRS: usize = 1 << 16;
-
-fn pair_of(first: u8, second: u8) -> usize {
-    usize::from(first) << 8 | usize::from(second)
-}
-
 /// Replaces secrets in both streams of a task, also where a secret is split over several writes.
+/// Secrets that overlap share one mask. The time is linear in the length of the output.
 #[derive(Clone)]
 pub struct Masks {
-    /// Longest first, so that a secret is fully masked even if another one is its prefix.
-    forms: Vec<Vec<u8>>,
-    /// Whether a form starts with this byte.
-    first_bytes: [bool; 256],
-    /// A bit for each two bytes with which a form starts, so that other text costs the same however
-    /// many forms there are.
-    pairs: Vec<u64>,
-    /// For each stream, a suffix that may be the start of a secret.
-    pending: [Vec<u8>; 2],
+    automaton: Arc<Automaton>,
+    streams: [Scan; 2],
+}
+
+/// The forms of some secrets exceed [`MASKED_FORMS_BYTES_MAX`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TooLargeToMask;
+
+impl fmt::Display for TooLargeToMask {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let limit_mib = MASKED_FORMS_BYTES_MAX >> 20;
+        write!(
+            f,
+            "the secrets are too large to mask: their encodings exceed the limit of {limit_mib} \
+             MiB; keep large values in a file that the step reads"
+        )
+    }
+}
+
+impl std::error::Error for TooLargeToMask {}
+
+/// Lets the tasks that have the same secrets share the memory of their masks.
+#[derive(Default)]
+pub struct MaskCache(HashMap<Vec<u8>, Arc<Automaton>>);
+
+impl MaskCache {
+    /// None if there is nothing to mask.
+    pub fn get(&mut self, secrets: PackedView<'_>) -> Result<Option<Masks>, TooLargeToMask> {
+        if let Some(automaton) = self.0.get(secrets.bytes()) {
+            return Ok(Some(Masks { automaton: automaton.clone(), streams: Default::default() }));
+        }
+
+        let masks = Masks::from_secrets(secrets.iter().map(|secret| secret.to_bytes()))?;
+        if let Some(masks) = &masks {
+            self.0.retain(|_, automaton| is_in_use(automaton));
+            self.0.insert(secrets.bytes().to_vec(), masks.automaton.clone());
+        }
+        Ok(masks)
+    }
+
+    /// Whether these secrets need no more memory, or the masks in use take less than `bytes_max`.
+    pub fn has_room_for(&self, secrets: PackedView<'_>, bytes_max: usize) -> bool {
+        if secrets.is_empty() || self.0.contains_key(secrets.bytes()) {
+            return true;
+        }
+        let in_use = self.0.values().filter(|automaton| is_in_use(automaton));
+        in_use.map(|automaton| automaton.memory_size()).sum::<usize>() < bytes_max
+    }
+}
+
+fn is_in_use(cached: &Arc<Automaton>) -> bool {
+    Arc::strong_count(cached) > 1
 }
 
 impl Masks {
     /// None if there is nothing to mask.
-    pub fn new(secrets: PackedView<'_>) -> Option<Masks> {
-        Masks::from_secrets(secrets.iter().map(|secret| secret.to_bytes()))
-    }
-
-    pub fn from_secrets<'a>(secrets: impl Iterator<Item = &'a [u8]>) -> Option<Masks> {
-        let mut forms: Vec<Vec<u8>> =
-            secrets.filter(|secret| secret.len() >= LENGTH_MIN).flat_map(forms::forms_of).collect();
-        forms.sort_unstable_by(|a, b| b.len().cmp(&a.len()).then_with(|| a.cmp(b)));
-        forms.dedup();
-        let (mut first_bytes, mut pairs) = ([false; 256], vec![0; PAIRS / 64]);
-        for form in &forms {
-            let pair = pair_of(form[0], form[1]);
-            first_bytes[usize::from(form[0])] = true;
-            pairs[pair / 64] |= 1 << (pair % 64);
+    pub fn from_secrets<'a>(
+        secrets: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<Option<Masks>, TooLargeToMask> {
+        let forms = forms::forms_of(secrets)?;
+        if forms.is_empty() {
+            return Ok(None);
         }
-        (!forms.is_empty()).then(|| Masks {
-            forms,
-            first_bytes,
-            pairs,
-            pending: Default::default(),
-        })
-    }
-
-    /// Whether a form may match at the start of a non-empty text.
-    fn may_match(&self, text: &[u8]) -> bool {
-        let has = |pair: usize| self.pairs[pair / 64] >> (pair % 64) & 1 == 1;
-        self.first_bytes[usize::from(text[0])]
-            && text.get(1).is_none_or(|second| has(pair_of(text[0], *second)))
+        let automaton = Arc::new(Automaton::new(&forms));
+        Ok(Some(Masks { automaton, streams: Default::default() }))
     }
 
     /// Returns the next output of a stream without secrets. What may be the beginning of one is
     /// held back until more is known.
     pub fn mask_chunk(&mut self, stream: usize, bytes: &[u8]) -> Vec<u8> {
-        let mut input = std::mem::take(&mut self.pending[stream]);
-        input.extend_from_slice(bytes);
-        let (masked, consumed) = self.mask_prefix(&input, false);
-        self.pending[stream] = input[consumed..].to_vec();
+        let mut masked = Vec::with_capacity(bytes.len());
+        self.streams[stream].push(&self.automaton, bytes, &mut masked);
         masked
     }
 
     /// Returns the bytes of a stream that were held back, at its end.
     pub fn finish(&mut self, stream: usize) -> Vec<u8> {
-        let pending = std::mem::take(&mut self.pending[stream]);
-        self.mask_prefix(&pending, true).0
+        let mut masked = Vec::new();
+        std::mem::take(&mut self.streams[stream]).finish(&mut masked);
+        masked
     }
 
     /// Masks a whole text.
     pub fn mask_bytes(&self, text: &[u8]) -> Vec<u8> {
-        self.mask_prefix(text, true).0
+        let mut masked = Vec::with_capacity(text.len());
+        let mut scan = Scan::default();
+        for chunk in text.chunks(CHUNK_BYTES) {
+            scan.push(&self.automaton, chunk, &mut masked);
+        }
+        scan.finish(&mut masked);
+        masked
     }
 
     /// Like [`mask_bytes`](Self::mask_bytes), for a string.
@@ -91,45 +123,90 @@ impl Masks {
 
     /// Whether a secret occurs in a file, in any of its forms.
     pub fn occur_in(&self, mut file: impl std::io::Read) -> std::io::Result<bool> {
-        let (mut text, mut chunk) = (Vec::new(), vec![0; 64 << 10]);
-        loop {
-            let read = file.read(&mut chunk)?;
-            text.extend_from_slice(&chunk[..read]);
-            let (masked, consumed) = self.mask_prefix(&text, read == 0);
-            if masked != text[..consumed] || read == 0 {
-                return Ok(masked != text[..consumed]);
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut state = State::default();
+        let mut is_found = false;
+        while !is_found {
+            let length = file.read(&mut chunk)?;
+            if length == 0 {
+                break;
             }
-            text.drain(..consumed);
+            state = self.automaton.search(state, &chunk[..length], |_, _| is_found = true);
+        }
+        Ok(is_found)
+    }
+}
+
+/// How much of a long text is searched at once.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// The search in one stream. Positions count its bytes from the start.
+#[derive(Clone, Default)]
+struct Scan {
+    state: State,
+    /// Everything before this position was passed on, as it is or as a mask.
+    passed: u64,
+    /// The bytes from there on.
+    held: VecDeque<u8>,
+    /// The secrets among them, in order and without overlaps.
+    found: VecDeque<Range<u64>>,
+}
+
+impl Scan {
+    fn end(&self) -> u64 {
+        self.passed + self.held.len() as u64
+    }
+
+    fn push(&mut self, automaton: &Automaton, bytes: &[u8], masked: &mut Vec<u8>) {
+        let offset = self.end();
+        self.held.extend(bytes);
+        self.state = automaton.search(self.state, bytes, |end, length| {
+            let end = offset + end as u64;
+            self.add(end - length as u64..end);
+        });
+        self.pass_on(self.end() - automaton.open_length(self.state) as u64, masked);
+    }
+
+    fn finish(mut self, masked: &mut Vec<u8>) {
+        self.pass_on(self.end(), masked);
+    }
+
+    fn add(&mut self, mut secret: Range<u64>) {
+        while let Some(earlier) = self.found.back().filter(|earlier| earlier.end > secret.start) {
+            secret.start = secret.start.min(earlier.start);
+            self.found.pop_back();
+        }
+        if secret.start < self.passed {
+            // It continues the last mask that was passed on.
+            self.skip_to(secret.end);
+        } else {
+            self.found.push_back(secret);
         }
     }
 
-    /// Returns the masked bytes, and how many bytes of `input` were consumed.
-    fn mask_prefix(&self, input: &[u8], is_end: bool) -> (Vec<u8>, usize) {
-        let (mut masked, mut copied, mut at) = (Vec::with_capacity(input.len()), 0, 0);
-        while at < input.len() {
-            let rest = &input[at..];
-            if !self.may_match(rest) {
-                at += 1;
-                continue;
-            }
-            // A longer form may still match, even if a shorter one already does.
-            if !is_end
-                && self.forms.iter().any(|form| form.len() > rest.len() && form.starts_with(rest))
-            {
-                break;
-            }
-            match self.forms.iter().find(|form| rest.starts_with(form)) {
-                Some(form) => {
-                    masked.extend_from_slice(&input[copied..at]);
-                    masked.extend_from_slice(MASK);
-                    at += form.len();
-                    copied = at;
-                }
-                None => at += 1,
-            }
+    /// Passes on everything before `position`, where the next secret can start at the earliest.
+    fn pass_on(&mut self, position: u64, masked: &mut Vec<u8>) {
+        while let Some(secret) = self.found.front().filter(|next| next.start <= position).cloned() {
+            self.found.pop_front();
+            self.copy_to(secret.start, masked);
+            masked.extend_from_slice(MASK);
+            self.skip_to(secret.end);
         }
-        masked.extend_from_slice(&input[copied..at]);
-        (masked, at)
+        self.copy_to(position.max(self.passed), masked);
+    }
+
+    fn copy_to(&mut self, position: u64, masked: &mut Vec<u8>) {
+        let length = (position - self.passed) as usize;
+        let (front, back) = self.held.as_slices();
+        let from_front = length.min(front.len());
+        masked.extend_from_slice(&front[..from_front]);
+        masked.extend_from_slice(&back[..length - from_front]);
+        self.skip_to(position);
+    }
+
+    fn skip_to(&mut self, position: u64) {
+        self.held.drain(..(position - self.passed) as usize);
+        self.passed = position;
     }
 }
 
@@ -140,7 +217,7 @@ mod tests {
     const SECRET: &str = "pa ss/wörd\"1";
 
     fn masks(secrets: &[&str]) -> Masks {
-        Masks::from_secrets(secrets.iter().map(|secret| secret.as_bytes())).unwrap()
+        Masks::from_secrets(secrets.iter().map(|secret| secret.as_bytes())).unwrap().unwrap()
     }
 
     #[test]
@@ -188,6 +265,47 @@ mod tests {
     }
 
     #[test]
+    fn secrets_that_overlap_share_a_mask() {
+        check(&["abcdef", "defghi"], "abcdefghi abcdefgh", "*** ***gh");
+        check(&["bcde", "abcdefg", "efgh"], "abcdefgh abcdef", "*** a***f");
+        check(&["abcd"], "abcdabcd", "******");
+    }
+
+    #[test]
+    fn a_complete_secret_is_not_held_back() {
+        assert_eq!(masks(&["hunter22"]).mask_chunk(0, b"a hunter22"), b"a ***");
+    }
+
+    /// A search that starts anew at each byte, or for each form, would not end.
+    #[test]
+    fn output_that_keeps_resembling_many_secrets_is_searched_once() {
+        let lines: String = (0..1_000).map(|line| format!("aaaaaaaa{line}\n")).collect();
+        let masks = masks(&[&lines, &format!("{}b", "a".repeat(20_000))]);
+        let text = vec![b'a'; 1 << 20];
+        assert!(masks.mask_bytes(&text) == text);
+    }
+
+    #[test]
+    fn secrets_with_too_many_encodings_are_refused() {
+        let secret = "\"é'<\\ /".repeat(15_000);
+        assert_eq!(
+            Masks::from_secrets([secret.as_bytes()].into_iter()).err(),
+            Some(TooLargeToMask)
+        );
+    }
+
+    #[test]
+    fn only_different_secrets_in_use_count_against_a_budget() {
+        let first = PackedView::from_bytes(b"first secret\0").unwrap();
+        let second = PackedView::from_bytes(b"second secret\0").unwrap();
+        let mut cache = MaskCache::default();
+        let in_use = cache.get(first).unwrap();
+        assert!(cache.has_room_for(first, 1) && !cache.has_room_for(second, 1));
+        drop(in_use);
+        assert!(cache.has_room_for(second, 1));
+    }
+
+    #[test]
     fn url_and_json_encodings_of_a_secret_are_masked() {
         check(&[SECRET], "x=pa%20ss%2Fw%C3%B6rd%221;", "x=***;");
         check(&[SECRET], "x=pa+ss%2fw%c3%b6rd%221;", "x=***;");
@@ -219,10 +337,11 @@ mod tests {
         check(&["BEGIN\nKEY\n"], r"K=$'BEGIN\nKEY\n'", "K=$'***'");
     }
 
-    /// Each form beyond these would cost time in all output.
+    /// Each form beyond these would cost time at the start of every task.
     #[test]
     fn an_ordinary_secret_has_few_forms() {
-        assert_eq!(masks(&["ghp_16C7e42F292c6912E7"]).forms.len(), 4, "itself, and in base64");
+        let forms = forms::forms_of([&b"ghp_16C7e42F292c6912E7"[..]].into_iter()).unwrap();
+        assert_eq!(forms.len(), 4, "itself, and in base64");
     }
 
     #[test]
@@ -240,6 +359,6 @@ mod tests {
             "> BEGIN KEY\n> abcdefgh\n> ab",
             "> ***\n> ***\n> ab",
         );
-        assert!(Masks::from_secrets([&b"abc"[..], b""].into_iter()).is_none());
+        assert!(Masks::from_secrets([&b"abc"[..], b""].into_iter()).unwrap().is_none());
     }
 }

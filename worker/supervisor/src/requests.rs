@@ -10,7 +10,6 @@ use crate::event_loop::{Supervisor, TaskFd, token};
 use crate::fork_servers::ForkKey;
 use crate::limits::EXIT_WAIT_US;
 use crate::locks::Lock;
-use crate::masks::Masks;
 use crate::protocol::{Event, ExitCause, OnClose, Request, Spawn};
 use crate::residents::ResidentJob;
 use crate::spawn::{CgroupJob, Job, SpawnError};
@@ -84,7 +83,11 @@ impl Supervisor {
                 self.locks.extend(Lock::new(lock).map(|lock| (fence, lock)));
             }
             Request::Secrets { fence, values } => {
-                self.masks.extend(Masks::new(values).map(|masks| (fence, masks)));
+                let Ok(masks) = self.mask_cache.get(values) else {
+                    eprintln!("supervisor: the daemon sent too many secrets; killing all tasks");
+                    return Err(());
+                };
+                self.masks.extend(masks.map(|masks| (fence, masks)));
             }
             Request::Fork { fence, environment, changes, argv } => {
                 self.fork_keys.extend(self.environments.get(environment).map(|environment| {

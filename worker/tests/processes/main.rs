@@ -11,6 +11,7 @@ mod fixture;
 mod killed;
 mod misbehaving;
 mod queueing;
+mod tenants;
 
 use std::process::ExitCode;
 use std::sync::{PoisonError, RwLock};
@@ -87,6 +88,9 @@ fn main() -> ExitCode {
         adoption::an_exclusive_task_runs_only_before_its_deadline,
         adoption::an_exclusive_trial_is_returned_at_its_deadline,
         adoption::the_guard_kills_an_exclusive_task_if_daemon_and_supervisor_die,
+        tenants::a_stuck_tenant_costs_only_its_own_steps_and_recovers,
+        tenants::a_shutdown_ends_the_steps_of_a_stuck_tenant,
+        tenants::a_slow_adoption_delays_no_other_tenant_and_loses_no_step,
     ];
     let exclusive = trials![write: basic::the_file_limit_is_raised_only_for_the_supervisor];
     let mut options = Arguments::from_args();

@@ -58,6 +58,7 @@ impl TrialRunner {
     /// Leaves the supervisor and its trials to the next daemon.
     pub fn detach(self) {
         let TrialRunner { supervisor, shared, .. } = self;
+        shared.backlog.close();
         drop(supervisor);
         shared.trials().supervisor_lost = true;
         shared.logs.flush();
@@ -87,8 +88,10 @@ fn adopt(
     let mut hello = RequestBatch::default();
     let python = config.install_python()?;
     let environments = config.environments(&python, &mut hello);
-    let (mut running, mut gpus) = (HashMap::new(), GpuAllocator::new(config.gpus.clone()));
+    let mut running = HashMap::new();
+    let mut gpus = GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone());
     starts.iter().for_each(|(fence, entry)| gpus.restore(*fence, entry.gpus.clone()));
+    gpus.update_claims();
     for fence in adopted.keys() {
         let (trial, entry) = (&leftovers.open[fence], starts.get(fence));
         if entry.is_none() {
@@ -165,10 +168,10 @@ pub(in crate::executor) fn restore_running(
         let roots = [base, &config.directory];
         let task_secrets = secrets::look_up(&start.task, &environment, &secret_cache, roots);
         let mut task_secrets = task_secrets.unwrap_or_default();
-        if let Some(pid) = pid {
-            task_secrets.add_from_process(&start.task, pid);
-        }
-        task_secrets.masks()
+        let current = config.secret_caches.masks(&task_secrets).ok().flatten();
+        let Some(pid) = pid else { return current };
+        task_secrets.add_from_process(&start.task, pid);
+        config.secret_caches.masks(&task_secrets).unwrap_or(current)
     };
     let masks = start.and_then(secrets);
     let collects_exports = exported_variables::exports_path(&output).exists();

@@ -10,7 +10,7 @@ use dagmar_common::limits::TERMINATION_GRACE_PERIOD;
 use dagmar_common::time::Span;
 use dagmar_supervisor::protocol::RequestBatch;
 
-use crate::executor::gpus::GpuOffer;
+use crate::executor::gpus::{GpuClaims, GpuOffer};
 use crate::executor::residents::Residents;
 use crate::executor::{StepLimits, exit_recovery};
 use crate::resources::{self, VISIBLE_GPUS};
@@ -43,6 +43,7 @@ pub struct ExecutorConfig {
     /// holds one.
     pub mutexes: Option<PathBuf>,
     pub gpus: GpuOffer,
+    pub gpu_claims: GpuClaims,
     /// None: tasks are measured, but not limited.
     pub limits: Option<StepLimits>,
     /// Where the Python SDK is installed for all runs of a user. None: in `root`.
@@ -75,6 +76,7 @@ impl ExecutorConfig {
                 .filter(|(name, _)| name != VISIBLE_GPUS)
                 .collect(),
             gpus: GpuOffer { names: resources::detect_gpus(), default_visible },
+            gpu_claims: GpuClaims::default(),
             secrets: Vec::new(),
             supervisor_binary: current_exe(),
             grace: TERMINATION_GRACE_PERIOD,

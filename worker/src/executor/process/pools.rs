@@ -1,5 +1,6 @@
 //! The runner's side of resident processes: their pools at the supervisor, and their GPUs.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
 
 use dagmar_common::graph::Task;
@@ -18,13 +19,6 @@ use crate::task::resident::resident_function;
 pub enum Admitted {
     Fresh(StartTrial),
     Resident(Assignment),
-}
-
-impl Admitted {
-    pub fn start(&self) -> &StartTrial {
-        let (Admitted::Fresh(start) | Admitted::Resident((start, _))) = self;
-        start
-    }
 }
 
 impl TrialRunner {
@@ -63,29 +57,26 @@ impl TrialRunner {
         self.send_releases();
     }
 
-    /// How much of a resource the idle resident processes hold.
-    pub fn idle_amount(&self, resource: &str) -> u64 {
-        self.residents().idle_amount(resource)
+    /// The resources that the idle resident processes hold.
+    pub fn idle_amounts(&self) -> BTreeMap<String, u64> {
+        self.residents().idle_amounts()
     }
 
-    /// Ends one of those processes.
-    pub fn release_idle_holder(&self, resource: &str) {
-        self.residents().release_oldest_holder(resource);
+    /// Ends such processes until they hold no more than this of a resource.
+    pub fn shrink_idle(&self, resource: &str, amount_max: u64) {
+        let mut residents = self.residents();
+        while residents.idle_amounts().get(resource).is_some_and(|amount| *amount > amount_max) {
+            residents.release_oldest_holder(resource);
+        }
+        drop(residents);
         self.send_releases();
     }
 
-    /// The released pools whose processes still hold their resources.
+    /// The released pools whose processes still hold their resources, in ascending order.
     pub fn exiting_pools(&self) -> Vec<u64> {
-        self.shared.trials().released_pools.keys().copied().collect()
-    }
-
-    pub fn held_gpus(&self) -> Vec<String> {
-        self.shared.trials().gpus.held().cloned().collect()
-    }
-
-    /// Sets the GPUs that other tenants hold.
-    pub fn exclude_gpus(&self, names: Vec<String>) {
-        self.shared.trials().gpus.excluded = names;
+        let mut pools = Vec::from_iter(self.shared.trials().released_pools.keys().copied());
+        pools.sort_unstable();
+        pools
     }
 
     pub fn running_task(&self, fence: Fence) -> Option<Arc<Task>> {

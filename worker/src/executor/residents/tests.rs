@@ -23,7 +23,7 @@ impl Worker {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
-        let stages = Stages::in_place(root, &root.join("workspaces"), &root.join("blobs"), || ());
+        let stages = Stages::in_place(root, &root.join("workspaces"), &root.join("blobs"));
         let totals = vec![(GPUS.to_owned(), 2), (MEMORY.to_owned(), 8)];
         Worker { residents: Residents::new(2_000, totals), stages, _directory: directory }
     }

@@ -27,7 +27,7 @@ fn pooled_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
     let start = StartTrial { code_snapshot: Some(project(&remote)), ..testing::start(1, "true") };
     // No thread is started, so no copy is made ahead.
     let mut stages =
-        Stages::isolated(directory.path(), Box::new(remote), StorageSettings::single_user(), || ())
+        Stages::isolated(directory.path(), Box::new(remote), StorageSettings::single_user())
             .unwrap();
     let ((job_queue, _), workspaces) =
         (stages.unstarted_channels.take().unwrap(), &stages.workspaces);

@@ -117,7 +117,7 @@ fn an_input_of_an_earlier_daemon_does_not_bypass_the_allow_list() {
     let allowed_inputs = dagmar_storage::bucket::AllowedInputs::Below(Vec::new());
     let settings = StorageSettings { allowed_inputs, ..StorageSettings::single_user() };
     let remote = Box::new(MemoryStore::default());
-    let stages = Stages::isolated(directory.path(), remote, settings, || {}).unwrap();
+    let stages = Stages::isolated(directory.path(), remote, settings).unwrap();
     let object = BucketObject { url: "s3://b/k".into(), e_tag: Some("1".into()), version: None };
     let hash = object.identity(4);
     let [pinned, disguised] =

@@ -1,6 +1,9 @@
 //! The forms in which programs print a secret: quoted for shells, and encoded for other readers.
 
-use super::LENGTH_MIN;
+use std::collections::BTreeSet;
+
+use super::{LENGTH_MIN, TooLargeToMask};
+use crate::limits::MASKED_FORMS_BYTES_MAX;
 
 /// Shorter lines of a multi-line secret are masked only as part of the whole secret.
 const LINE_MIN: usize = 8;
@@ -47,27 +50,46 @@ const URLS: [(&[u8], &str); 5] =
 /// The lengths of lines in base64: those of `base64` and Python, and of `openssl` and PEM.
 const BASE64_LINE_WIDTHS: [usize; 2] = [76, 64];
 
-/// The secret itself and its lines, each in all forms.
-pub(super) fn forms_of(secret: &[u8]) -> Vec<Vec<u8>> {
-    let trimmed = secret.trim_ascii();
-    let lines = trimmed.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-    let lines = lines.filter(|line| line.len() >= LINE_MIN);
-    let mut forms = Vec::new();
-    for text in [secret, trimmed].into_iter().chain(lines) {
-        let base64 = (0..3).filter_map(|offset| base64_at_offset(text, offset));
-        let encoded = base64_at_offset(text, 0).unwrap_or_default();
-        forms.extend(BASE64_LINE_WIDTHS.iter().filter_map(|width| wrap(&encoded, *width)));
-        // A secret is often in base64 itself.
-        for form in base64.chain([text.to_vec()]) {
-            forms.push(form.iter().map(|byte| to_url_safe(*byte)).collect());
-            forms.push(form);
+/// The secrets and their lines, each in all forms; sorted and distinct.
+pub(super) fn forms_of<'a>(
+    secrets: impl Iterator<Item = &'a [u8]>,
+) -> Result<Vec<Vec<u8>>, TooLargeToMask> {
+    let mut texts = BTreeSet::new();
+    for secret in secrets.filter(|secret| secret.len() >= LENGTH_MIN) {
+        let trimmed = secret.trim_ascii();
+        let lines = trimmed.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+        texts.extend([secret, trimmed]);
+        texts.extend(lines.filter(|line| line.len() >= LINE_MIN));
+    }
+
+    let mut forms = BTreeSet::new();
+    let mut bytes = 0;
+    for form in texts.into_iter().flat_map(forms_of_text) {
+        let length = form.len();
+        if length >= LENGTH_MIN && forms.insert(form) {
+            bytes += length;
         }
-        // Plain letters and digits are written as they are everywhere.
-        if !text.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte)) {
-            add_escaped(text, &mut forms);
+        if bytes > MASKED_FORMS_BYTES_MAX {
+            return Err(TooLargeToMask);
         }
     }
-    forms.retain(|form| form.len() >= LENGTH_MIN);
+    Ok(forms.into_iter().collect())
+}
+
+fn forms_of_text(text: &[u8]) -> Vec<Vec<u8>> {
+    let mut forms = Vec::new();
+    let base64 = (0..3).filter_map(|offset| base64_at_offset(text, offset));
+    let encoded = base64_at_offset(text, 0).unwrap_or_default();
+    forms.extend(BASE64_LINE_WIDTHS.iter().filter_map(|width| wrap(&encoded, *width)));
+    // A secret is often in base64 itself.
+    for form in base64.chain([text.to_vec()]) {
+        forms.push(form.iter().map(|byte| to_url_safe(*byte)).collect());
+        forms.push(form);
+    }
+    // Plain letters and digits are written as they are everywhere.
+    if !text.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte)) {
+        add_escaped(text, &mut forms);
+    }
     forms
 }
 
@@ -104,7 +126,8 @@ fn escape(text: &[u8], rules: &[(u8, &str)], encode: impl Fn(u8) -> Option<Strin
             continue;
         }
         let is_printable = matches!(byte, b' '..=b'~');
-        match encode(*byte).filter(|_| !is_printable) {
+        let encoded = if is_printable { None } else { encode(*byte) };
+        match encoded {
             Some(to) => form.extend_from_slice(to.as_bytes()),
             None => form.push(*byte),
         }
@@ -150,8 +173,8 @@ fn url_encode(text: &[u8], unreserved: &[u8], space: &str, is_upper: bool) -> Ve
         } else if *byte == b' ' {
             url.extend_from_slice(space.as_bytes());
         } else {
-            let escaped = if is_upper { format!("%{byte:02X}") } else { format!("%{byte:02x}") };
-            url.extend_from_slice(escaped.as_bytes());
+            let digits = if is_upper { b"0123456789ABCDEF" } else { b"0123456789abcdef" };
+            url.extend([b'%', digits[usize::from(byte >> 4)], digits[usize::from(byte & 15)]]);
         }
     }
     url

@@ -20,6 +20,7 @@ from dagmar.runtime.values import REFERENCE_KEY, references
 #: For how many seconds a step waits for its worker to restart.
 _RECONNECT_SECONDS = 120
 _RECONNECT_DELAY = 0.1
+_BUSY_DELAY = 0.02
 _LENGTH_BYTES = 4
 _DESCRIPTOR_BYTES = 4
 
@@ -178,6 +179,13 @@ def request_once(message: dict[str, Any], name: str, receive: Receiver) -> list[
 
 
 def _exchange(message: dict[str, Any], name: str, receive: Receiver) -> list[Any]:
+    while (results := _try_exchange(message, name, receive)) is None:
+        time.sleep(_BUSY_DELAY)
+    return results
+
+
+def _try_exchange(message: dict[str, Any], name: str, receive: Receiver) -> list[Any] | None:
+    """Returns None if the worker serves too many requests at the moment."""
     # `socket` would import several more modules.
     import _socket
 
@@ -188,6 +196,8 @@ def _exchange(message: dict[str, Any], name: str, receive: Receiver) -> list[Any
         _connect(connection, line.encode())
         while True:
             reply, file = _next_reply(connection)
+            if "busy" in reply:
+                return None
             if "error" in reply:
                 raise FetchError(f"cannot fetch `{name}`: {reply['error']}")
             if "end" in reply:
@@ -211,9 +221,19 @@ def _connect(connection: Any, line: bytes) -> None:
             connection.connect(f"/proc/self/fd/{parent}/{name}")
         finally:
             os.close(parent)
-        connection.sendall(line)
     except OSError as error:
         raise _DisconnectedError(error.strerror) from None
+    _send(connection, line)
+
+
+def _send(connection: Any, data: bytes) -> None:
+    """If the worker has hung up, the next read finds its reason or the end of the connection."""
+    import _socket
+
+    try:
+        connection.sendall(data, _socket.MSG_NOSIGNAL)
+    except (BrokenPipeError, ConnectionResetError):
+        pass
 
 
 def _next_reply(connection: Any) -> tuple[dict[str, Any], BinaryIO | None]:
@@ -227,7 +247,7 @@ def _next_reply(connection: Any) -> tuple[dict[str, Any], BinaryIO | None]:
             file = os.fdopen(int.from_bytes(descriptor, sys.byteorder), "rb")
         length = int.from_bytes(_read(connection, _LENGTH_BYTES, start), "big")
         text = _read(connection, length, b"")
-        connection.sendall(b"\0")
+        _send(connection, b"\0")
     except OSError as error:
         if file is not None:
             file.close()

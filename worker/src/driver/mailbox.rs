@@ -1,0 +1,175 @@
+//! The messages between the driver and the thread of a tenant, which share nothing else that a step
+//! can hold up. No lock here is held during I/O.
+
+use std::io;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Instant;
+
+use crossbeam_channel::Sender;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::lease::{ResidentFunction, StartTrial, TenantId};
+use dagmar_common::time::BootTime;
+use dagmar_supervisor::sync::lock;
+use dagmar_worker_core::{AgentInput, StopCause};
+use tokio::sync::oneshot;
+
+use super::DriverOutput;
+use super::recovery::Recovery;
+use super::room::Holdings;
+use crate::executor::disk_use::{DiskCulprit, TrialFiles};
+use crate::supervisor::SupervisorProcess;
+
+/// What the driver asks of a tenant, which handles it in order.
+#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each trial")]
+pub(super) enum Request {
+    /// With `needs_room`, the tenant reports [`Report::AwaitsRoom`] and waits for `Proceed`.
+    Run {
+        start: StartTrial,
+        needs_room: bool,
+    },
+    Proceed(Fence),
+    Stop {
+        fence: Fence,
+        reason: StopCause,
+    },
+    Recall(Vec<Fence>),
+    Forget(Vec<Fence>),
+    ExclusiveDeadline(BootTime),
+    ReleaseResidents(ResidentFunction),
+    /// Ends idle resident processes until they hold no more than this of the resource.
+    ShrinkIdle {
+        resource: String,
+        amount_max: u64,
+    },
+    ResizeCaches(u64),
+    /// Answered by [`Report::CachesEvicted`].
+    EvictCaches {
+        bytes: u64,
+        is_idle: bool,
+    },
+    Purge {
+        blobs: Arc<[Digest]>,
+        is_idle: bool,
+        reply: oneshot::Sender<bool>,
+    },
+    ListFiles(Sender<Vec<(Fence, TrialFiles)>>),
+    KillDiskCulprit(DiskCulprit),
+    /// Answered by [`Report::Exited`].
+    Exit(Exit),
+}
+
+/// What becomes of a tenant's processes when its thread ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Exit {
+    /// The next daemon adopts them.
+    Detach,
+    /// They are stopped, with TERM first.
+    ShutDown,
+    /// The same as if this process had died.
+    Disconnect,
+}
+
+/// What a tenant tells the driver.
+pub(super) enum Report {
+    /// The first report, unless the tenant fails to start.
+    Started(Recovery),
+    Agent(AgentInput),
+    Owner(DriverOutput),
+    AwaitsRoom(Fence),
+    Holdings(Holdings),
+    /// Why it cannot start trials; None: it can again.
+    Fault(Option<String>),
+    /// Why files of ended trials are not stored yet, if this takes long.
+    PublishStall(Option<String>),
+    CachesEvicted,
+    /// No process of these trials is left. It comes from the thread that kills a lost tenant.
+    Killed(Vec<Fence>),
+    /// The thread has ended without being asked to.
+    Failed(TenantError),
+    Exited,
+}
+
+#[derive(Debug)]
+pub(super) enum TenantError {
+    /// Its directory, user or rights cannot be set up.
+    Prepare(Error),
+    /// It cannot start a supervisor or a thread.
+    Start(io::Error),
+}
+
+impl TenantError {
+    pub fn describe(self, tenant: &TenantId) -> Error {
+        match self {
+            TenantError::Prepare(error) => error,
+            TenantError::Start(error) => {
+                let namespace = tenant.namespace();
+                let message = format!("cannot start processes for `{namespace}`: {error}");
+                Error::new(Code::Internal, message)
+            }
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Mailbox {
+    contents: Mutex<Contents>,
+    bell: Condvar,
+}
+
+#[derive(Default)]
+struct Contents {
+    requests: Vec<Request>,
+    has_rung: bool,
+    /// How often the tenant has taken its requests.
+    turns: u64,
+    supervisor: Option<SupervisorProcess>,
+}
+
+impl Mailbox {
+    /// Adds a request without waking the tenant, so that those of one tick form a batch.
+    pub fn push(&self, request: Request) {
+        lock(&self.contents).requests.push(request);
+    }
+
+    /// Takes back the requests that the tenant has not taken and that match.
+    pub fn withdraw(&self, matches: impl Fn(&Request) -> bool) -> Vec<Request> {
+        lock(&self.contents).requests.extract_if(.., |request| matches(request)).collect()
+    }
+
+    pub fn ring(&self) {
+        let had_rung = std::mem::replace(&mut lock(&self.contents).has_rung, true);
+        if !had_rung {
+            self.bell.notify_one();
+        }
+    }
+
+    /// Returns when the bell has rung since the last call, or at the deadline.
+    pub fn wait(&self, deadline: Instant) {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let contents = lock(&self.contents);
+        let waited = self.bell.wait_timeout_while(contents, timeout, |contents| !contents.has_rung);
+        waited.unwrap_or_else(PoisonError::into_inner).0.has_rung = false;
+    }
+
+    pub fn take(&self) -> Vec<Request> {
+        let mut contents = lock(&self.contents);
+        contents.turns += 1;
+        std::mem::take(&mut contents.requests)
+    }
+
+    pub fn turns(&self) -> u64 {
+        lock(&self.contents).turns
+    }
+
+    /// A tenant names a new supervisor here, and takes its requests, before that one starts a
+    /// trial. So a stop that was pushed before [`supervisor`](Self::supervisor) was read is either
+    /// seen in time, or its trial runs under the supervisor that was read.
+    pub fn set_supervisor(&self, supervisor: SupervisorProcess) {
+        lock(&self.contents).supervisor = Some(supervisor);
+    }
+
+    pub fn supervisor(&self) -> Option<SupervisorProcess> {
+        lock(&self.contents).supervisor.clone()
+    }
+}

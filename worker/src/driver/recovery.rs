@@ -1,0 +1,102 @@
+//! The leases that an earlier daemon has left in the directory of a tenant.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use dagmar_common::graph::Task;
+use dagmar_common::ids::Fence;
+use dagmar_common::lease::{LeaseState, TenantId};
+use dagmar_supervisor::protocol::ExitCause;
+use dagmar_worker_core::{RecoveredLease, RecoveredState, StopCause};
+
+use crate::executor::gpus::GpuClaims;
+use crate::executor::journal;
+use crate::executor::process::TrialRunner;
+use crate::trial_records::{self, Leftovers, OpenTrial, RecordedTrial};
+
+#[derive(Default)]
+pub(super) struct Recovery {
+    pub leases: Vec<RecoveredLease>,
+    /// The tasks of those that still run.
+    pub tasks: BTreeMap<Fence, Arc<Task>>,
+    /// If the earlier daemon has crashed: how far its trials without an outcome had come.
+    pub crashed: BTreeMap<Fence, LeaseState>,
+}
+
+impl Recovery {
+    /// Takes what a runner has adopted or swept.
+    pub fn take_from(runner: &mut TrialRunner, tenant: &TenantId) -> Recovery {
+        let adopted = runner.take_adopted();
+        let mut recovery = Recovery::default();
+        for (fence, open) in runner.take_leftovers() {
+            if runner.follows_crash() && open.outcome.is_none() {
+                let has_started = open.process.is_some();
+                let state = if has_started { LeaseState::Running } else { LeaseState::Queued };
+                recovery.crashed.insert(fence, state);
+            }
+            if let Some(task) = runner.running_task(fence) {
+                recovery.tasks.insert(fence, task);
+            }
+            let cause = adopted.get(&fence).copied();
+            recovery.leases.push(recovered_lease(fence, tenant.clone(), open, cause));
+        }
+        recovery
+    }
+
+    /// For a tenant that is still adopting: assumes that every trial without an outcome runs, and
+    /// claims its GPUs. This reads only the worker's own files.
+    pub fn assume_running(
+        root: &Path,
+        tenant: &TenantId,
+        gpus: &GpuClaims,
+    ) -> io::Result<Recovery> {
+        let leftovers = Leftovers::read(&root.join(trial_records::FILE))?;
+        let mut starts = journal::read(&root.join(journal::FILE))?;
+
+        let mut recovery = Recovery::default();
+        let mut held_gpus = Vec::new();
+        for (fence, open) in leftovers.open {
+            if open.outcome.is_none()
+                && let Some(entry) = starts.remove(&fence)
+            {
+                recovery.tasks.insert(fence, entry.start.task);
+                held_gpus.extend(entry.gpus);
+            }
+            let cause = Some(ExitCause::Natural);
+            recovery.leases.push(recovered_lease(fence, tenant.clone(), open, cause));
+        }
+        gpus.set(held_gpus);
+        Ok(recovery)
+    }
+}
+
+/// The state of a trial that an earlier daemon left. Its processes were swept unless it was
+/// adopted.
+fn recovered_lease(
+    fence: Fence,
+    tenant: TenantId,
+    open: OpenTrial,
+    adopted: Option<ExitCause>,
+) -> RecoveredLease {
+    let RecordedTrial { run, path, cpu_millis } = open.trial;
+    let state = match (open.outcome, adopted) {
+        (Some(outcome), _) => RecoveredState::Finished(outcome),
+        (None, Some(cause)) => RecoveredState::Running {
+            stopping: match cause {
+                ExitCause::Stopped => Some(StopCause::Cancelled),
+                ExitCause::Killed => Some(StopCause::NotLeased),
+                ExitCause::Natural
+                | ExitCause::TimeLimit
+                | ExitCause::LoadTimeLimit
+                | ExitCause::MemoryLimit
+                | ExitCause::ProcessLimit
+                | ExitCause::Shutdown
+                | ExitCause::Deadline => None,
+            },
+        },
+        (None, None) => RecoveredState::Gone { started: true },
+    };
+    RecoveredLease { fence, tenant, run, path, cpu_millis, state }
+}

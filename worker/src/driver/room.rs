@@ -1,0 +1,187 @@
+//! Makes room for a trial whose memory, GPUs or other resources the idle resident processes of other
+//! tenants may hold. It is bookkeeping only: tenants report what they hold, and are sent requests.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use dagmar_common::graph::{Task, amount_of};
+use dagmar_common::ids::Fence;
+use dagmar_common::lease::TenantId;
+
+/// What the resident processes of a tenant hold without a lease.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Holdings {
+    /// The resources of idle processes.
+    pub idle: BTreeMap<String, u64>,
+    /// Released pools whose processes have not exited yet, in ascending order.
+    pub exiting: Vec<u64>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum RoomRequest {
+    ShrinkIdle { tenant: TenantId, resource: String, amount_max: u64 },
+    Proceed { tenant: TenantId, fence: Fence },
+}
+
+#[derive(Default)]
+pub(super) struct Room {
+    totals: Vec<(String, u64)>,
+    /// The dispatched trials that hold resources besides CPUs.
+    leased: HashMap<Fence, Arc<Task>>,
+    holdings: BTreeMap<TenantId, Holdings>,
+    /// What each tenant was asked to shrink to, since it last reported its holdings.
+    asked: BTreeMap<TenantId, BTreeMap<String, u64>>,
+    waiting: BTreeMap<Fence, Waiter>,
+}
+
+struct Waiter {
+    tenant: TenantId,
+    /// None until enough is released. Pools that are released later are not waited for.
+    awaited_pools: Option<Vec<u64>>,
+}
+
+impl Room {
+    pub fn new(totals: Vec<(String, u64)>) -> Room {
+        Room { totals, ..Room::default() }
+    }
+
+    /// Returns whether the trial holds any resource.
+    pub fn lease(&mut self, fence: Fence, task: &Arc<Task>) -> bool {
+        let holds_resources = !task.placement.amounts.is_empty();
+        if holds_resources {
+            self.leased.insert(fence, task.clone());
+        }
+        holds_resources
+    }
+
+    pub fn release(&mut self, fence: Fence) {
+        self.leased.remove(&fence);
+        self.waiting.remove(&fence);
+    }
+
+    pub fn wait(&mut self, tenant: TenantId, fence: Fence) {
+        if self.leased.contains_key(&fence) {
+            self.waiting.insert(fence, Waiter { tenant, awaited_pools: None });
+        }
+    }
+
+    pub fn set_holdings(&mut self, tenant: TenantId, holdings: Holdings) {
+        self.asked.remove(&tenant);
+        self.holdings.insert(tenant, holdings);
+    }
+
+    /// Whether a trial may be waiting for this tenant to free something.
+    pub fn is_blocked_by(&self, tenant: &TenantId) -> bool {
+        let has_exiting = self.holdings.get(tenant).is_some_and(|held| !held.exiting.is_empty());
+        !self.waiting.is_empty() && (has_exiting || self.asked.contains_key(tenant))
+    }
+
+    /// The requests that follow from the changes since the last call.
+    pub fn advance(&mut self) -> Vec<RoomRequest> {
+        let mut requests = Vec::new();
+        for (fence, mut waiter) in std::mem::take(&mut self.waiting) {
+            if waiter.awaited_pools.is_none() && self.make_room(fence, &mut requests) {
+                waiter.awaited_pools = Some(self.exiting_beside(&waiter.tenant).collect());
+            }
+            let is_awaited = |awaited: &Vec<u64>| {
+                self.exiting_beside(&waiter.tenant).any(|pool| awaited.contains(&pool))
+            };
+            if waiter.awaited_pools.as_ref().is_none_or(is_awaited) {
+                self.waiting.insert(fence, waiter);
+            } else {
+                requests.push(RoomRequest::Proceed { tenant: waiter.tenant, fence });
+            }
+        }
+        requests
+    }
+
+    /// Returns whether the idle processes fit beside the dispatched trials, in all resources of
+    /// this trial.
+    fn make_room(&mut self, fence: Fence, requests: &mut Vec<RoomRequest>) -> bool {
+        let Some(task) = self.leased.get(&fence).cloned() else { return true };
+        let mut has_room = true;
+        for (resource, _) in &task.placement.amounts {
+            has_room &= self.shrink_idle(resource, requests);
+        }
+        has_room
+    }
+
+    /// The tenant whose idle processes hold the most goes first.
+    fn shrink_idle(&mut self, resource: &str, requests: &mut Vec<RoomRequest>) -> bool {
+        let leased = self.leased.values().map(|task| amount_of(&task.placement.amounts, resource));
+        let spare = leased.fold(amount_of(&self.totals, resource), u64::saturating_sub);
+        let holders = self.holdings.iter().filter_map(|(tenant, holdings)| {
+            holdings.idle.get(resource).map(|amount| (tenant, *amount))
+        });
+        let idle = holders.clone().map(|(_, amount)| amount).fold(0, u64::saturating_add);
+        let excess = idle.saturating_sub(spare);
+        if excess == 0 {
+            return true;
+        }
+
+        if let Some((tenant, amount)) = holders.max_by_key(|(_, amount)| *amount) {
+            let amount_max = amount.saturating_sub(excess);
+            let asked = self.asked.entry(tenant.clone()).or_default();
+            if asked.get(resource).is_none_or(|earlier| amount_max < *earlier) {
+                asked.insert(resource.to_owned(), amount_max);
+                requests.push(RoomRequest::ShrinkIdle {
+                    tenant: tenant.clone(),
+                    resource: resource.to_owned(),
+                    amount_max,
+                });
+            }
+        }
+        false
+    }
+
+    /// A tenant's supervisor waits for its own pools.
+    fn exiting_beside(&self, tenant: &TenantId) -> impl Iterator<Item = u64> {
+        let others = self.holdings.iter().filter(move |(other, _)| *other != tenant);
+        others.flat_map(|(_, holdings)| holdings.exiting.iter().copied())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::graph::GPUS;
+
+    use super::*;
+
+    fn tenant(name: &str) -> TenantId {
+        TenantId::Confined(name.parse().unwrap())
+    }
+
+    fn holdings(idle_gpus: u64, exiting: &[u64]) -> Holdings {
+        Holdings { idle: [(GPUS.to_owned(), idle_gpus)].into(), exiting: exiting.to_vec() }
+    }
+
+    fn wait_for_gpus(room: &mut Room, fence: Fence, count: u64) {
+        let mut task = Task::default();
+        task.placement.amounts = vec![(GPUS.to_owned(), count)];
+        room.lease(fence, &Arc::new(task));
+        room.wait(tenant("ml"), fence);
+    }
+
+    #[test]
+    fn a_trial_proceeds_when_the_idle_processes_in_its_way_have_exited() {
+        let mut room = Room::new(vec![(GPUS.to_owned(), 4)]);
+        room.set_holdings(tenant("etl"), holdings(3, &[]));
+        let proceed = |fence| [RoomRequest::Proceed { tenant: tenant("ml"), fence }];
+
+        wait_for_gpus(&mut room, Fence(1), 1);
+        assert_eq!(room.advance(), proceed(Fence(1)));
+
+        wait_for_gpus(&mut room, Fence(2), 2);
+        let resource = GPUS.to_owned();
+        let shrink = RoomRequest::ShrinkIdle { tenant: tenant("etl"), resource, amount_max: 1 };
+        assert_eq!(room.advance(), [shrink]);
+        assert_eq!(room.advance(), [], "a tenant that does not answer is asked once");
+        assert!(room.is_blocked_by(&tenant("etl")));
+
+        room.set_holdings(tenant("etl"), holdings(1, &[7]));
+        assert_eq!(room.advance(), []);
+        room.set_holdings(tenant("etl"), holdings(0, &[8]));
+        assert_eq!(room.advance(), proceed(Fence(2)));
+        assert!(!room.is_blocked_by(&tenant("etl")));
+    }
+}

@@ -1,0 +1,121 @@
+//! The driver's view of a tenant: its mailbox, what it has reported, and whether it still responds.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use dagmar_common::ids::Fence;
+use dagmar_common::time::Span;
+
+use super::mailbox::{Mailbox, Request};
+use crate::limits::{TENANT_LOST_AFTER, TENANT_STALLED_AFTER};
+
+/// Delays are counted in checks, so that a pause of the whole process is not held against a tenant.
+pub(super) const CHECK_INTERVAL: Span = Span::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// It takes over from an earlier daemon, and the first hello waits for that.
+    Adopting,
+    /// The same, but the agent was told that all of its trials run.
+    AdoptingLate,
+    /// It starts for its first trial.
+    Starting,
+    Running,
+    Exited,
+}
+
+pub(super) struct TenantHandle {
+    pub mailbox: Arc<Mailbox>,
+    pub phase: Phase,
+    /// The dispatched trials that have not ended.
+    pub open: BTreeSet<Fence>,
+    /// Those of them that it was asked to stop.
+    pub stopping: BTreeSet<Fence>,
+    pub fault: Option<String>,
+    pub publish_stall: Option<String>,
+    /// The size of its caches, once it has been told one.
+    pub cache_share: Option<u64>,
+    pub is_evicting: bool,
+    has_mail: bool,
+    last_turn: u64,
+    /// The checks in a row at which it had not taken another turn.
+    silent_checks: u64,
+    /// The checks in a row at which it owed an answer, and had made no progress.
+    overdue_checks: u64,
+}
+
+impl TenantHandle {
+    pub fn new(mailbox: Arc<Mailbox>, phase: Phase) -> TenantHandle {
+        TenantHandle {
+            mailbox,
+            phase,
+            open: BTreeSet::new(),
+            stopping: BTreeSet::new(),
+            fault: None,
+            publish_stall: None,
+            cache_share: None,
+            is_evicting: false,
+            has_mail: false,
+            last_turn: 0,
+            silent_checks: 0,
+            overdue_checks: 0,
+        }
+    }
+
+    /// The tenant is woken by the next [`deliver`](Self::deliver).
+    pub fn send(&mut self, request: Request) {
+        self.mailbox.push(request);
+        self.has_mail = true;
+    }
+
+    /// Sends a request that supersedes those of its kind, so that they cannot pile up.
+    pub fn replace(&mut self, request: Request) {
+        let kind = std::mem::discriminant(&request);
+        self.mailbox.withdraw(|earlier| std::mem::discriminant(earlier) == kind);
+        self.send(request);
+    }
+
+    pub fn deliver(&mut self) {
+        if std::mem::take(&mut self.has_mail) {
+            self.mailbox.ring();
+        }
+    }
+
+    /// Returns false if the trial had ended before.
+    pub fn end(&mut self, fence: Fence) -> bool {
+        self.stopping.remove(&fence);
+        self.open.remove(&fence)
+    }
+
+    pub fn note_progress(&mut self) {
+        self.overdue_checks = 0;
+    }
+
+    /// Call it once in each [`CHECK_INTERVAL`]. Returns whether the tenant is lost now.
+    pub fn check(&mut self, blocks_others: bool) -> bool {
+        let turn = self.mailbox.turns();
+        let is_silent = std::mem::replace(&mut self.last_turn, turn) == turn;
+        self.silent_checks = if is_silent { self.silent_checks + 1 } else { 0 };
+
+        let is_overdue = is_silent || blocks_others || !self.stopping.is_empty();
+        self.overdue_checks = if is_overdue { self.overdue_checks + 1 } else { 0 };
+        let is_lost = self.overdue_checks >= checks_in(TENANT_LOST_AFTER);
+        if is_lost {
+            self.overdue_checks = 0;
+        }
+        is_lost
+    }
+
+    pub fn is_stalled(&self) -> bool {
+        self.silent_checks >= checks_in(TENANT_STALLED_AFTER)
+    }
+
+    /// Whether its processes were killed during the current stall.
+    pub fn is_written_off(&self) -> bool {
+        self.silent_checks >= checks_in(TENANT_LOST_AFTER)
+    }
+}
+
+fn checks_in(span: Span) -> u64 {
+    span.0 / CHECK_INTERVAL.0
+}

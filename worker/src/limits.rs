@@ -1,0 +1,40 @@
+//! The budgets of a tenant (decision 0099). Each constant documents what happens when it is reached.
+
+use dagmar_common::limits::LOST_AFTER;
+use dagmar_common::time::Span;
+
+/// A tenant whose thread has not come round for this long is *stalled*. It gets no more trials, and
+/// those that it has not taken yet are returned.
+pub const TENANT_STALLED_AFTER: Span = Span::from_secs(10);
+/// A tenant that owes an answer for this long is *lost*, like a worker that is silent for as long.
+/// Its processes are killed, and its trials are returned.
+pub const TENANT_LOST_AFTER: Span = LOST_AFTER;
+
+/// Connections to one socket that have not sent their request. The oldest is told to try again.
+pub const IDLE_CONNECTIONS_MAX: usize = 32;
+/// One request on such a socket; a longer one is refused.
+pub const SOCKET_REQUEST_BYTES_MAX: usize = 64 << 10;
+/// Requests for data that a tenant serves at once, each on a thread. Others are told to try again.
+pub const DATA_REQUESTS_MAX: usize = 64;
+/// The same for one attempt.
+pub const ATTEMPT_DATA_REQUESTS_MAX: usize = 8;
+/// The patterns that a traced attempt fetches on demand, together. A further request is refused.
+pub const REQUESTED_PATTERNS_BYTES_MAX: usize = 4 << 20;
+/// Processes of a container broker whose attempts have ended. With this many, new containers wait.
+pub const LINGERING_CONTAINERS_MAX: usize = 16;
+/// Threads that record environments. Further ones are recorded when their steps have ended.
+pub const RECORDING_THREADS_MAX: usize = 16;
+
+/// The secrets that one step gets or masks, together; a step with more fails. Linux passes no
+/// larger variable to a process.
+pub const SECRETS_BYTES_MAX: usize = 128 << 10;
+/// The memory of the masks of a tenant's trials. Beyond it, a trial with other secrets is returned.
+pub const MASKS_BYTES_MAX: usize = 256 << 20;
+/// The secrets that a tenant keeps from commands and services. The least recently used are dropped.
+pub const CACHED_SECRETS_BYTES_MAX: usize = 64 << 20;
+/// The values and files that one attempt names in `$DAGMAR_OUTPUT`; an attempt with more fails.
+pub const OUTPUTS_MAX: usize = 100_000;
+/// The outputs of a tenant that wait to be published. Beyond it, the exits of other trials wait.
+pub const UNPUBLISHED_BYTES_MAX: usize = 128 << 20;
+/// Steps that a tenant remembers not to fork. Beyond this, those of the oldest run are forgotten.
+pub const COLD_STEPS_MAX: usize = 4_096;
