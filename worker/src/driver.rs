@@ -52,8 +52,8 @@ use crate::stages::{Stages, ended_trial, error_text};
 
 /// How long the tenants may take to end, which includes the grace period of their steps.
 const EXIT_TIMEOUT: Span = Span(2 * TERMINATION_GRACE_PERIOD.0);
-/// Users of all namespaces can see this, so it names none.
-const STALL_FAULT: &str = "the work for one namespace is stuck; see the log of the worker";
+/// Users of all namespaces can see this, so only the log names the one that is stuck.
+const STALL_FAULT: &str = "the worker is stuck on the files or the data of an earlier step";
 
 /// An output of the driver, for the owner of its streams.
 #[derive(Debug)]

@@ -19,8 +19,8 @@ use crate::logs::segments::LogStore;
 
 /// The delay before retrying an incomplete purge. New removals are announced by the coordinator.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How long the logs of all namespaces wait for one tenant, which then goes on by itself.
-const PURGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the logs of all namespaces wait for one tenant. A retry looks for its answer again.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The removals of one coordinator, which tracks which of them this worker has applied.
 pub struct Removals {
@@ -32,6 +32,13 @@ pub struct Removals {
     last_applied: u64,
     /// The time of the last attempt, if it was incomplete.
     failed_at: Option<Instant>,
+    unfinished: Option<Purge>,
+}
+
+/// A removal that the tenants were asked to apply.
+struct Purge {
+    number: u64,
+    answers: Vec<oneshot::Receiver<bool>>,
 }
 
 impl Removals {
@@ -43,7 +50,15 @@ impl Removals {
         let service = WorkerServiceClient::new(connection.clone());
         let service = service.max_decoding_message_size(MESSAGE_BYTES_MAX);
         let (worker, segments) = (join.worker, join.segments.clone());
-        Removals { service, worker, segments, events, last_applied: 0, failed_at: None }
+        Removals {
+            service,
+            worker,
+            segments,
+            events,
+            last_applied: 0,
+            failed_at: None,
+            unfinished: None,
+        }
     }
 
     /// Whether a retry is due.
@@ -79,7 +94,7 @@ impl Removals {
             if number == 0 {
                 return Ok(true);
             }
-            if !self.purge(namespace, blobs).await {
+            if !self.purge(number, namespace, blobs).await {
                 return Ok(false);
             }
             self.last_applied = number;
@@ -87,15 +102,27 @@ impl Removals {
     }
 
     /// Removes everything except log output. Returns false if some data could not be removed yet.
-    async fn purge(&self, namespace: Namespace, blobs: Vec<Digest>) -> bool {
-        let (reply, answers) = oneshot::channel();
-        // Without a reply this daemon ends, and the next one asks again.
-        let _ = send_event(&self.events, DaemonEvent::RunsRemoved(namespace, blobs, reply));
-        let Ok(answers) = answers.await else { return false };
-        for answer in answers {
-            if !matches!(tokio::time::timeout(PURGE_TIMEOUT, answer).await, Ok(Ok(true))) {
+    async fn purge(&mut self, number: u64, namespace: Namespace, blobs: Vec<Digest>) -> bool {
+        let (mut purge, timeout) = match self.unfinished.take() {
+            Some(purge) if purge.number == number => (purge, Duration::ZERO),
+            _ => {
+                let (reply, answers) = oneshot::channel();
+                // Without a reply this daemon ends, and the next one asks again.
+                let _ = send_event(&self.events, DaemonEvent::RunsRemoved(namespace, blobs, reply));
+                let Ok(answers) = answers.await else { return false };
+                (Purge { number, answers }, PURGE_TIMEOUT)
+            }
+        };
+
+        while let Some(answer) = purge.answers.last_mut() {
+            let Ok(answer) = tokio::time::timeout(timeout, answer).await else {
+                self.unfinished = Some(purge);
+                return false;
+            };
+            if answer != Ok(true) {
                 return false;
             }
+            purge.answers.pop();
         }
         true
     }
