@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use dagmar_api::{RunAccess as _, RunService as _, new_request_id};
 use dagmar_client::Client;
-use dagmar_client::connection::{AddressList, Credentials, LocalToken};
+use dagmar_client::connection::{
+    AddressList, Credentials, LocalToken, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE,
+};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Function, Graph, NodeKind, SectionBuilder, Task};
 use dagmar_common::ids::{RunId, TaskNo};
@@ -259,7 +261,8 @@ impl DevCluster {
                 .args(arguments)
                 .arg("--data")
                 .arg(self.0.join(name))
-                .env("DAGMAR_TOKEN_FILE", self.token_file())
+                .env(TOKEN_FILE_VARIABLE, self.token_file())
+                .env_remove(TOKEN_VARIABLE)
                 .stdin(Stdio::null())
                 .stdout(out)
                 .stderr(err)

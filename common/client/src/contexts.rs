@@ -15,8 +15,8 @@ use dagmar_common::time::WallTime;
 
 use crate::Client;
 use crate::connection::{
-    ADDRESS_PREFIX, AddressList, ApiToken, Credentials, LocalToken, MemberCertificate, Scheme,
-    no_api_token_error, write_private_file,
+    ADDRESS_PREFIX, AddressList, ApiToken, Credentials, GivenToken, LocalToken, MemberCertificate,
+    Scheme, authority_hash, no_api_token_error, write_private_file,
 };
 
 const CERTIFICATE_EXTENSION: &str = "pem";
@@ -45,34 +45,87 @@ pub fn from_environment() -> Option<String> {
     std::env::var("DAGMAR_ADDR").ok().filter(|address| !address.is_empty())
 }
 
-/// Resolves a context name, coordinator addresses or a URL to a cluster and its credentials.
+/// Resolves a context name, coordinator addresses or a URL to a cluster and its credentials. Saved
+/// and local credentials are used only if the caller has given no token.
 pub fn find(text: &str, token_file: Option<&Path>) -> Result<(AddressList, Credentials), Error> {
-    if is_name(text)
-        && let Some(context) = read(&directory()?, text)?
-    {
-        let Some(addresses) = context.addresses else {
-            let path = file(&directory()?, text, CERTIFICATE_EXTENSION);
-            return Err(Error::new(Code::Damaged, format!("{} has no address", path.display()))
-                .with_help("add `address: HOST:PORT` as the first line of the file"));
+    let given = GivenToken::find(token_file)?;
+    if let Some((addresses, saved)) = find_context(text)? {
+        let credentials = match given {
+            Some(token) if !is_for_another_target(&token, text) => with_token(saved, &token)?,
+            _ => saved,
         };
-        return Ok((addresses, context.credentials));
+        return Ok((addresses, credentials));
     }
+
     let addresses = AddressList::parse_target(text)?;
-    let address = addresses.first();
-    let credentials = match address.scheme {
-        Scheme::Https => ApiToken::find(token_file)?
-            .map(Credentials::ApiToken)
-            .or_else(|| saved_credentials(&addresses))
-            .ok_or_else(|| no_api_token_error(&address))?,
-        Scheme::Direct => {
-            let saved = (!address.is_loopback()).then(|| saved_credentials(&addresses));
-            match saved.flatten() {
-                Some(credentials) => credentials,
-                None => Credentials::Token(LocalToken::find(&address, token_file)?),
-            }
-        }
+    let credentials = match given {
+        Some(token) => given_credentials(&addresses, &token)?,
+        None => default_credentials(&addresses)?,
     };
     Ok((addresses, credentials))
+}
+
+fn find_context(name: &str) -> Result<Option<(AddressList, Credentials)>, Error> {
+    if !is_name(name) {
+        return Ok(None);
+    }
+    let directory = directory()?;
+    let Some(context) = read(&directory, name)? else { return Ok(None) };
+    let Some(addresses) = context.addresses else {
+        let path = file(&directory, name, CERTIFICATE_EXTENSION);
+        return Err(Error::new(Code::Damaged, format!("{} has no address", path.display()))
+            .with_help("add `address: HOST:PORT` as the first line of the file"));
+    };
+    Ok(Some((addresses, context.credentials)))
+}
+
+/// `DAGMAR_ADDR` and the local token in `DAGMAR_TOKEN_FILE` are a pair, as `dagmar dev env` prints
+/// them. A caller that names a context instead has replaced both.
+fn is_for_another_target(token: &GivenToken, context: &str) -> bool {
+    token.is_from_file_variable()
+        && !token.is_api_token()
+        && from_environment().is_some_and(|target| target != context)
+}
+
+fn given_credentials(addresses: &AddressList, token: &GivenToken) -> Result<Credentials, Error> {
+    let address = addresses.first();
+    if address.scheme == Scheme::Https {
+        return token.api_token().map(Credentials::ApiToken);
+    }
+    let needs_tls = token.is_api_token() || !address.is_loopback();
+    if needs_tls && let Some(saved) = saved_credentials(addresses) {
+        return with_token(saved, token);
+    }
+    token.local_token(&address).map(Credentials::Token)
+}
+
+/// Verifies the cluster as a context does, but authenticates with the given token.
+fn with_token(saved: Credentials, token: &GivenToken) -> Result<Credentials, Error> {
+    let token = token.api_token()?;
+    let authority = match saved {
+        Credentials::PinnedToken { authority, .. } => authority,
+        Credentials::Certificate(path) => {
+            let chain = MemberCertificate::read(&path)?.chain;
+            chain.last().map(|root| authority_hash(root)).unwrap_or_default()
+        }
+        Credentials::ApiToken(_) | Credentials::Token(_) => {
+            return Ok(Credentials::ApiToken(token));
+        }
+    };
+    Ok(Credentials::PinnedToken { token, authority })
+}
+
+fn default_credentials(addresses: &AddressList) -> Result<Credentials, Error> {
+    let address = addresses.first();
+    if address.scheme == Scheme::Https {
+        return saved_credentials(addresses).ok_or_else(|| no_api_token_error(&address));
+    }
+    if !address.is_loopback()
+        && let Some(saved) = saved_credentials(addresses)
+    {
+        return Ok(saved);
+    }
+    LocalToken::discover(&address).map(Credentials::Token)
 }
 
 /// The credentials of the first context that has one of these addresses.
@@ -134,8 +187,8 @@ pub fn saved_namespace(name: &str) -> Result<Namespace, Error> {
 /// Makes a context select `requested`, or else the first namespace in which its user has a role.
 pub fn set_namespace(name: &str, requested: Option<&Namespace>) -> Result<Namespace, Error> {
     let directory = prepare_directory(name)?;
-    read(&directory, name)?.ok_or_else(|| not_found_error(name))?;
-    let (addresses, credentials) = find(name, None)?;
+    // The question is what the context's own member can see.
+    let (addresses, credentials) = find_context(name)?.ok_or_else(|| not_found_error(name))?;
     let visible = Client::connect(&addresses, &credentials)?.namespaces()?;
     let namespace = match requested {
         None => Namespace::from_field(visible.first().map_or("", |first| &first.name))?,

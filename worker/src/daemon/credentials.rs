@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use dagmar_client::connection::{
-    self, AddressList, CERTIFICATE_FILE, Credentials, JoinToken, LocalToken, MemberCertificate,
-    MemberKey,
+    self, AddressList, CERTIFICATE_FILE, Credentials, GivenToken, JoinToken, LocalToken,
+    MemberCertificate, MemberKey,
 };
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::WorkerId;
@@ -23,10 +23,9 @@ pub fn load_or_join(
     data_dir: &Path,
 ) -> Result<Credentials, Error> {
     let path = data_dir.join(CERTIFICATE_FILE);
-    let text =
-        connection::explicit_token_file(token_file).map(|file| connection::read_token_text(&file));
-    let token = match &text {
-        Some(Ok(text)) => JoinToken::parse(text).transpose(),
+    let given = GivenToken::find(token_file);
+    let token = match &given {
+        Ok(Some(given)) => given.join_token(),
         _ => Ok(None),
     };
     if path.exists() {
@@ -41,16 +40,11 @@ pub fn load_or_join(
             _ => Credentials::Certificate(path),
         });
     }
-    match (token?, text.transpose()?) {
+    let address = endpoints.first();
+    match (token?, given?) {
         (Some(token), _) => join(endpoints, &token, &path),
-        (None, Some(text)) if endpoints.first().is_loopback() => match LocalToken::new(&text) {
-            Some(token) => Ok(Credentials::Token(token)),
-            None => {
-                Err(Error::new(Code::Forbidden, "the token file does not contain a valid token")
-                    .with_help("dagmar token create worker    on the coordinator's host"))
-            }
-        },
-        _ => retry_while_unreachable(endpoints, || LocalToken::find(&endpoints.first(), None))
+        (None, Some(given)) => given.local_token(&address).map(Credentials::Token),
+        (None, None) => retry_while_unreachable(endpoints, || LocalToken::discover(&address))
             .map(Credentials::Token),
     }
 }

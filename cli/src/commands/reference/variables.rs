@@ -16,7 +16,7 @@ pub const VARIABLES: &[(&str, &str)] = &[
     ),
     (
         "DAGMAR_TOKEN",
-        "The API token for a cluster at an `https://` URL. It overrides `DAGMAR_TOKEN_FILE`.",
+        "The token for the cluster. It overrides `DAGMAR_TOKEN_FILE` and saved credentials.",
     ),
     ("DAGMAR_TOKEN_FILE", "The file with the token for the cluster, like `--token-file`."),
     ("DAGMAR_ID_TOKEN", "The OIDC token with which `dagmar login` signs in as a CI job."),

@@ -1,21 +1,20 @@
 //! API tokens: bearer tokens of members, for clusters at `https://` URLs.
 
 use std::fmt;
-use std::path::Path;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::member::Role;
 use dagmar_common::time::WallTime;
 use tonic::codegen::http::HeaderValue;
 
-use super::Address;
-use super::token::{bearer_header, explicit_token_file, read_text};
+use super::token::bearer_header;
+use super::{Address, TOKEN_VARIABLE};
 
 /// The prefix of API tokens.
 pub const API_TOKEN_PREFIX: &str = "dagmar-program";
 
-const TOKEN_VARIABLE: &str = "DAGMAR_TOKEN";
-const CREATE_HELP: &str = "dagmar token create ROLE --for NAME    as an admin of the cluster";
+pub(super) const CREATE_HELP: &str =
+    "dagmar token create ROLE --for NAME    as an admin of the cluster";
 
 /// A token from `dagmar token create --for`. Its claims are for display: only a coordinator can
 /// verify them.
@@ -47,22 +46,6 @@ impl ApiToken {
             header: bearer_header(text)?,
             role: Role::parse(role)?,
             expires_at: WallTime(until.parse().ok()?),
-        })
-    }
-
-    /// The token in the `explicit` file, else in `DAGMAR_TOKEN`, else in `DAGMAR_TOKEN_FILE`.
-    pub fn find(explicit: Option<&Path>) -> Result<Option<ApiToken>, Error> {
-        let variable = std::env::var(TOKEN_VARIABLE).ok();
-        let variable = variable.filter(|text| explicit.is_none() && !text.is_empty());
-        let (text, source) = match (variable, explicit_token_file(explicit)) {
-            (Some(text), _) => (text, TOKEN_VARIABLE.to_owned()),
-            (None, Some(path)) => (read_text(&path)?, path.display().to_string()),
-            (None, None) => return Ok(None),
-        };
-        ApiToken::parse(&text).map(Some).ok_or_else(|| {
-            Error::new(Code::Forbidden, format!("{source} does not contain an API token"))
-                .with_detail("join tokens and a coordinator's local token do not work with URLs")
-                .with_help(CREATE_HELP)
         })
     }
 

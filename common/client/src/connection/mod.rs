@@ -6,6 +6,7 @@ mod api_token;
 mod certificate;
 mod challenge;
 mod channel;
+mod given_token;
 mod https;
 mod join;
 mod tls;
@@ -29,15 +30,13 @@ use dagmar_daemon::clock;
 use dagmar_proto::v1;
 use dagmar_proto::v1::cluster_service_client::ClusterServiceClient;
 use dagmar_storage::files::{AtomicFile, Durability};
+pub use given_token::{GivenToken, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
 use hyper_util::rt::TokioIo;
 pub use join::{JoinToken, MemberKey, join, renew_if_due};
 pub(crate) use tls::read_authority_hash;
 pub use tls::{SERVER_NAME, authority_hash, install_crypto_provider};
 pub(crate) use token::read_text;
-pub use token::{
-    LocalToken, explicit_token_file, no_certificate_error, read_token_text, runtime_directory,
-    token_file,
-};
+pub use token::{LocalToken, no_certificate_error, runtime_directory, token_file};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;

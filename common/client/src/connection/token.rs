@@ -11,10 +11,7 @@ use aws_lc_rs::hmac;
 use dagmar_common::error::{Code, Error};
 use tonic::codegen::http::HeaderValue;
 
-use super::{API_TOKEN_PREFIX, Address, connect_error};
-
-/// Names a token file, which takes precedence over the default location.
-const TOKEN_FILE_VARIABLE: &str = "DAGMAR_TOKEN_FILE";
+use super::{Address, TOKEN_FILE_VARIABLE, connect_error};
 
 /// The size limit of a token file.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
@@ -36,21 +33,16 @@ impl LocalToken {
     }
 
     pub fn read(path: &Path) -> Result<LocalToken, Error> {
-        LocalToken::new(&read_token_text(path)?).ok_or_else(|| {
+        LocalToken::new(&read_text(path)?).ok_or_else(|| {
             Error::new(Code::Forbidden, format!("{} does not contain a token", path.display()))
                 .with_help("use the `token` file in the coordinator's data directory")
         })
     }
 
-    /// The token for a coordinator on this machine: from the named file, or else from where the
-    /// coordinator writes it for its own user.
-    pub fn find(address: &Address, explicit: Option<&Path>) -> Result<LocalToken, Error> {
-        if !address.is_loopback() {
-            return Err(no_certificate_error(address));
-        }
-        if let Some(path) = explicit_token_file(explicit) {
-            return LocalToken::read(&path);
-        }
+    /// The token that a coordinator on this machine has written for its own user. It is for callers
+    /// without a [`GivenToken`](super::GivenToken).
+    pub fn discover(address: &Address) -> Result<LocalToken, Error> {
+        LocalToken::check_address(address)?;
         let path = token_file(address.port)?;
         if path.exists() {
             return LocalToken::read(&path);
@@ -64,6 +56,11 @@ impl LocalToken {
                 "--token-file FILE    with the `token` file in the coordinator's data directory",
             )
             .with_help(format!("{TOKEN_FILE_VARIABLE}=FILE    for all commands")))
+    }
+
+    /// The token travels in plain text, so it must not leave this machine.
+    pub(super) fn check_address(address: &Address) -> Result<(), Error> {
+        if address.is_loopback() { Ok(()) } else { Err(no_certificate_error(address)) }
     }
 
     pub(super) fn as_header(&self) -> HeaderValue {
@@ -90,13 +87,6 @@ impl LocalToken {
     }
 }
 
-/// The token file named by the caller or by the environment.
-pub fn explicit_token_file(explicit: Option<&Path>) -> Option<PathBuf> {
-    explicit
-        .map(Path::to_owned)
-        .or_else(|| std::env::var_os(TOKEN_FILE_VARIABLE).map(PathBuf::from))
-}
-
 /// The error for a caller that has not joined a remote cluster.
 pub fn no_certificate_error(address: &Address) -> Error {
     Error::new(Code::Forbidden, format!("no certificate found for {address}"))
@@ -113,21 +103,6 @@ pub(super) fn bearer_header(token: &str) -> Option<HeaderValue> {
     let mut header = HeaderValue::try_from(format!("Bearer {token}")).ok().filter(|_| is_token)?;
     header.set_sensitive(true);
     Some(header)
-}
-
-/// The text of a file with a local token or a join token.
-pub fn read_token_text(path: &Path) -> Result<String, Error> {
-    let text = read_text(path)?;
-    if text.starts_with(API_TOKEN_PREFIX) {
-        let message = format!("the token in {} is an API token", path.display());
-        return Err(Error::new(Code::Forbidden, message)
-            .with_detail("API tokens work only with an https:// URL, and not for workers")
-            .with_help("--on https://HOST    if the cluster has a public certificate")
-            .with_help(
-                "dagmar token create ROLE    without `--for`, on the coordinator's machine",
-            ));
-    }
-    Ok(text)
 }
 
 /// The text of a token file; `-` means standard input, so that a token needs no file.
