@@ -45,7 +45,8 @@ pub use dynamic_section::compile_section;
 pub use file::read_file;
 pub use locate::PipelineElement;
 pub use parameters::{
-    GivenValue, InitialParameters, ParameterDeclarations, ParameterSources, initial_values,
+    GivenData, GivenValue, InitialParameters, ParameterDeclarations, ParameterSources,
+    initial_values,
 };
 pub use pipeline::{CompiledPipeline, ConfigurationSource, PipelineSource};
 pub use reference::explain;

@@ -19,8 +19,8 @@ use serde_json::{Map, Value as Json};
 
 use crate::parameters::given_values;
 use crate::{
-    Configuration, DiagnosticCode, Diagnostics, GivenValue, ParameterSources, compile_file_with,
-    graph_file, initial_values, read_configuration, read_file,
+    Configuration, DiagnosticCode, Diagnostics, GivenData, GivenValue, ParameterSources,
+    compile_file_with, graph_file, initial_values, read_configuration, read_file,
 };
 
 /// A pipeline, with every source of its parameters and its configuration.
@@ -76,6 +76,8 @@ pub struct CompiledPipeline {
     pub step_count: usize,
     /// Sorted by name.
     pub parameters: Vec<(Arc<str>, Value)>,
+    /// The data that the parameters name, until it is stored.
+    pub given_data: Vec<GivenData>,
     pub warnings: Diagnostics,
     /// If no partition was given, a line that tells the user which one the run is for.
     pub partition_notice: Option<String>,
@@ -136,6 +138,7 @@ impl PipelineSource {
         let graph = compiled.graph.filter(|_| !diagnostics.has_errors());
         let (Some(graph), Some(mut parameters)) = (graph, values) else { return Err(diagnostics) };
 
+        let given_data = GivenData::find_all(&graph.parameters, &parameters);
         let mut context = RunContext {
             pipeline_name: graph.name.clone(),
             pipeline_file: name,
@@ -164,6 +167,7 @@ impl PipelineSource {
             graph: graph::encode(&graph).into(),
             step_count: graph.step_count(),
             parameters,
+            given_data,
             warnings: diagnostics,
             partition_notice,
             configuration,

@@ -2,6 +2,7 @@
 //! environment, arguments.
 
 mod given;
+mod given_data;
 mod sources;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ use serde_json::{Map, Value as Json};
 
 pub use self::given::GivenValue;
 pub(crate) use self::given::given_values;
+pub use self::given_data::GivenData;
 use crate::diagnostic::{DiagnosticCode, Diagnostics, Report, SourceLocation, sanitize};
 use crate::source::Source;
 use crate::spec::{check_choice, describe_kind};
@@ -45,7 +47,7 @@ pub struct ParameterSources<'a> {
     pub file: Option<(&'a str, &'a str)>,
     /// The environment of the process; variables that are not parameters are ignored.
     pub environment: &'a [(String, String)],
-    /// The values of an earlier run. They override only the file.
+    /// The values of an earlier run. They override only the file, and cannot name data to read.
     pub inherited: &'a [(Arc<str>, Value)],
     /// Arguments `name=value`.
     pub arguments: &'a [String],
@@ -96,7 +98,7 @@ pub fn initial_values(
         arguments.any(|(given, _)| given == name)
             || inputs.values.is_some_and(|values| values.contains_key(name))
     };
-    sources::from_earlier_run(inputs.inherited, declared, &mut values, &mut report);
+    sources::from_earlier_run(inputs.inherited, &is_given, declared, &mut values, &mut report);
     sources::from_environment(inputs.environment, &is_given, declared, &mut values, &mut report);
     sources::from_arguments(inputs.arguments, declared, &mut values, &mut report);
     sources::from_program(inputs.converted, declared, &mut values, &mut report);

@@ -9,6 +9,7 @@ use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
 
 use super::DeclarationIndex;
+use super::given_data::named_data;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Source;
 use crate::spec::{accepts_input, parse_input, read_typed};
@@ -60,31 +61,39 @@ pub(super) fn from_file(
     }
 }
 
-/// Takes recorded values. The declared type may have changed since.
+/// Takes recorded values. The declared type may have changed since. `is_given` says whether a source
+/// with higher precedence has a parameter.
 pub(super) fn from_earlier_run(
     inherited: &[(Arc<str>, Value)],
+    is_given: &dyn Fn(&str) -> bool,
     declared: &DeclarationIndex<'_>,
     values: &mut Values,
     report: &mut Report<'_>,
 ) {
-    let is_replaced = |name: &str| {
-        let mut explicit = declared.inputs.arguments.iter().filter_map(|it| it.split_once('='));
-        declared.is_converted(name) || explicit.any(|(other, _)| other == name)
-    };
-    for (name, recorded) in inherited.iter().filter(|(name, _)| !is_replaced(name)) {
-        if has_markers(recorded) {
-            report_untrusted_upload(name, report);
+    for (name, recorded) in inherited {
+        if declared.is_converted(name) || is_given(name) {
             continue;
         }
         let kind = declared.kind_of(name);
-        let typed = Some(recorded.clone()).filter(|value| accepts_input(kind, value));
-        if let Some(value) = typed.or_else(|| parse_input(kind, recorded.raw_json())) {
-            values.insert(name.clone(), value);
+        let typed = if accepts_input(kind, recorded) {
+            Some(recorded.clone())
         } else {
-            let message = declared.mismatch(name, &sanitize(recorded.raw_json()));
-            let help =
-                format!("the value comes from the earlier run; replace it with `-p {name}=…`");
-            report.error(DiagnosticCode::ParameterType, None, message).help(help);
+            parse_input(kind, recorded.raw_json())
+        };
+        match typed {
+            // Checked last, because the conversion can turn any value into a path.
+            Some(value) if !named_data(kind, &value).is_empty() => {
+                report_untrusted_upload(name, report);
+            }
+            Some(value) => {
+                values.insert(name.clone(), value);
+            }
+            None => {
+                let message = declared.mismatch(name, &sanitize(recorded.raw_json()));
+                let help =
+                    format!("the value comes from the earlier run; replace it with `-p {name}=…`");
+                report.error(DiagnosticCode::ParameterType, None, message).help(help);
+            }
         }
     }
 }

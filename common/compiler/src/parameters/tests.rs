@@ -1,5 +1,7 @@
 //! Tests of parameters: sources, precedence, errors.
 
+use dagmar_common::value::Value;
+
 use super::{InitialParameters, ParameterSources, initial_values};
 use crate::compile;
 
@@ -275,4 +277,25 @@ fn values_are_checked_even_if_the_pipeline_has_errors() {
     // Parameters that may be declared in an unreadable part are not reported as undeclared.
     assert_eq!(codes, ["E0131", "E0132"]);
     assert!(compile("pipeline.yaml", "steps: [").declarations.is_none());
+}
+
+#[test]
+fn a_recorded_value_never_becomes_a_local_path() {
+    let cases = [
+        ("{type: file}", r#""/key""#),
+        ("{type: dir}", r#""/keys""#),
+        ("{type: file}", "7"),
+        ("{type: json}", r#"[{"dagmar_path":"/key"}]"#),
+    ];
+    for (declaration, recorded) in cases {
+        let text = format!("parameters: {{x: {declaration}}}\nsteps: {{a: {{type: stub}}}}");
+        let declarations = compile("pipeline.yaml", &text).declarations.unwrap();
+        let inherited = [("x".into(), Value::from_raw_json(recorded))];
+        let sources = ParameterSources { inherited: &inherited, ..ParameterSources::default() };
+
+        let initial = initial_values(&declarations, &sources);
+        let messages = initial.diagnostics.render(false);
+        assert!(initial.values.is_none(), "{declaration} {recorded}");
+        assert!(messages.contains("names a local file"), "{declaration} {recorded}: {messages}");
+    }
 }

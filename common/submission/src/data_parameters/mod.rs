@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 
 use dagmar_common::data::{DataRef, FileContent, display_path, is_plain_path};
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::graph::{self, ParameterKind};
-use dagmar_common::markers::{Marker, markers_in, replace_markers};
-use dagmar_compiler::CompiledPipeline;
+use dagmar_common::graph::ParameterKind;
+use dagmar_common::markers::{Marker, replace_markers};
+use dagmar_compiler::{CompiledPipeline, GivenData};
 use dagmar_storage::bucket;
 use dagmar_storage::tree::{BlobSink, StoredTree, Tree};
 use dagmar_storage::upload::HashOnly;
@@ -50,32 +50,29 @@ impl SubmissionBuilder<'_> {
         self.resolve_data(pipeline, DataMode::Upload)
     }
 
-    /// Replaces paths and URLs by references. Values that are references already stay.
+    /// Replaces the paths and URLs that the user has given by references.
     pub(crate) fn resolve_data(
         &self,
         pipeline: &mut CompiledPipeline,
         mode: DataMode,
     ) -> Result<(), Error> {
-        let declared = graph::decode_parameters(&pipeline.graph)
-            .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+        let given_data = std::mem::take(&mut pipeline.given_data);
         // All inputs are listed first, so that no upload precedes an error about a path.
         let mut listed = Vec::new();
         for (name, value) in &mut pipeline.parameters {
             let name = &**name;
-            let kind = declared.iter().find(|it| it.name == name).map(|it| it.kind);
-            let markers = match (kind.filter(|kind| kind.is_data()), value.as_text()) {
-                (Some(kind), Some(location)) => vec![Marker::Path { location, kind }],
-                _ => markers_in(value),
+            // The item of a single step may have replaced the value.
+            let is_given =
+                |given: &&GivenData| given.parameter() == name && given.value() == &*value;
+            let Some(markers) = given_data.iter().find(is_given).map(GivenData::markers) else {
+                continue;
             };
-            if !markers.is_empty() {
-                let inputs = self.list(name, &markers).map_err(in_parameter(name))?;
-                self.record_paths(name, &markers, &mut pipeline.context.data_paths);
-                listed.push((name, markers, inputs, value));
-            }
+            let inputs = self.list(name, markers).map_err(in_parameter(name))?;
+            self.record_paths(name, markers, &mut pipeline.context.data_paths);
+            listed.push((name, markers, inputs, value));
         }
         for (name, markers, inputs, value) in listed {
-            let references =
-                self.store(name, &markers, inputs, mode).map_err(in_parameter(name))?;
+            let references = self.store(name, markers, inputs, mode).map_err(in_parameter(name))?;
             let mut references = references.into_iter();
             let mut next = || references.next().ok_or_else(skipped_upload);
             *value = match value.as_text() {

@@ -1,0 +1,57 @@
+//! The paths and URLs that a client may read for a run.
+
+use std::sync::Arc;
+
+use dagmar_common::graph::{Parameter, ParameterKind};
+use dagmar_common::markers::{Marker, markers_in};
+use dagmar_common::value::Value;
+
+/// A parameter in which the user has named data to upload.
+///
+/// Only the compiler makes these, and it refuses a recorded value that names data. A value that is
+/// added to a compiled pipeline later is never read as a path.
+#[derive(Clone, Debug)]
+pub struct GivenData {
+    parameter: Arc<str>,
+    value: Value,
+    markers: Vec<Marker>,
+}
+
+impl GivenData {
+    /// `values` are the result of [`initial_values`](super::initial_values).
+    pub(crate) fn find_all(declared: &[Parameter], values: &[(Arc<str>, Value)]) -> Vec<GivenData> {
+        let mut found = Vec::new();
+        for (name, value) in values {
+            let declaration = declared.iter().find(|parameter| parameter.name == **name);
+            let kind = declaration.map(|parameter| parameter.kind).unwrap_or_default();
+            let markers = named_data(kind, value);
+            if !markers.is_empty() {
+                found.push(GivenData { parameter: name.clone(), value: value.clone(), markers });
+            }
+        }
+        found
+    }
+
+    pub fn parameter(&self) -> &str {
+        &self.parameter
+    }
+
+    /// The value as the user has given it.
+    pub fn value(&self) -> &Value {
+        &self.value
+    }
+
+    pub fn markers(&self) -> &[Marker] {
+        &self.markers
+    }
+}
+
+/// What a value would make a client read, in a parameter of this type.
+pub(super) fn named_data(kind: ParameterKind, value: &Value) -> Vec<Marker> {
+    if kind.is_data()
+        && let Some(location) = value.as_text()
+    {
+        return vec![Marker::Path { location, kind }];
+    }
+    markers_in(value)
+}
