@@ -1,10 +1,29 @@
 """The exceptions that pipeline programs can catch."""
 
+# Controls other than tab and newline, line separators, and marks that reorder bidirectional text.
+_CONTROLS = (
+    *range(0x09),
+    *range(0x0B, 0x20),
+    *range(0x7F, 0xA0),
+    *(0x061C, 0x200E, 0x200F),
+    *range(0x2028, 0x202F),
+    *range(0x2066, 0x206A),
+)
+_ESCAPES = {code: f"\\u{code:04x}" for code in _CONTROLS}
+
+
+def printable(text: str) -> str:
+    """Escapes what could control a terminal, since a message may quote anybody's run."""
+    return text.translate(_ESCAPES)
+
 
 class Error(Exception):
     """Dagmar rejected a request."""
 
     __module__ = "dagmar"
+
+    def __str__(self) -> str:
+        return printable(super().__str__())
 
 
 class PipelineError(Error, ValueError, TypeError):

@@ -13,7 +13,7 @@ from dagmar.client.binary import Response, Target
 from dagmar.client.run_log import parse_time
 from dagmar.client.steps import RunStep, Snapshot
 from dagmar.client.stored import LazyValues, Store, decode_name, visible
-from dagmar.errors import Error
+from dagmar.errors import Error, printable
 
 if TYPE_CHECKING:
     from dagmar.authoring.pipelines import PipelineFunction
@@ -206,7 +206,7 @@ class Run:
         state = snapshot.log["state"]
         phrase = _END_PHRASES.get(state, f"is {state.replace('_', ' ')}")
         failures = steps.describe_failures(snapshot.root) if state != "succeeded" else ""
-        return f"{self.id} {phrase}{failures}"
+        return printable(f"{self.id} {phrase}{failures}")
 
     def __repr__(self) -> str:
         return f"<Run {self.id!r}{' ' + self.status if self._final else ''}>"

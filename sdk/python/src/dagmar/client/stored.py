@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from dagmar.client.binary import Target
+from dagmar.errors import Error
 from dagmar.runtime import objects, values
 from dagmar.runtime.values import EXPRESSION_KEY, OBJECT_KEY, REFERENCE_KEY
 
@@ -56,7 +57,7 @@ class Store:
         if not _is_large(stored):
             return {key: self.expand(item) for key, item in stored.items()}
         self._download([stored["dagmar_value"]])
-        return self.expand(json.loads((self.catalog / stored["dagmar_value"]).read_bytes()))
+        return self.expand(json.loads(self._blob(stored["dagmar_value"]).read_bytes()))
 
     def resolve(self, stored: Any, scope: Mapping[str, Any]) -> Any:
         """Replaces the parameters in expressions by their stored values in `scope`.
@@ -76,7 +77,7 @@ class Store:
         return self._copies[_key(reference)]
 
     def pickle(self, reference: dict[str, Any]) -> memoryview:
-        with (self.catalog / reference["sha256"]).open("rb") as file:
+        with self._blob(reference["sha256"]).open("rb") as file:
             return objects.content_of(file)
 
     def _resolve(self, stored: Any, scope: Mapping[str, Any]) -> Any:
@@ -101,8 +102,14 @@ class Store:
             return operands[0][operands[1]]
         return values.expression(operation, *operands)
 
+    def _blob(self, name: str) -> Path:
+        # Anybody may have written the record, and any other name could be a path.
+        if not _HASH.fullmatch(name):
+            raise Error(f"the record refers to {name!r}, which is not a hash")
+        return self.catalog / name
+
     def _download(self, hashes: list[str]) -> None:
-        missing = [it for it in dict.fromkeys(hashes) if not (self.catalog / it).exists()]
+        missing = [it for it in dict.fromkeys(hashes) if not self._blob(it).exists()]
         for start in range(0, len(missing), _MAX_FILES_PER_DOWNLOAD):
             self._target.query("catalog", "path", *missing[start : start + _MAX_FILES_PER_DOWNLOAD])
 
