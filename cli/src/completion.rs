@@ -10,7 +10,8 @@ use dagmar_common::record::timeline::TimelineQuery;
 use dagmar_common::step_path::format_step_path;
 
 use crate::options::ColorChoice;
-use crate::session::Session;
+use crate::session::{BaseSession, Session};
+use crate::terminal;
 
 const CANDIDATES_MAX: usize = 200;
 /// The steps of one composite that are searched for candidates.
@@ -33,7 +34,7 @@ pub fn pipelines() -> ArgValueCompleter {
     ArgValueCompleter::new(|current: &OsStr| {
         let all = session().and_then(|session| session.pipelines("completion")?.list_pipelines());
         let names = all.unwrap_or_default().into_iter().map(|pipeline| pipeline.name);
-        let names = names.filter(|name| name.starts_with(&*current.to_string_lossy()));
+        let names = names.filter(|name| is_candidate(name, &current.to_string_lossy()));
         names.take(CANDIDATES_MAX).map(CompletionCandidate::new).collect::<Vec<_>>()
     })
 }
@@ -48,10 +49,15 @@ fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
     };
     // A shell shows only candidates, so errors are dropped.
     let names = names(&text).unwrap_or_default();
-    let names = names.iter().filter(|name| name.starts_with(&text)).take(CANDIDATES_MAX);
+    let names = names.iter().filter(|name| is_candidate(name, &text)).take(CANDIDATES_MAX);
     names
         .map(|it| CompletionCandidate::new(it.chars().flat_map(escape).collect::<String>()))
         .collect()
+}
+
+/// The shell prints candidates itself, so they cannot be escaped.
+fn is_candidate(name: &str, typed: &str) -> bool {
+    name.starts_with(typed) && !name.contains(terminal::is_control)
 }
 
 /// The session for the cluster that the line names, or else for the directory.
@@ -59,7 +65,7 @@ fn session() -> Result<Session, Error> {
     let on = flag_value("--on").or_else(|| std::env::var("DAGMAR_ADDR").ok());
     let (on, token_file) = (on.filter(|on| !on.is_empty()), flag_value("--token-file"));
     let namespace = flag_value("--namespace").map(|name| name.parse()).transpose()?;
-    let session = Session::new(ColorChoice::Never, namespace)?;
+    let session = BaseSession::new(ColorChoice::Never, namespace)?;
     session.select(on.as_deref(), token_file.as_deref().map(Path::new))
 }
 

@@ -18,13 +18,13 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::text::escaped;
-use crate::session::{Session, print_line};
+use crate::session::{BaseSession, print_line};
 
 /// Exports a pipeline for the engine that the configuration selects, to the given file or the
 /// configured one. `requested_engine` comes from the command line. `format` is the format
 /// in which the file name is printed.
 pub fn export(
-    session: &Session,
+    session: &BaseSession,
     source: &PipelineSource,
     compiled: &CompiledPipeline,
     requested_engine: Option<&str>,
@@ -78,7 +78,7 @@ pub fn export(
             .with_help("parameters: {NAME: {default: VALUE}}    in the pipeline")
             .into());
     }
-    let export_store = ExportStore::open(store, &session.project.catalog())?;
+    let export_store = ExportStore::open(store, &session.state()?.catalog())?;
     let plan = upload_plan(session, &export_store, compiled, &decoded)?.upload(&export_store)?;
     let name = if decoded.name.is_empty() {
         source.file.display().to_string()
@@ -157,13 +157,13 @@ fn set_default(graph: &mut Graph, name: &str, value: &Value) {
 
 /// Uploads the graph and the project's files to the shared store.
 fn upload_plan(
-    session: &Session,
+    session: &BaseSession,
     export_store: &ExportStore,
     compiled: &CompiledPipeline,
     decoded: &Graph,
 ) -> Result<ExportPlan, Error> {
-    session.project.prepare()?;
-    let project = session.project.dir();
+    session.state()?.prepare()?;
+    let project = &session.project;
     code_snapshot::check_modules(project, &compiled.graph)?;
     let mut context = run_context(project, compiled);
     let started_at = dagmar_daemon::clock::wall();

@@ -8,7 +8,8 @@ use dagmar_submission::RetryRequestError;
 
 use crate::exit::Exit;
 use crate::render::{Screen, error};
-use crate::session::{Response, Session};
+use crate::session::{BaseSession, Response};
+use crate::terminal;
 
 /// The result of a command.
 pub type CommandResult = Result<Exit, Failure>;
@@ -51,7 +52,7 @@ impl From<io::Error> for Failure {
 
 impl Failure {
     /// Adapts the commands in the help to the session.
-    pub fn suggesting(mut self, session: &Session) -> Failure {
+    pub fn suggesting(mut self, session: &BaseSession) -> Failure {
         if let Failure::Error(error) = &mut self {
             error.help.iter_mut().for_each(|help| *help = session.suggesting(help));
         }
@@ -62,7 +63,7 @@ impl Failure {
     pub fn print_to_stderr(&self, screen: &Screen, as_json: bool) -> Exit {
         let (text, exit) = self.render(screen, as_json);
         // If stderr is closed, there is nowhere to report to.
-        let _ = io::stderr().write_all(text.as_bytes());
+        let _ = terminal::stderr().write_all(text.as_bytes());
         exit
     }
 
@@ -84,7 +85,10 @@ impl Failure {
             Failure::Rejected(diagnostics) if as_json => {
                 (format!("{:#}\n", error::rejection_json(diagnostics)), Exit::Usage)
             }
-            Failure::Rejected(diagnostics) => (diagnostics.render(screen.has_color), Exit::Usage),
+            Failure::Rejected(diagnostics) => (
+                terminal::colored(screen.has_color, |color| diagnostics.render(color)),
+                Exit::Usage,
+            ),
             Failure::StdoutClosed => (String::new(), Exit::Success),
             Failure::Interrupted => (String::new(), Exit::Interrupted),
         }

@@ -1,7 +1,7 @@
 //! Shows a run on the terminal until it ends, and reports its result.
 
 use std::collections::BTreeMap;
-use std::io::{BufWriter, IsTerminal, Stdout, Write};
+use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -32,7 +32,8 @@ use crate::render::progress::ProgressView;
 use crate::render::step_output::{OutputPrinter, OutputStyle};
 use crate::render::unstored_files::UnstoredFiles;
 use crate::render::{self, Screen, events, progress};
-use crate::session::{RunTarget, Session, print_line, print_lines, stdout};
+use crate::session::{RunTarget, Session, print_line, print_lines};
+use crate::terminal;
 
 /// Minimum time between two redraws.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
@@ -428,7 +429,7 @@ struct StepOutput {
     earlier: LastAttempts,
     /// Collects the text that is final, so that the display is removed only if there is any.
     printer: OutputPrinter<Vec<u8>>,
-    out: LiveWriter<BufWriter<Stdout>>,
+    out: LiveWriter<terminal::Output>,
 }
 
 impl StepOutput {
@@ -441,10 +442,10 @@ impl StepOutput {
     ) -> Result<StepOutput, Error> {
         let query = LogQuery { follow: true, ..LogQuery::default() };
         let fragments = if is_enabled { runs.logs(run, query)? } else { never() };
-        let is_terminal = std::io::stdout().is_terminal();
+        let is_terminal = terminal::is_stdout_terminal();
         let style = OutputStyle { is_terminal, ..OutputStyle::default() };
         let (printer, out) =
-            (OutputPrinter::new(Vec::new(), style), LiveWriter::new(stdout(), mode));
+            (OutputPrinter::new(Vec::new(), style), LiveWriter::new(terminal::data_stdout(), mode));
         let earlier = earlier.cloned().unwrap_or_default();
         Ok(StepOutput { fragments, is_open: is_enabled, earlier, printer, out })
     }
@@ -597,7 +598,7 @@ impl<'a> ProgressDisplay<'a> {
             text.push('\n');
         }
         // A closed terminal must not stop the run.
-        let _ = std::io::stderr().write_all(text.as_bytes());
+        let _ = terminal::stderr().write_all(text.as_bytes());
         self.drawn = lines;
     }
 }
@@ -605,6 +606,6 @@ impl<'a> ProgressDisplay<'a> {
 /// Whether this process may draw on the terminal; a run in the background stays silent.
 fn is_foreground_process() -> bool {
     let own_group = rustix::process::getpgrp();
-    rustix::termios::tcgetpgrp(std::io::stderr())
+    rustix::termios::tcgetpgrp(rustix::stdio::stderr())
         .is_ok_and(|foreground_group| foreground_group == own_group)
 }

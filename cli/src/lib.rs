@@ -14,6 +14,7 @@ mod run_reference;
 mod session;
 mod single_command;
 mod source;
+mod terminal;
 mod usage;
 
 use std::process::ExitCode;
@@ -22,7 +23,7 @@ use commands::{Arguments, Command};
 use failure::Failure;
 use options::ColorChoice;
 use render::Screen;
-use session::{Response, Session};
+use session::{BaseSession, Response};
 
 /// Runs the program. Before the arguments are parsed there is no thread, no file and no runtime.
 pub fn main() -> ExitCode {
@@ -48,7 +49,7 @@ pub fn main() -> ExitCode {
     let prints_run_log = arguments.command.as_ref().is_some_and(Command::prints_run_log);
     panics::install_panic_hook(as_json);
     let (color, response) = (arguments.color, Response::new(arguments.response_file.clone()));
-    let result = Session::new(color, arguments.namespace.clone())
+    let result = BaseSession::new(color, arguments.namespace.clone())
         .map(|session| session.with_response(response.clone()))
         .map_err(Failure::from)
         .and_then(|session| {
@@ -78,8 +79,8 @@ fn log_to_stderr() {
         .with_env_filter(tracing_subscriber::EnvFilter::new(format!(
             "{LIBRARY_LOG_LEVELS},{filter}"
         )))
-        .with_writer(std::io::stderr)
-        .with_ansi(Screen::stderr(ColorChoice::Auto).has_color)
+        .with_writer(terminal::stderr)
+        .with_ansi(false)
         // Errors of the writer would be printed on stderr too, which panics if it is closed.
         .log_internal_errors(false);
     subscriber.init();

@@ -1,11 +1,12 @@
-//! What every command gets: the services, the project, and the terminal.
+//! What commands get: the project, the terminal, and the services if they operate on runs.
 
 use std::fmt::Display;
 use std::fs::File;
-use std::io::{BufWriter, Stdout, Write};
+use std::io::Write;
+use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use dagmar_api::{
     NoticeLevel, Notices, PipelineService, PoolService, RunService, StepFilter, WorkerRegistry,
@@ -21,8 +22,8 @@ use dagmar_proto::v1;
 use dagmar_standalone::bundle::{self, OpenBundle};
 use dagmar_standalone::web_ui::UiBackend;
 use dagmar_standalone::{Project, StandaloneBackend};
-use dagmar_submission::SubmissionBuilder;
 use dagmar_submission::python::{PythonLoader, PythonRuntime};
+use dagmar_submission::{ProjectDir, SubmissionBuilder};
 use dagmar_worker::task::python::{PythonSdk, shared_library_dir};
 
 use crate::failure::Failure;
@@ -32,28 +33,51 @@ use crate::render::suggestions;
 use crate::render::text::escaped;
 use crate::render::upload::progress_line;
 use crate::run_reference::Reference;
+use crate::terminal::{self, stdout};
 
 const CLEAR_LINE: &str = "\r\x1b[K";
 
+/// What every command gets.
 #[derive(Clone)]
-pub struct Session {
-    /// The runs that the command operates on: a cluster's, or the project directory's.
-    pub service: Arc<dyn RunService>,
-    pub workers: Arc<dyn WorkerRegistry>,
-    pub pools: Arc<dyn PoolService>,
-    pub ui: Arc<dyn UiBackend>,
-    pub project: Project,
-    pub directory: StandaloneBackend,
-    /// The bundle that the service reads, if any.
-    pub bundle: Option<Arc<OpenBundle>>,
+pub struct BaseSession {
+    pub project: ProjectDir,
     pub python: Arc<PythonLoader>,
     pub color: ColorChoice,
     pub out: Screen,
     pub err: Screen,
     pub response: Response,
+    /// Opened on first use, since many commands do not need it.
+    directory: Arc<OnceLock<StandaloneBackend>>,
+    stderr: Arc<Stderr>,
+}
+
+/// What a command gets that operates on runs.
+#[derive(Clone)]
+pub struct Session {
+    base: BaseSession,
+    /// The runs that the command operates on: a cluster's, or the project directory's.
+    pub service: Arc<dyn RunService>,
+    pub workers: Arc<dyn WorkerRegistry>,
+    pub pools: Arc<dyn PoolService>,
+    pub ui: Arc<dyn UiBackend>,
+    /// The bundle that the service reads, if any.
+    pub bundle: Option<Arc<OpenBundle>>,
     /// None without a cluster.
     pipelines: Option<Arc<dyn PipelineService>>,
-    stderr: Arc<Stderr>,
+}
+
+impl Deref for Session {
+    type Target = BaseSession;
+
+    fn deref(&self) -> &BaseSession {
+        &self.base
+    }
+}
+
+impl DerefMut for Session {
+    fn deref_mut(&mut self) -> &mut BaseSession {
+        &mut self.base
+    }
 }
 
 /// Where the JSON result of a run goes. A program that names a file can leave stdout, which may be
@@ -118,42 +142,50 @@ struct Stderr {
     has_bar: AtomicBool,
 }
 
-impl Session {
-    /// A session for the runs of the working directory. `namespace` is the value of `--namespace`.
+impl BaseSession {
+    /// A session in the working directory. `namespace` is the value of `--namespace`.
     pub fn new(color: ColorChoice, namespace: Option<Namespace>) -> Result<Self, Error> {
-        let project = Project::current()?;
-        let stderr = Arc::new(Stderr { namespace, ..Stderr::default() });
-        let directory = StandaloneBackend::new(project.clone(), stderr.notices());
-        Ok(Session {
-            service: directory.service(),
-            workers: Arc::new(directory.clone()),
-            pools: Arc::new(directory.clone()),
-            ui: Arc::new(directory.clone()),
-            project,
-            directory,
-            bundle: None,
+        Ok(BaseSession {
+            project: ProjectDir::current()?,
             python: Arc::new(PythonLoader::new(install_python)),
             color,
             out: Screen::stdout(color),
             err: Screen::stderr(color),
             response: Response::default(),
-            pipelines: None,
-            stderr,
+            directory: Arc::default(),
+            stderr: Arc::new(Stderr { namespace, ..Stderr::default() }),
         })
     }
 
     pub fn with_response(self, response: Response) -> Self {
-        Session { response, ..self }
+        BaseSession { response, ..self }
+    }
+
+    /// The runs of the project. Fails if its state directory is unsafe to use.
+    pub fn directory(&self) -> Result<&StandaloneBackend, Error> {
+        if let Some(directory) = self.directory.get() {
+            return Ok(directory);
+        }
+        let project = Project::open(self.project.clone())?;
+        Ok(self.directory.get_or_init(|| StandaloneBackend::new(project, self.notices())))
+    }
+
+    /// The project with its checked state directory.
+    pub fn state(&self) -> Result<&Project, Error> {
+        self.directory().map(StandaloneBackend::project)
     }
 
     /// The one place that chooses between a cluster and, without an address, the directory.
-    pub fn select(&self, address: Option<&str>, token_file: Option<&Path>) -> Result<Self, Error> {
+    pub fn select(
+        &self,
+        address: Option<&str>,
+        token_file: Option<&Path>,
+    ) -> Result<Session, Error> {
         if let Some(address) = address {
             return Ok(self.on_cluster(self.connect(address, token_file)?));
         }
-        self.project.check_state()?;
-        self.project.act_as_sudo_caller();
-        Ok(self.local())
+        self.state()?.act_as_sudo_caller();
+        self.local()
     }
 
     /// Connects to a cluster, named by a context or by addresses.
@@ -177,37 +209,69 @@ impl Session {
     }
 
     /// The same session for a cluster.
-    pub fn on_cluster(&self, client: Arc<Client>) -> Self {
+    pub fn on_cluster(&self, client: Arc<Client>) -> Session {
         Session { pipelines: Some(client.clone()), ..self.with_services(client.clone(), client) }
     }
 
     /// The same session for the run in a bundle.
-    pub fn on_bundle(&self, file: &str) -> Result<Self, Error> {
+    pub fn on_bundle(&self, file: &str) -> Result<Session, Error> {
         let bundle = Arc::new(bundle::open(file, self.notices())?);
-        let (service, ui) = (bundle.service.clone(), bundle.clone());
-        Ok(Session { service, ui, bundle: Some(bundle), ..self.clone() })
+        let session = self.with_services(bundle.service.clone(), Arc::new(bundle.backend.clone()));
+        Ok(Session { ui: bundle.clone(), bundle: Some(bundle), ..session })
     }
 
     /// The same session for its project's directory.
-    pub fn local(&self) -> Self {
-        self.with_services(self.directory.service(), Arc::new(self.directory.clone()))
+    pub fn local(&self) -> Result<Session, Error> {
+        let directory = self.directory()?;
+        Ok(self.with_services(directory.service(), Arc::new(directory.clone())))
     }
 
     fn with_services(
         &self,
         service: Arc<dyn RunService>,
         others: Arc<impl WorkerRegistry + PoolService + UiBackend + 'static>,
-    ) -> Self {
+    ) -> Session {
         Session {
+            base: self.clone(),
             service,
             workers: others.clone(),
             pools: others.clone(),
             ui: others,
+            bundle: None,
             pipelines: None,
-            ..self.clone()
         }
     }
 
+    /// Prints the warnings about a pipeline on stderr.
+    pub fn print_warnings(&self, warnings: &Diagnostics) {
+        if !warnings.is_empty() {
+            let text = terminal::colored(self.err.has_color, |color| warnings.render(color));
+            self.hint(text.trim_end());
+        }
+    }
+
+    /// Prints a line of progress or advice on stderr.
+    pub fn hint(&self, text: &str) {
+        self.stderr.print(text);
+    }
+
+    /// Notices that are printed on stderr.
+    pub fn notices(&self) -> Notices {
+        self.stderr.notices()
+    }
+
+    /// Hides all notices except warnings.
+    pub fn set_quiet(&self, is_quiet: bool) {
+        self.stderr.is_quiet.store(is_quiet, Ordering::Relaxed);
+    }
+
+    /// Whether a line was printed on stderr since the last call.
+    pub fn take_stderr_written(&self) -> bool {
+        self.stderr.was_written.swap(false, Ordering::Relaxed)
+    }
+}
+
+impl Session {
     /// The deployed pipelines of the cluster. `action` names what needs them, for the error.
     pub fn pipelines(&self, action: &str) -> Result<&dyn PipelineService, Error> {
         self.pipelines.as_deref().ok_or_else(|| {
@@ -219,15 +283,8 @@ impl Session {
 
     /// Builds submissions for the service from the project's working tree.
     pub fn submission_builder(&self) -> SubmissionBuilder<'_> {
-        SubmissionBuilder::new(&*self.service, self.project.dir(), self.stderr.with_bar(self.err))
+        SubmissionBuilder::new(&*self.service, &self.project, self.stderr.with_bar(self.err))
             .with_python(&self.python)
-    }
-
-    /// Prints the warnings about a pipeline on stderr.
-    pub fn print_warnings(&self, warnings: &Diagnostics) {
-        if !warnings.is_empty() {
-            self.hint(warnings.render(self.err.has_color).trim_end());
-        }
     }
 
     /// Resolves the argument of `dagmar VERB RUN`, which must name a whole run.
@@ -254,36 +311,17 @@ impl Session {
         }
         Ok(out.flush()?)
     }
-
-    /// Prints a line of progress or advice on stderr.
-    pub fn hint(&self, text: &str) {
-        self.stderr.print(text);
-    }
-
-    /// Notices that are printed on stderr.
-    pub fn notices(&self) -> Notices {
-        self.stderr.notices()
-    }
-
-    /// Hides all notices except warnings.
-    pub fn set_quiet(&self, is_quiet: bool) {
-        self.stderr.is_quiet.store(is_quiet, Ordering::Relaxed);
-    }
-
-    /// Whether a line was printed on stderr since the last call.
-    pub fn take_stderr_written(&self) -> bool {
-        self.stderr.was_written.swap(false, Ordering::Relaxed)
-    }
 }
 
 impl Stderr {
     fn print(&self, text: &str) {
         self.was_written.store(true, Ordering::Relaxed);
         let clear = if self.has_bar.swap(false, Ordering::Relaxed) { CLEAR_LINE } else { "" };
+        let clear = terminal::trusted(clear);
         let text = suggestions::in_namespace(text, self.namespace.as_ref());
         // One write, so that other processes cannot split the line. A closed stderr must not stop a
         // run.
-        let _ = std::io::stderr().write_all(format!("{clear}{text}\n").as_bytes());
+        let _ = terminal::stderr().write_all(format!("{clear}{text}\n").as_bytes());
     }
 
     /// Notices that also draw the progress of uploads, if the screen is a terminal.
@@ -294,7 +332,8 @@ impl Stderr {
             let is_shown = screen.is_live && !is_quiet && !progress.has_ended;
             if stderr.has_bar.swap(is_shown, Ordering::Relaxed) || is_shown {
                 let line = if is_shown { progress_line(progress, &screen) } else { String::new() };
-                let _ = std::io::stderr().write_all(format!("{CLEAR_LINE}{line}").as_bytes());
+                let text = terminal::trusted(CLEAR_LINE) + &line;
+                let _ = terminal::stderr().write_all(text.as_bytes());
             }
         })
     }
@@ -320,18 +359,19 @@ fn install_python(fallback: &Path) -> std::io::Result<PythonRuntime> {
     Ok(PythonRuntime { interpreter: sdk.default_interpreter(), library: sdk.library().to_owned() })
 }
 
-/// Buffered stdout, for the command's result only.
-pub fn stdout() -> BufWriter<Stdout> {
-    BufWriter::with_capacity(64 << 10, std::io::stdout())
+/// Prints a text, which may have several lines.
+pub fn print_line(text: impl Display) -> std::io::Result<()> {
+    let mut out = stdout();
+    writeln!(out, "{text}")?;
+    out.flush()
 }
 
-pub fn print_line(line: impl Display) -> std::io::Result<()> {
-    print_lines([line])
-}
-
+/// Prints each item on one line, so that no text from a record can pose as a line of its own.
 pub fn print_lines(lines: impl IntoIterator<Item = impl Display>) -> std::io::Result<()> {
     let mut out = stdout();
-    lines.into_iter().try_for_each(|line| writeln!(out, "{line}"))?;
+    for line in lines {
+        writeln!(out, "{}", line.to_string().replace('\n', "\\n"))?;
+    }
     out.flush()
 }
 

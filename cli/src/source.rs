@@ -6,15 +6,14 @@ use std::path::{Path, PathBuf};
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
 use dagmar_compiler::PipelineSource;
-use dagmar_submission::source::{self, Overrides, PipelineFile};
+use dagmar_submission::source::{self, DEFAULT_PIPELINE_FILES, Overrides, PipelineFile};
 
 use crate::options::ParameterArguments;
-use crate::session::Session;
+use crate::session::BaseSession;
 use crate::single_command::{self, InlinePipeline};
 
 /// The name that stands for stdin on the command line.
 pub const STDIN: &str = "-";
-const DEFAULT_FILES: [&str; 3] = ["pipeline.yaml", "pipeline.yml", "pipeline.py"];
 
 pub fn read_stdin() -> Result<String, Error> {
     // The compiler rejects longer input.
@@ -25,7 +24,7 @@ pub fn read_stdin() -> Result<String, Error> {
 }
 
 /// The pipeline of one step that an argument such as `report:load` or `report.ipynb` stands for.
-pub fn function(session: &Session, argument: &Path) -> Option<InlinePipeline> {
+pub fn function(session: &BaseSession, argument: &Path) -> Option<InlinePipeline> {
     let is_notebook = argument.extension().is_some_and(|extension| extension == "ipynb");
     // Any other file is a pipeline, even if its name looks like a function.
     let is_pipeline =
@@ -44,7 +43,7 @@ fn parse(argument: &Path) -> PipelineFile {
 
 /// Collects the pipeline and all sources of parameters. `verb` is the command, for hints.
 pub fn collect(
-    session: &Session,
+    session: &BaseSession,
     verb: &str,
     file: Option<&Path>,
     parameters: &ParameterArguments,
@@ -56,15 +55,19 @@ pub fn collect(
 
 /// A program in it is not loaded yet.
 pub fn build(
-    session: &Session,
+    session: &BaseSession,
     file: PipelineFile,
     parameters: &ParameterArguments,
 ) -> PipelineSource {
-    source::pipeline(session.project.dir(), file, overrides(parameters))
+    source::pipeline(&session.project, file, overrides(parameters))
 }
 
 /// The pipeline that an argument names, by default `pipeline.yaml`.
-pub fn locate(session: &Session, verb: &str, file: Option<&Path>) -> Result<PipelineFile, Error> {
+pub fn locate(
+    session: &BaseSession,
+    verb: &str,
+    file: Option<&Path>,
+) -> Result<PipelineFile, Error> {
     if file == Some(Path::new(STDIN)) {
         return Ok(PipelineFile::inline(STDIN, read_stdin()?));
     }
@@ -87,7 +90,7 @@ fn is_parameters_file(argument: &str) -> bool {
 }
 
 fn find_pipeline_file(
-    session: &Session,
+    session: &BaseSession,
     verb: &str,
     file: Option<&Path>,
 ) -> Result<PathBuf, Error> {
@@ -109,9 +112,9 @@ fn find_pipeline_file(
             })
         }
         None => {
-            let found = DEFAULT_FILES.into_iter().find(|name| root.join(name).is_file());
+            let found = DEFAULT_PIPELINE_FILES.into_iter().find(|name| root.join(name).is_file());
             found.map(PathBuf::from).ok_or_else(|| {
-                let searched = DEFAULT_FILES.join(", ");
+                let searched = DEFAULT_PIPELINE_FILES.join(", ");
                 let dir = root.display();
                 Error::new(
                     Code::NoPipelineFile,

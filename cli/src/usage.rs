@@ -1,7 +1,7 @@
 //! Usage errors, reported with a code like any other error.
 
 use std::ffi::OsString;
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -9,6 +9,7 @@ use dagmar_common::error::{Code, Error};
 
 use crate::options::ColorChoice;
 use crate::render::Screen;
+use crate::terminal;
 
 /// Commands and flags of other tools, each with what to use instead.
 const EQUIVALENTS: &[(&[&str], &str)] = &[
@@ -25,7 +26,7 @@ pub fn report(mut error: clap::Error) -> ExitCode {
     suggest_parameter(&mut error, std::env::args_os());
     // A closed stdout or stderr is ignored: the exit code still reports the error.
     let _ = if error.use_stderr() {
-        io::stderr().write_all(text(&error, std::env::args_os()).as_bytes())
+        terminal::stderr().write_all(text(&error, std::env::args_os()).as_bytes())
     } else {
         error.print()
     };
@@ -43,7 +44,9 @@ fn text(error: &clap::Error, arguments: impl Iterator<Item = OsString>) -> Strin
         return format!("{:#}\n", error_from_clap(&rendered.to_string()).to_json());
     }
     let has_color = Screen::stderr(ColorChoice::Auto).has_color;
-    let rendered = if has_color { rendered.ansi().to_string() } else { rendered.to_string() };
+    let rendered = terminal::colored(has_color, |color| {
+        if color { rendered.ansi().to_string() } else { rendered.to_string() }
+    });
     rendered.replacen("error:", &format!("error[{}]:", Code::Usage), 1)
 }
 

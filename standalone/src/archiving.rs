@@ -10,6 +10,7 @@ use dagmar_common::record::RunSummary;
 use dagmar_runs::archive::{self, Archive, ArchiveExtras};
 
 use crate::live_directory::{self, LiveRun, RunPresence};
+use crate::stamp::Stamp;
 use crate::{Project, logs, recorded_code, run_sinks};
 
 /// Archives an ended run durably. The caller removes the live directory once the engine is closed.
@@ -31,6 +32,7 @@ pub fn archive(
     let may_use_cache = run_log.decode_graph()?.has_cached_tasks();
     let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "archived the run");
+    keep_origin(project, live)?;
     let delivered = run_sinks::deliver(project, live.run());
     let summary = RunSummary::of(&manifest.record, &pipeline);
     history.add_to_index(&manifest)?;
@@ -57,6 +59,13 @@ pub fn archive(
     })
 }
 
+fn keep_origin(project: &Project, live: &LiveRun) -> Result<(), Error> {
+    if !Stamp::Own.is_on(live.dir()) {
+        return Ok(());
+    }
+    Stamp::Own.put_on(&project.history().run_directory(live.run())?)
+}
+
 pub fn undelivered_warning(reason: impl std::fmt::Display) -> String {
     format!("the run finished, but was not delivered to all destinations: {reason}")
 }
@@ -78,8 +87,12 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
             continue;
         }
         let Some(live) = LiveRun::adopt(project, &run)? else { continue };
-        // The owner may have delivered it already. An unreachable sink must not block other runs.
-        _ = run_sinks::deliver(project, &run);
+        keep_origin(project, &live)?;
+        if Stamp::Local.is_on(live.dir()) {
+            // The owner may have delivered it already. An unreachable sink must not block other
+            // runs.
+            _ = run_sinks::deliver(project, &run);
+        }
         history.add_to_index(&archive.manifest)?;
         live.remove()?;
     }

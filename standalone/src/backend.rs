@@ -8,11 +8,12 @@ mod retention;
 
 use std::collections::HashMap;
 use std::fs::File;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_api::{Notices, RunAccess, RunLog, RunService, StartMode, StartedRun, WorkerRegistry};
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::{NodeCounts, RunHold, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
@@ -29,6 +30,7 @@ use dagmar_storage::upload::{self, OnProgress, WriteBlobs};
 use crate::foreground::{self, FirstCommand};
 use crate::interrupted::{self, StoredLogs};
 use crate::live_directory::{self, LiveRun, Owner, RunPresence};
+use crate::stamp::Stamp;
 use crate::{Project, archiving, detached, logs, nested_runs, recorded_code, sent_marker};
 
 /// Maximum retries of a call whose run has moved, for example from its owner to its archive.
@@ -68,6 +70,10 @@ impl StandaloneBackend {
             submission_lock: Arc::default(),
             bundle: None,
         }
+    }
+
+    pub fn project(&self) -> &Project {
+        &self.project
     }
 
     pub fn service(&self) -> Arc<dyn RunService> {
@@ -297,12 +303,17 @@ impl RunBackend for StandaloneBackend {
         if live_directory::presence_of(&self.project, run)? != Some(RunPresence::Interrupted) {
             return Ok(None);
         }
+        let directory = self.project.live_dir(run);
         let (command, detail) = match recovery {
             RecoveryAction::Resume(StartMode::Detached) => {
                 return detached::spawn(&self.project, detached::Request::resume(run)).map(Some);
             }
             RecoveryAction::Resume(StartMode::Attached { detail, .. }) => {
+                Stamp::Local.put_on(&directory)?;
                 (FirstCommand::Resume, detail)
+            }
+            RecoveryAction::Cancel { .. } if !Stamp::Local.is_on(&directory) => {
+                return Err(started_elsewhere_error(run, &directory));
             }
             RecoveryAction::Cancel { reason } => {
                 (FirstCommand::Cancel { reason }, Default::default())
@@ -351,6 +362,14 @@ impl WorkerRegistry for StandaloneBackend {
 
 pub fn not_found(run: &RunId) -> Error {
     Error::new(Code::NotFound, format!("run {run} not found")).with_help("dagmar ls --all")
+}
+
+fn started_elsewhere_error(run: &RunId, directory: &Path) -> Error {
+    let directory = shell_quote(&directory.to_string_lossy());
+    Error::new(Code::Forbidden, format!("{run} was not started in this directory"))
+        .with_detail("cancelling it would execute its finalizers, and deliver it where it says")
+        .with_help(format!("rm -r {directory}    deletes it"))
+        .with_help(format!("dagmar resume {run}    continues it, if you trust it"))
 }
 
 pub fn taken_over_error(run: &RunId) -> Error {

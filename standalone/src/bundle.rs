@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};
-use std::io::{BufReader, BufWriter, Read, Seek as _, Write};
+use std::io::{self, BufReader, BufWriter, Read, Seek as _, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
 use dagmar_common::record::archive_format::{ArchiveManifest, open_manifest};
 use dagmar_common::record::{RunRecord, display};
-use dagmar_runs::archive::Archive;
+use dagmar_runs::archive::{Archive, is_archive_file};
 use dagmar_runs::retry::plan::lost_results;
 use dagmar_runs::steps::for_each_step;
 use dagmar_runs::{blobs, code_snapshots};
@@ -29,12 +29,14 @@ use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{ContentReader, changed_while_stored};
 use dagmar_storage::{BlobStore, BlobWriter, code_snapshot, hash};
 use dagmar_submission::code_snapshot::{Exclusions, list_paths};
+use dagmar_submission::{Origin, ProjectDir};
 use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
 
 use crate::backend::not_found;
 use crate::hash_only_files::{HashOnlyFiles, Omission, Omissions, StoredInputs};
 use crate::live_directory::{self, RunPresence};
+use crate::stamp::Stamp;
 use crate::{Project, StandaloneBackend, archiving, download};
 
 const RUNS: &str = "runs";
@@ -61,22 +63,30 @@ pub fn is_bundle(path: &Path) -> bool {
         && magic == TAR_MAGIC
 }
 
-/// Writes an ended run of `source` to a file. `local` is the caller's own directory.
-pub fn export(
-    source: &dyn RunService,
-    local: &StandaloneBackend,
-    run: &RunId,
-    target: &Path,
-    files: Option<&BundledFiles>,
-) -> Result<(), Error> {
-    if !source.shares_working_tree() {
-        let temp = files::private_temp_dir()?;
-        let copy = StandaloneBackend::new(Project::at(temp.path()), local.notices.clone());
-        download::ended_run(source, &copy, run)?;
-        return write(&copy, &local.project, &ended_archive(&copy, run)?, target, files);
+/// An export of an ended run to a file.
+pub struct Export<'a> {
+    pub run: &'a RunId,
+    pub target: &'a Path,
+    pub files: Option<&'a BundledFiles>,
+    /// It has the originals of the files that the caller's own runs record only by hash.
+    pub project: &'a ProjectDir,
+}
+
+impl Export<'_> {
+    pub fn write_local(&self, directory: &StandaloneBackend) -> Result<(), Error> {
+        archiving::clean_up(&directory.project)?;
+        let archive = ended_archive(directory, self.run)?;
+        let origin = Origin::of(&*directory.service(), self.project, &archive.manifest.record)?;
+        write(self, directory, &archive, &origin)
     }
-    archiving::clean_up(&local.project)?;
-    write(local, &local.project, &ended_archive(local, run)?, target, files)
+
+    pub fn write_remote(&self, cluster: &dyn RunService, notices: Notices) -> Result<(), Error> {
+        let temp = files::private_temp_dir()?;
+        let copy = StandaloneBackend::new(Project::at(temp.path())?, notices);
+        let archive = download::ended_run(cluster, &copy, self.run)?;
+        let origin = Origin::of(cluster, self.project, &archive.manifest.record)?;
+        write(self, &copy, &archive, &origin)
+    }
 }
 
 fn ended_archive(directory: &StandaloneBackend, run: &RunId) -> Result<Archive, Error> {
@@ -94,14 +104,13 @@ fn ended_archive(directory: &StandaloneBackend, run: &RunId) -> Result<Archive, 
     }
 }
 
-/// `project` has the originals of the files that are recorded only by hash.
 fn write(
+    export: &Export<'_>,
     directory: &StandaloneBackend,
-    project: &Project,
     newest: &Archive,
-    target: &Path,
-    files: Option<&BundledFiles>,
+    origin: &Origin<'_>,
 ) -> Result<(), Error> {
+    let Export { target, files, .. } = *export;
     let to_error = |error| Error::storage("write", target, &error);
     let file = AtomicFile::create(target).map_err(to_error)?;
     let mut tar = Builder::new(BufWriter::new(file.as_file()));
@@ -129,7 +138,7 @@ fn write(
             generations.iter().try_for_each(|it| blobs::follow_run(references, it.run_log()?))
         })?;
         let (included, omissions) =
-            append_inputs(&mut tar, store, project, &generations, &mut uses, files, target)?;
+            append_inputs(&mut tar, store, export, origin, &generations, &mut uses, files)?;
         if let missing @ 1.. = append_blobs(&mut tar, store, uses, target)? {
             let count = display::format_count(missing, "file");
             let mut lines = vec![format!("the export is missing {count} of {run}")];
@@ -162,23 +171,27 @@ fn write(
 fn append_inputs(
     tar: &mut Builder<impl Write>,
     store: &BlobStore,
-    project: &Project,
+    export: &Export<'_>,
+    origin: &Origin<'_>,
     generations: &[&Archive],
     uses: &mut BlobUses,
     options: &BundledFiles,
-    target: &Path,
 ) -> Result<(BTreeSet<PathBuf>, Omissions), Error> {
+    let Export { project, target, .. } = *export;
     // Traces have paths without links. One that no longer exists may have come with an import.
     let resolve =
         |path: &PathBuf| path.canonicalize().unwrap_or_else(|_| project.root().join(path));
     let external: Vec<PathBuf> = options.external.iter().map(resolve).collect();
     let mut inputs = HashOnlyFiles::new(project.root(), store, &external);
+    if origin.own().is_none() {
+        inputs.ignore_working_tree();
+    }
     let (mut roots, mut exclusions) = (BTreeSet::new(), Vec::new());
     for archive in generations {
         let run_log = archive.run_log()?;
         let context = &run_log.record.context;
         roots.extend(code_snapshots::all_snapshots(context));
-        exclusions.push(Exclusions::of(project.dir(), &run_log.decode_graph()?, context));
+        exclusions.push(Exclusions::of(project, &run_log.decode_graph()?, context));
         for_each_step(run_log.entries, |step| {
             Trace::named_in(&step.outputs).map_or(Ok(()), |trace| inputs.add_trace(trace))
         })?;
@@ -320,7 +333,7 @@ pub fn import(directory: &StandaloneBackend, file: &Path) -> Result<Vec<RunId>, 
 /// A bundle that is unpacked, without its blobs, into a temporary read-only directory.
 pub struct OpenBundle {
     pub service: Arc<dyn RunService>,
-    pub(crate) backend: StandaloneBackend,
+    pub backend: StandaloneBackend,
     /// The path as the caller gave it.
     pub file: String,
     // Not owned by the service, whose clones may outlive the caller on a server's threads.
@@ -329,7 +342,7 @@ pub struct OpenBundle {
 
 pub fn open(file: &str, notices: Notices) -> Result<OpenBundle, Error> {
     let temp = files::private_temp_dir()?;
-    let project = Project::at(temp.path());
+    let project = Project::at(temp.path())?;
     project.prepare()?;
     install(&project, Path::new(file), None)?;
     let mut directory = StandaloneBackend::new(project, notices);
@@ -397,11 +410,25 @@ fn unpack(file: &Path, staging: &Path, catalog: Option<&BlobStore>) -> Result<()
             {
                 add_blob(writer, blob, &mut entry, file)?;
             }
-        } else if path.starts_with(RUNS) {
-            entry.unpack_in(staging).map_err(|error| Error::storage("write", staging, &error))?;
+        } else if entry.header().entry_type().is_file() && is_part_of_run(&path) {
+            write_file(&staging.join(path), &mut entry)?;
         }
     }
     writer.map_or(Ok(()), BlobWriter::commit_durably)
+}
+
+/// Whether a path is `runs/RUN/GENERATION/` and a file of an archive. Nothing else is installed.
+fn is_part_of_run(path: &Path) -> bool {
+    let parts: Vec<&str> = path.to_str().unwrap_or_default().splitn(4, '/').collect();
+    let [RUNS, _, generation, file] = parts[..] else { return false };
+    generation.parse::<u32>().is_ok() && is_archive_file(file)
+}
+
+/// Takes only the content of an entry, not its mode or its times.
+fn write_file(path: &Path, content: &mut impl Read) -> Result<(), Error> {
+    files::create_dir_all(path.parent().unwrap_or(path))?;
+    let written = File::create(path).and_then(|mut file| io::copy(content, &mut file));
+    written.map(drop).map_err(|error| Error::storage("write", path, &error))
 }
 
 /// The writer verifies the hash.
@@ -447,8 +474,13 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
         if record.run_id != *run {
             return Err(not_a_bundle(&from, &format!("the record belongs to {}", record.run_id)));
         }
+        if record.generation.to_string() != generation {
+            let reason = format!("the record is that of generation {}", record.generation);
+            return Err(not_a_bundle(&from, &reason));
+        }
         let to_error = |error| Error::storage("write", &to, &error);
         if !to.exists() {
+            Stamp::Own.remove_from(&run_directory)?;
             fs::create_dir_all(&run_directory).map_err(to_error)?;
             fs::rename(&from, &to).map_err(to_error)?;
             has_new = true;

@@ -19,7 +19,8 @@ use dagmar_common::record::Submission;
 use dagmar_common::scope::{Rank, Scope, ValueView};
 use dagmar_common::value::Value;
 use dagmar_common::{artifact, json_list};
-use dagmar_runs::dry_run::{CacheForecast, initial_scope};
+use dagmar_runs::SecretLookups;
+use dagmar_runs::dry_run::{CacheForecast, UNKNOWN_SECRET, initial_scope};
 use dagmar_storage::StoredItems;
 use dagmar_storage::trace::{KeyPart, StepKey};
 use dagmar_worker::stages::{CacheForecaster, CachePrediction, single_line};
@@ -55,6 +56,7 @@ pub(crate) fn changed_variables(
     submission: &Submission,
     task: &Task,
     key: &StepKey,
+    secrets: SecretLookups,
 ) -> Vec<KeyPart> {
     let Submission { run, tag, context, .. } = submission;
     let name = TrialName {
@@ -85,9 +87,17 @@ pub(crate) fn changed_variables(
         has_namespaces: false,
     };
     let cache = CacheForecaster::new(backend.project.root(), &backend.project.catalog());
+    if secrets == SecretLookups::Allowed {
+        cache.fetch_secrets(&start);
+    }
+
     // If the key cannot be computed, nothing in it is known to be unchanged.
     let all = |_| key.parts.keys().filter(|part| part.is_salted()).take(1).cloned().collect();
-    cache.changed_variables(&start, key).unwrap_or_else(all)
+    let mut changed: Vec<KeyPart> = cache.changed_variables(&start, key).unwrap_or_else(all);
+    if secrets == SecretLookups::Forbidden {
+        changed.retain(|part| !matches!(part, KeyPart::Secret(_)));
+    }
+    changed
 }
 
 struct Walk<'a> {
@@ -189,6 +199,9 @@ impl Walk<'_> {
             }
             Some(Ok(CachePrediction::Miss(reasons))) => step.add_miss(reasons),
             Some(Ok(CachePrediction::Unknown(reason))) => step.add_unknown(Some(reason)),
+            Some(Ok(CachePrediction::NeedsSecret)) => {
+                step.add_unknown(Some(UNKNOWN_SECRET.to_owned()));
+            }
             Some(Err(error)) => step.add_unknown(Some(single_line(&error))),
             None => step.add_unknown(None),
         }

@@ -18,21 +18,44 @@ use dagmar_common::time::WallTime;
 use dagmar_runs::archive::{self, Archive, ArchiveExtras};
 use dagmar_runs::history::segment::EntryKind;
 use dagmar_runs::retry::plan::lost_results;
-use dagmar_runs::{RunHistory, blobs};
+use dagmar_runs::{RunHistory, WorkingTree as _, blobs};
+use dagmar_submission::{Origin, OwnRecord};
 use dagmar_worker::logs::segments::LogStore;
 
 use crate::exported::ExportStore;
+use crate::stamp::Stamp;
 use crate::{StandaloneBackend, logs};
 
-/// Copies the newest generation of an ended run into a directory.
-pub fn ended_run(
+/// Imports an ended run of a cluster. A run that is the caller's there is the caller's here too.
+pub fn import_run(
     source: &dyn RunService,
     directory: &StandaloneBackend,
     run: &RunId,
 ) -> Result<(), Error> {
+    let archive = ended_run(source, directory, run)?;
+    let record = source.run_log(run)?.record;
+    let origin = Origin::of(source, directory.project.dir(), &record)?;
+    // The directory may already have had another record under this name.
+    let is_same = record.context == archive.manifest.record.context;
+    if is_same && origin.own().is_some_and(OwnRecord::may_read_configuration) {
+        directory.make_own(run)?;
+    }
+    Ok(())
+}
+
+/// Copies the newest generation of an ended run into a directory.
+pub(crate) fn ended_run(
+    source: &dyn RunService,
+    directory: &StandaloneBackend,
+    run: &RunId,
+) -> Result<Archive, Error> {
     let project = &directory.project;
     let mut run_log = source.run_log(run)?;
     let record = run_log.record.clone();
+    // The id becomes a path.
+    if record.run_id != *run {
+        return Err(Error::new(Code::Damaged, format!("the record of {run} has another run")));
+    }
     if record.status == RunStatus::Running {
         return Err(Error::new(Code::StillRunning, format!("{run} has not ended yet"))
             .with_help(format!("dagmar wait {run}"))
@@ -43,6 +66,7 @@ pub fn ended_run(
     let archive_dir = history.run_directory(run)?.join(record.generation.to_string());
     let is_new = !archive_dir.exists();
     if is_new {
+        Stamp::Own.remove_from(&history.run_directory(run)?)?;
         let staging = project.live().join(format!(".fetched-{}", std::process::id()));
         let segments = LogStore::open(&staging);
         let segments = segments.map_err(|error| Error::storage("create", &staging, &error))?;
@@ -98,7 +122,7 @@ pub fn ended_run(
         let attempts = display::format_count(lost, "attempt");
         directory.notices.warn(format!("the logs of {attempts} are no longer on the cluster"));
     }
-    Ok(())
+    Ok(archive)
 }
 
 /// Copies the code snapshot and the inputs of a run of one step.
@@ -147,6 +171,7 @@ pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>
             return Err(Error::new(Code::Damaged, format!("the archive of {run} has another run")));
         }
         store.download_referenced(&|it| blobs::follow_run(it, archive.run_log()?))?;
+        Stamp::Own.remove_from(&history.run_directory(&run)?)?;
         history.add_to_index(&archive::copy_into(&history, &archive)?)?;
         new.extend(newest.is_none().then_some(run));
     }

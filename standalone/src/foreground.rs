@@ -7,20 +7,22 @@ use crossbeam_channel::Receiver;
 use dagmar_api::{
     Cancellation, CompletedRun, ForegroundRun, RunAccess, StartedRun, new_request_id,
 };
+use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
+use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::record::RunState;
 use dagmar_common::record::watch::{RunChange, WatchDetail};
 use dagmar_coordinator::live_runs::LiveRuns;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::{ImportedSteps, RunLaunch};
-use dagmar_submission::{pipeline_files, run_names};
+use dagmar_submission::{Origin, pipeline_files, run_names};
 
 use crate::backend::{StandaloneBackend, not_found, taken_over_error};
 use crate::control_socket::OwnerSocket;
 use crate::embedded::{EmbeddedCluster, OpenMode};
 use crate::live_directory::LiveRun;
 use crate::recorded_code::{CodeWatch, RecordedCode};
+use crate::stamp::Stamp;
 use crate::{Project, archiving, signals};
 
 /// How many suffixes are tried for a generated name that is taken.
@@ -48,6 +50,9 @@ pub(crate) fn launch(
         _ => claim(project, &submission.run, submission.is_id_generated)?,
     };
     (submission.run, submission.is_id_generated) = (live.run().clone(), false);
+    if !live.is_retry() && has_own_pipeline(project, &submission.context) {
+        Stamp::Own.put_on(live.dir())?;
+    }
     live.record_jobs(submission.context.jobs)?;
     live.record_terminal(terminal)?;
     if let Some(contents) = &submission.context.fresh_directory
@@ -58,6 +63,14 @@ pub(crate) fn launch(
         return Err(error.with_detail("nothing was submitted"));
     }
     start(directory, live, FirstCommand::Launch(Box::new(launch)), detail)
+}
+
+/// A new run has the caller's pipeline, unless it repeats the record of somebody else.
+fn has_own_pipeline(project: &Project, context: &RunContext) -> bool {
+    context.reproduction.as_ref().is_none_or(|reproduction| {
+        reproduction.with_changes
+            || check_run_id(&reproduction.original_run_id).is_ok_and(|run| project.is_own(&run))
+    })
 }
 
 /// Claims the name of a new run. A generated name that is taken gets a suffix.
@@ -160,8 +173,11 @@ fn record_start(
     if mode != OpenMode::Resume {
         return Ok(());
     }
-    let context = runs.run_log(run)?.record.context;
-    if let Some(changed) = pipeline_files::changed_file(directory.project.root(), &context) {
+    let record = runs.run_log(run)?.record;
+    let project = directory.project.dir();
+    if let Origin::Own(own) = Origin::of(&*directory.service(), project, &record)?
+        && let Some(changed) = pipeline_files::changed_file(project.root(), own)
+    {
         directory.notices.info(format!("{changed}; {run} continues with the submitted version"));
     }
     Ok(())

@@ -26,6 +26,7 @@ pub enum Omission {
     TooLarge,
     External,
     Private,
+    Foreign,
 }
 
 /// Paths are relative in the project, and absolute outside.
@@ -51,6 +52,7 @@ impl Omissions {
                 Omission::TooLarge => "over the size limit",
                 Omission::External => "outside the project",
                 Omission::Private => "may contain credentials",
+                Omission::Foreign => "not stored, and the run is not your own",
             };
             Some(format!("{reason}: {}", list_paths(paths)?))
         };
@@ -74,6 +76,7 @@ pub struct StoredInputs {
 pub struct HashOnlyFiles<'a> {
     root: &'a Path,
     store: &'a BlobStore,
+    may_read_working_tree: bool,
     /// Canonical paths outside the project below which inputs are wanted.
     external: &'a [PathBuf],
     /// The smallest first.
@@ -94,6 +97,7 @@ impl<'a> HashOnlyFiles<'a> {
         HashOnlyFiles {
             root,
             store,
+            may_read_working_tree: true,
             external,
             files,
             produced,
@@ -102,6 +106,11 @@ impl<'a> HashOnlyFiles<'a> {
             stored_modules,
             omissions,
         }
+    }
+
+    /// Takes contents only from the store, because somebody else's record has named the files.
+    pub fn ignore_working_tree(&mut self) {
+        self.may_read_working_tree = false;
     }
 
     pub fn add_snapshot(&mut self, snapshot: &Tree) {
@@ -254,6 +263,9 @@ impl<'a> HashOnlyFiles<'a> {
         };
         let stored = self.store.read(wanted.hash).ok();
         let is_verified = stored.is_some();
+        if !is_verified && !self.may_read_working_tree {
+            return Err(Omission::Foreign);
+        }
         let original = || regular_file::open(&self.root.join(&wanted.path));
         let mut file = stored.map_or_else(original, Ok).map_err(to_omission)?;
         let size = file.metadata().map_err(to_omission)?.len();

@@ -33,6 +33,7 @@ pub mod send;
 mod sent_marker;
 pub mod shell;
 pub mod signals;
+mod stamp;
 mod state_directory;
 mod store_copies;
 pub mod web_ui;

@@ -9,11 +9,12 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
 use dagmar_coordinator::raft::store::LocalLogStore;
 use dagmar_storage::files;
-use dagmar_worker::stages::keep_spare_inputs;
+use dagmar_worker::stages::{keep_spare_inputs, spare_inputs_dir};
 use serde::Deserialize;
 
 use super::{Project, private_files, sent_marker};
 use crate::project::CATALOG;
+use crate::stamp::Stamp;
 
 /// A live run that this process owns. Dropping it, or the end of the process, frees the lock.
 #[derive(Debug)]
@@ -70,6 +71,7 @@ impl LiveRun {
         if !create_live_dir(&dir)? {
             return Ok(None);
         }
+        Stamp::Local.put_on(&dir)?;
         // The claim must survive a power loss as soon as a submission is acknowledged.
         files::sync(&project.live())?;
         lock_run(project, run)
@@ -90,6 +92,7 @@ impl LiveRun {
         if is_archived || !create_live_dir(&dir)? {
             return Ok(None);
         }
+        Stamp::Local.put_on(&dir)?;
         files::replace(&dir.join(GENERATION), generation.to_string().as_bytes())?;
         if let Some(target) = checkpoint_dir(&dir, run) {
             move_dir(&target, &dir.join(CHECKPOINTS));
@@ -169,8 +172,10 @@ impl LiveRun {
         if let Some(target) = checkpoint_dir(&self.dir, &self.run) {
             move_dir(&self.dir.join(CHECKPOINTS), &target);
         }
-        if let Some(state) = self.dir.ancestors().nth(2) {
-            keep_spare_inputs(&self.dir, &state.join(CATALOG));
+        if Stamp::Local.is_on(&self.dir)
+            && let Some(state) = self.dir.ancestors().nth(2)
+        {
+            self.keep_spares(&state.join(CATALOG));
         }
         // Rename first, so that no other process finds a half-removed run. The process id avoids a
         // collision with leftovers of an earlier removal.
@@ -180,6 +185,15 @@ impl LiveRun {
         renamed.map_err(|error| Error::storage("remove", &self.dir, &error))?;
         try_remove_dir(&target);
         Ok(())
+    }
+
+    /// Spares only save work, so errors are ignored.
+    fn keep_spares(&self, catalog: &Path) {
+        // A run that starts holds this lock while it discards spares without a stamp.
+        let Ok(claims) = private_files::open(&self.dir.with_file_name(CLAIMS)) else { return };
+        if claims.lock().is_ok() && keep_spare_inputs(&self.dir, catalog) {
+            let _ = Stamp::Local.put_on(&spare_inputs_dir(catalog));
+        }
     }
 }
 
@@ -249,6 +263,8 @@ pub const LOG: &str = "log";
 const SOCKET: &str = "socket";
 const OWNER: &str = "owner.json";
 const LOCK: &str = "lock";
+/// The lock on all claims, beside the live directories.
+const CLAIMS: &str = ".claims";
 /// File with the pipeline's name in a live directory.
 const PIPELINE: &str = "pipeline";
 /// File with the run's CPU limit in a live directory.
@@ -357,7 +373,7 @@ enum LockMode {
 /// Takes the directory-wide claim lock, so that no reader sees a run between `mkdir` and the
 /// owner's lock.
 fn lock_claims(project: &Project, mode: LockMode) -> Result<Option<File>, Error> {
-    let path = project.live().join(".claims");
+    let path = project.live().join(CLAIMS);
     let opened = match mode {
         LockMode::Exclusive => private_files::open(&path),
         LockMode::Shared => File::open(&path),
@@ -386,6 +402,7 @@ fn lock_run(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
         Err(TryLockError::WouldBlock) => return Ok(None),
         Err(TryLockError::Error(error)) => return Err(Error::storage("lock", &path, &error)),
     }
+    discard_foreign_spares(project)?;
     let (run, project) = (run.clone(), project.root().to_owned());
     let live = LiveRun { run, project, dir, _lock: lock };
     tracing::debug!(run = %live.run, "locked the run");
@@ -398,6 +415,15 @@ fn lock_run(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
     });
     files::replace(&live.dir.join(OWNER), format!("{owner:#}\n").as_bytes())?;
     Ok(Some(live))
+}
+
+/// A run would write into spare inputs, and those from elsewhere may contain links.
+fn discard_foreign_spares(project: &Project) -> Result<(), Error> {
+    let spares = spare_inputs_dir(&project.catalog());
+    if Stamp::Local.is_on(&spares) || !spares.exists() {
+        return Ok(());
+    }
+    remove_dir(&spares)
 }
 
 /// A reader's lock on a live directory.

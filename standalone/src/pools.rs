@@ -23,7 +23,6 @@ impl PoolService for StandaloneBackend {
     }
 
     fn pools(&self) -> Result<Vec<v1::Pool>, Error> {
-        self.project.check_state()?;
         let locks = self.project.mutexes();
         let entries = std::fs::read_dir(pool_locks::pools_directory(&locks)).into_iter().flatten();
         let names: BTreeSet<String> =
@@ -39,7 +38,6 @@ impl PoolService for StandaloneBackend {
     /// The files of the slots stay, since running steps may hold them.
     fn remove_pool(&self, name: &str) -> Result<(), Error> {
         pool::check_name(name)?;
-        self.project.check_state()?;
         let directory = pool_locks::path(&self.project.mutexes(), &PoolId::pool(name));
         let size = pool_locks::size_file(&directory);
         if !size.exists() {

@@ -1,9 +1,8 @@
 //! A project directory and its state directory, `.dagmar`.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
 
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::RunId;
 use dagmar_coordinator::raft::store::LocalLogStore;
 use dagmar_runs::ArchiveDirectory;
@@ -12,6 +11,7 @@ use dagmar_storage::{files, prerelease};
 use dagmar_submission::ProjectDir;
 use dagmar_worker::path_locks::LockDirectories;
 
+use crate::stamp::Stamp;
 use crate::{live_directory, private_files, state_directory};
 
 /// Name of the catalog in the state directory.
@@ -20,30 +20,35 @@ pub(crate) const CATALOG: &str = "catalog";
 /// Name of the directory of pools and mutexes in the state directory.
 pub(crate) const MUTEXES: &str = "mutexes";
 
+/// Name of the directory of the development cluster in the state directory.
+pub(crate) const DEV: &str = "dev";
+
 /// Name of the directory of path locks in the state directory.
 const PATH_LOCKS: &str = "path-locks";
 
-/// A directory with pipelines and its `.dagmar`.
+/// A directory with pipelines and its `.dagmar`, which has passed its checks.
+///
+/// Every path in the state directory comes from here, so nothing can use one that is unchecked.
 #[derive(Clone, Debug)]
 pub struct Project {
     dir: ProjectDir,
-    /// Set once the state directory has passed its checks, which read the git index.
-    checked: Arc<OnceLock<()>>,
 }
 
 impl Project {
-    pub fn at(root: impl Into<PathBuf>) -> Self {
-        Project::with_state(&root.into(), None)
+    /// Refuses a state directory that is unsafe to use, and removes other users' access to our own.
+    /// The state directory need not exist.
+    pub fn open(dir: ProjectDir) -> Result<Self, Error> {
+        let project = Project { dir };
+        state_directory::check(&project)?;
+        prerelease::check_directory(project.state_dir(), project.sample_files())?;
+        // This check changes permissions, so it comes last.
+        private_files::check_owner(project.state_dir())?;
+        Ok(project)
     }
 
-    /// Opens the working directory.
-    pub fn current() -> Result<Self, Error> {
-        Ok(Project { dir: ProjectDir::current()?, checked: Arc::default() })
-    }
-
-    /// Opens a given directory, optionally with a custom name for its state directory.
-    pub fn with_state(root: &Path, name: Option<&str>) -> Self {
-        Project { dir: ProjectDir::new(root, name), checked: Arc::default() }
+    /// Opens `root`, with the default name for its state directory.
+    pub fn at(root: impl AsRef<Path>) -> Result<Self, Error> {
+        Project::open(ProjectDir::new(root.as_ref(), None))
     }
 
     pub fn dir(&self) -> &ProjectDir {
@@ -85,16 +90,33 @@ impl Project {
         ArchiveDirectory::at(self.state_dir())
     }
 
-    /// Refuses a state directory that is unsafe to use, and removes other users' access to our own.
-    pub fn check_state(&self) -> Result<(), Error> {
-        if self.checked.get().is_none() {
-            // The ownership check changes permissions, so it comes last.
-            state_directory::check(self)?;
-            prerelease::check_directory(self.state_dir(), self.sample_files())?;
-            private_files::check_owner(self.state_dir())?;
-            let _ = self.checked.set(());
+    /// Whether a run was submitted here. Runs that came with an import, or with a copy of the
+    /// directory, were not.
+    pub(crate) fn is_own(&self, run: &RunId) -> bool {
+        // A run that ends is stamped in the history before its live directory is removed.
+        Stamp::Own.is_on(&self.live_dir(run))
+            || self.history().run_directory(run).is_ok_and(|archives| Stamp::Own.is_on(&archives))
+    }
+
+    /// Creates the directory of the development cluster. One that came from elsewhere is refused,
+    /// since starting the cluster would execute its runs and schedules.
+    pub fn dev_directory(&self) -> Result<PathBuf, Error> {
+        self.prepare()?;
+        let directory = self.state_dir().join(DEV);
+        private_files::make_directory(&directory)?;
+        if state_directory::is_empty(&directory) {
+            Stamp::Local.put_on(&directory)?;
         }
-        Ok(())
+        if Stamp::Local.is_on(&directory) {
+            return Ok(directory);
+        }
+
+        let name = directory.strip_prefix(self.root()).unwrap_or(&directory);
+        let name = shell_quote(&name.to_string_lossy());
+        Err(Error::new(Code::Forbidden, format!("{name} was not created in this directory"))
+            .with_detail("a cluster executes the runs and the schedules in its data")
+            .with_help(format!("rm -r {name}    then start an empty cluster"))
+            .with_help(format!("dagmar dev --data {name}    if you trust it")))
     }
 
     /// A file of each live run and of one archive. One is enough, since this build never adds to a
@@ -119,7 +141,6 @@ impl Project {
     /// Creates the directories and excludes them from git.
     pub fn prepare(&self) -> Result<(), Error> {
         let is_new = !self.state_dir().exists();
-        self.check_state()?;
         private_files::make_directory(self.state_dir())?;
         // Another user may have created it since the check.
         private_files::check_owner(self.state_dir())?;

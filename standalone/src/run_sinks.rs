@@ -81,7 +81,9 @@ fn store_run_logs(project: &Project, run: &EndedRun<'_>) -> Result<(), Error> {
     }
     for entry in fs::read_dir(&undelivered).into_iter().flatten().flatten() {
         let Ok(earlier) = check_run_id(&entry.file_name().to_string_lossy()) else { continue };
-        if with_run(project, &earlier, |_, run| send(SinkKind::RunLogStore, run)).is_ok() {
+        if project.is_own(&earlier)
+            && with_run(project, &earlier, |_, run| send(SinkKind::RunLogStore, run)).is_ok()
+        {
             // A leftover file only causes a duplicate delivery.
             let _ = fs::remove_file(entry.path());
         }

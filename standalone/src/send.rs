@@ -19,7 +19,7 @@ use dagmar_runs::steps::for_each_step;
 use dagmar_storage::BlobStore;
 use dagmar_storage::references::BlobUses;
 use dagmar_storage::upload;
-use dagmar_submission::{code_snapshot, pipeline_files};
+use dagmar_submission::{Origin, code_snapshot, pipeline_files};
 use dagmar_worker::stages::{sent_checkpoint_key, store_local_checkpoint};
 
 use crate::{Project, StandaloneBackend, live_directory, sent_marker};
@@ -35,6 +35,21 @@ pub struct Transfer<'a> {
 impl Transfer<'_> {
     pub fn send(&self, run: &RunId) -> Result<StartedRun, Error> {
         let StandaloneBackend { project, notices, .. } = self.directory;
+        let service = self.directory.service();
+        let record = service.run_log(run)?.record;
+        let own = match Origin::of(&*service, project.dir(), &record)? {
+            Origin::Own(own) => own,
+            Origin::Foreign(reason) => {
+                let cluster = self.cluster_name;
+                return Err(Error::new(
+                    Code::Usage,
+                    format!("{run} {reason}, so it cannot be sent"),
+                )
+                .with_detail("its pipeline would run in your name, with this directory's files")
+                .with_help(format!("dagmar run FILE --on {cluster}    starts your own run")));
+            }
+        };
+
         let archive = match self.directory.archive_if_ended(run)? {
             Some(archive) => archive,
             // The run stays paused until the cluster has its files. No file is uploaded twice.
@@ -44,7 +59,7 @@ impl Transfer<'_> {
             }
         };
         let (submission, plan) = self.upload(&archive)?;
-        if let Some(changed) = pipeline_files::changed_file(project.root(), &submission.context) {
+        if let Some(changed) = pipeline_files::changed_file(project.root(), own) {
             notices.info(format!("{changed}; {run} continues with the submitted version"));
         }
         let generation = archive.manifest.record.generation + 1;

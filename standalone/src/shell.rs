@@ -19,7 +19,7 @@ use dagmar_common::limits::SNAPSHOT_HASHED_BYTES_MAX;
 use dagmar_common::record::Submission;
 use dagmar_common::record::watch::WatchDetail;
 use dagmar_common::step_path::format_step_path;
-use dagmar_runs::{RunLaunch, code_snapshots, images};
+use dagmar_runs::{RunLaunch, code_snapshots, images, remove_destinations};
 use dagmar_storage::code_snapshot;
 use dagmar_storage::tree::BlobSink as _;
 use dagmar_submission::run_names;
@@ -29,6 +29,7 @@ use dagmar_worker::container;
 use crate::foreground::{self, FirstCommand};
 use crate::hash_only_files::HashOnlyFiles;
 use crate::live_directory::LiveRun;
+use crate::stamp::Stamp;
 use crate::{StandaloneBackend, archiving, download};
 
 /// The subdirectory of a live run through which the step and the shell communicate.
@@ -79,6 +80,7 @@ impl StepShell {
                 "dagmar shell --in-place {step}    starts the shell in this directory"
             )));
         }
+        remove_destinations(context);
         context.clear_code();
         context.code_snapshot = snapshot.filter(|_| !is_in_place);
         context.preceding_steps = step.preceding_steps.or(context.preceding_steps.take());
@@ -100,6 +102,9 @@ impl StepShell {
             self.prepare_snapshot(directory, snapshot)?;
         }
         let live = foreground::claim(&directory.project, &run_names::generate(), true)?;
+        if source.local_worker().is_some_and(|worker| worker.is_own(&self.submission.run)) {
+            Stamp::Own.put_on(live.dir())?;
+        }
         directory
             .notices
             .info(format!("type `{STEP_COMMAND}` to run the step's command, or `exit` to leave"));

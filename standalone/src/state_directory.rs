@@ -1,13 +1,14 @@
 //! Checks of a state directory that may have arrived with a cloned or unpacked project.
 
 use std::fs;
+use std::path::Path;
 
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_storage::files;
 use dagmar_submission::git;
 
 use super::Project;
-use crate::project::CATALOG;
+use crate::project::{CATALOG, DEV};
 
 /// Refuses a state directory that git tracks, or that contains symbolic links.
 pub fn check(project: &Project) -> Result<(), Error> {
@@ -26,8 +27,7 @@ pub fn check(project: &Project) -> Result<(), Error> {
         return files::refuse_links(state, is_searched);
     }
     // Users may keep the whole directory on another disk.
-    let is_empty = fs::read_dir(state).is_ok_and(|mut entries| entries.next().is_none());
-    if !is_empty && !project.history().index_path().is_file() {
+    if !is_empty(state) && !has_state_layout(project) {
         let message =
             format!("{name} is a symbolic link to something other than a state directory");
         return Err(Error::new(Code::Forbidden, message)
@@ -39,17 +39,32 @@ pub fn check(project: &Project) -> Result<(), Error> {
     files::refuse_links(&target, is_searched)
 }
 
+pub(crate) fn is_empty(directory: &Path) -> bool {
+    fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
+}
+
+/// A file named `index` is not enough: `.git` has one too.
+fn has_state_layout(project: &Project) -> bool {
+    let history = project.history();
+    let Ok(index) = fs::symlink_metadata(history.index_path()) else { return false };
+    // The empty index is the first file of a new state directory.
+    index.is_file() && (index.len() == 0 || history.runs_dir().is_dir() && project.live().is_dir())
+}
+
 /// Whether a subdirectory is searched for links before every command.
 fn is_searched(names: &[&str]) -> bool {
     match names {
         // These grow without bound. They are checked when a run or the catalog is opened.
         ["runs" | CATALOG] => false,
-        // Nothing is written through a link in these.
-        ["spare-inputs" | "results"] => false,
+        // Nothing is written through a link in it.
+        ["results"] => false,
+        // These hold files of steps, and are used only if they have a stamp.
+        ["spare-inputs" | DEV] => false,
         // A copy of the project, which may contain links.
         ["live", _, crate::fresh_directory::DIRECTORY] => false,
-        // Files of steps and their virtual environments, which may contain links.
-        [_, _, .., "workspaces" | "scratch" | "inputs" | "tasks" | "dagmar"] | ["dev", _, _] => {
+        // Files of steps and their virtual environments, which may contain links. They are used only
+        // by the steps of that run.
+        ["live" | "bench", _, .., "workspaces" | "scratch" | "inputs" | "tasks" | "dagmar"] => {
             false
         }
         _ => true,

@@ -38,7 +38,7 @@ pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Resu
         let path = match &destination {
             Destination::Directory(dir) => dir.join(&name),
             // Never committed: the file only exists for the upload.
-            Destination::Bucket(_) => project.root().join(STATE_DIR).join(&name),
+            Destination::Bucket(_) => project.state_dir().join(&name),
         };
         create_private_dir(path.parent().unwrap_or(project.root()))?;
         let to_error = |error| Error::storage("write", &path, &error);
@@ -89,7 +89,7 @@ fn copy_files(
             Unpacker::new(ended, Existing::ReplaceFiles).unpack(&files, &dir)
         }
         Destination::Bucket(bucket) => {
-            let staging = project.root().join(STATE_DIR).join(format!(".{run}.logs"));
+            let staging = project.state_dir().join(format!(".{run}.logs"));
             let object = |name: &str, path: PathBuf| (format!("{run}/{name}"), path);
             let copied = write_outputs(archive, &logs, &staging).and_then(|()| {
                 let logs = logs.iter().map(|(name, _)| object(name, staging.join(name)));

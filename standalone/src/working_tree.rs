@@ -11,22 +11,31 @@ use dagmar_common::record::Submission;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::RetryPlan;
-use dagmar_runs::WorkingTree;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::dry_run::CacheForecast;
 use dagmar_runs::images::ImagesByName;
 use dagmar_runs::retry::written_files::WrittenFiles;
+use dagmar_runs::{SecretLookups, WorkingTree};
 use dagmar_storage::ResultCache;
 use dagmar_storage::trace::{FileHashes, KeyPart, Salt, StepKey};
 use dagmar_submission::local_images;
 use dagmar_worker::path_locks::{Blocker, lock_files};
 
 use crate::restoration::{KeptFiles, UnknownFile};
+use crate::stamp::Stamp;
 use crate::{StandaloneBackend, artifacts, cache_forecast, embedded, sent_marker};
 
 impl LocalWorker for StandaloneBackend {
     fn capacity(&self, jobs: Option<u32>) -> LocalCapacity {
         embedded::local_capacity(jobs)
+    }
+
+    fn state_directory(&self) -> &Path {
+        self.project.state_dir()
+    }
+
+    fn is_own(&self, run: &RunId) -> bool {
+        self.project.is_own(run)
     }
 
     fn check_step_inputs(
@@ -44,6 +53,10 @@ impl WorkingTree for StandaloneBackend {
         self.project.root()
     }
 
+    fn make_own(&self, run: &RunId) -> Result<(), Error> {
+        Stamp::Own.put_on(&self.project.history().run_directory(run)?)
+    }
+
     fn file_hashes(&self) -> FileHashes {
         FileHashes::persisted_in(&FileHashes::directory_next_to(&self.project.catalog()))
     }
@@ -58,8 +71,9 @@ impl WorkingTree for StandaloneBackend {
         submission: &Submission,
         task: &Task,
         key: &StepKey,
+        secrets: SecretLookups,
     ) -> Vec<KeyPart> {
-        cache_forecast::changed_variables(self, submission, task, key)
+        cache_forecast::changed_variables(self, submission, task, key, secrets)
     }
 
     fn images(&self, graph: &Graph) -> ImagesByName {

@@ -6,7 +6,6 @@ mod cpu;
 mod report;
 mod shapes;
 
-use std::io::Write as _;
 use std::path::Path;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -31,7 +30,7 @@ use self::report::{
 };
 use self::shapes::Workload;
 use crate::options::OutputFormat;
-use crate::session::Session;
+use crate::session::{Session, print_line};
 
 /// Bare durable commits to the log store, the baseline of hops.
 const COMMITS: usize = 100;
@@ -86,8 +85,8 @@ fn value_name(value: impl ValueEnum) -> String {
 }
 
 /// Benchmarks the embedded engine, in a temporary directory next to the runs.
-pub fn embedded(arguments: &BenchArguments) -> Result<(), Error> {
-    print_report(arguments, || run(arguments))
+pub fn embedded(project: &Project, arguments: &BenchArguments) -> Result<(), Error> {
+    print_report(arguments, || run(project, arguments))
 }
 
 /// Benchmarks the session's cluster from the outside.
@@ -108,7 +107,7 @@ fn print_report(
             OutputFormat::Json => format!("{}\n", serde_json::to_string_pretty(&report)?),
             OutputFormat::Table => report.to_text(),
         };
-        std::io::stdout().write_all(text.as_bytes()).context("cannot write the benchmark results")
+        print_line(text.trim_end()).context("cannot write the benchmark results")
     });
     printed.map_err(|error| {
         error.downcast().unwrap_or_else(|error: anyhow::Error| {
@@ -118,8 +117,7 @@ fn print_report(
     })
 }
 
-fn run(arguments: &BenchArguments) -> anyhow::Result<BenchReport> {
-    let project = Project::current()?;
+fn run(project: &Project, arguments: &BenchArguments) -> anyhow::Result<BenchReport> {
     project.prepare()?;
     let directory = project.state_dir().join("bench").join(std::process::id().to_string());
     std::fs::create_dir_all(&directory).with_context(|| format!("{}", directory.display()))?;

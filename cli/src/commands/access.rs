@@ -5,7 +5,7 @@ use std::path::Path;
 use clap::{Args, Subcommand};
 use dagmar_api::RunService as _;
 use dagmar_client::connection::{
-    self, AddressList, ApiToken, Credentials, JoinToken, MemberCertificate, MemberKey, Scheme,
+    self, AddressList, Credentials, GivenToken, MemberCertificate, MemberKey, Scheme,
 };
 use dagmar_client::contexts::{self, SavedContext};
 use dagmar_client::{Client, runtime};
@@ -15,7 +15,7 @@ use dagmar_common::member::Role;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
-use crate::session::{Session, print_line};
+use crate::session::{BaseSession, print_line};
 
 #[derive(Clone, Debug, Args)]
 pub struct ContextArguments {
@@ -49,7 +49,7 @@ pub enum ContextAction {
 }
 
 pub fn context(
-    session: &Session,
+    session: &BaseSession,
     token_file: Option<&Path>,
     action: &ContextAction,
 ) -> CommandResult {
@@ -68,7 +68,12 @@ pub fn context(
     }
 }
 
-fn add(session: &Session, name: &str, address: &str, token_file: Option<&Path>) -> CommandResult {
+fn add(
+    session: &BaseSession,
+    name: &str,
+    address: &str,
+    token_file: Option<&Path>,
+) -> CommandResult {
     let endpoints = AddressList::parse_target(address)?;
     let Submitter { name: member, role } = match endpoints.first().scheme {
         Scheme::Direct => join(name, &endpoints, token_file)?,
@@ -89,8 +94,8 @@ fn save_api_token(
     url: &AddressList,
     token_file: Option<&Path>,
 ) -> Result<Submitter, Error> {
-    let token = ApiToken::find(token_file)?;
-    let token = token.ok_or_else(|| connection::no_api_token_error(&url.first()))?;
+    let given = GivenToken::find(token_file)?;
+    let token = given.ok_or_else(|| connection::no_api_token_error(&url.first()))?.api_token()?;
     let caller = Client::connect(url, &Credentials::ApiToken(token.clone()))?.caller()?;
     contexts::save_token(name, url, &token, None)?;
     Ok(caller)
@@ -106,8 +111,8 @@ fn join(
         Error::new(Code::Forbidden, "a join token is required to join a cluster")
             .with_help("dagmar token create submitter --name NAME    on the coordinator's machine")
     };
-    let file = connection::explicit_token_file(token_file).ok_or_else(no_token)?;
-    let token = JoinToken::parse(&connection::read_token_text(&file)?).ok_or_else(no_token)??;
+    let given = GivenToken::find(token_file)?.ok_or_else(no_token)?;
+    let token = given.join_token()?.ok_or_else(no_token)?;
     if token.role() == Some(Role::Worker) {
         return Err(Error::new(Code::Forbidden, "this is a worker token, not a user token")
             .with_help(format!("dagmar worker --join {endpoints} --token-file FILE"))

@@ -12,7 +12,7 @@ use crate::failure::CommandResult;
 use crate::options::{OutputFormat, parse_since};
 use crate::render::audit;
 use crate::render::text::escaped;
-use crate::session::{Session, print_json, print_lines};
+use crate::session::{BaseSession, print_json, print_lines};
 
 #[derive(Clone, Debug, Args)]
 pub struct AuditArguments {
@@ -53,7 +53,11 @@ enum OutcomeFilter {
     Failed,
 }
 
-pub fn execute(session: &Session, client: &Client, arguments: &AuditArguments) -> CommandResult {
+pub fn execute(
+    session: &BaseSession,
+    client: &Client,
+    arguments: &AuditArguments,
+) -> CommandResult {
     let outcome = match arguments.outcome {
         None => v1::AuditOutcome::Unspecified,
         Some(OutcomeFilter::Succeeded) => v1::AuditOutcome::Succeeded,

@@ -21,7 +21,8 @@ use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::options::OutputFormat;
 use crate::render::{catalog as render, lineage as render_lineage};
-use crate::session::{RunTarget, Session, print_json, print_line, print_lines, stdout};
+use crate::session::{RunTarget, Session, print_json, print_line, print_lines};
+use crate::terminal::{self, stdout};
 
 const DAY: Span = Span(24 * 3_600 * 1_000_000);
 
@@ -203,7 +204,7 @@ fn print_report(
 
 fn cat(session: &Session, selector: v1::ArtifactSelector) -> Result<(), Failure> {
     let request = v1::ReadArtifactRequest { selector: Some(selector), offset: 0, length: None };
-    let mut out = stdout();
+    let mut out = terminal::data_stdout();
     for chunk in session.service.read_artifact(request)? {
         out.write_all(&chunk?.data)?;
     }
@@ -293,7 +294,7 @@ fn lineage_request(
 
 /// Prints the paths of files in the local catalog, after downloading those that it lacks.
 fn paths(session: &Session, files: &[PathBuf], output: OutputFormat) -> Result<(), Failure> {
-    let (service, catalog) = (&*session.service, session.directory.catalog()?);
+    let (service, catalog) = (&*session.service, session.directory()?.catalog()?);
     let digest = |file: &PathBuf| Digest::from_hex(file.to_str()?);
     // One request usually gets all hashes. If not, the loop below finds out which one is missing.
     match service.download_blobs(&Vec::from_iter(files.iter().filter_map(digest)), catalog) {

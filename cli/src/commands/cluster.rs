@@ -19,7 +19,7 @@ use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::coordinators::{self, id_text, role};
 use crate::run_reference::find_by_name_or_id;
-use crate::session::{Session, connect_or_local, print_json, print_line, print_lines};
+use crate::session::{BaseSession, connect_or_local, print_json, print_line, print_lines};
 
 /// How long a command waits for a new coordinator to become a voter.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -77,7 +77,7 @@ pub enum ClusterAction {
 
 /// Uses the coordinator at `on`, or by default the one on this machine.
 pub fn execute(
-    session: &Session,
+    session: &BaseSession,
     on: Option<&str>,
     token_file: Option<&Path>,
     action: &ClusterAction,

@@ -13,7 +13,7 @@ use crate::export_pipeline::export;
 use crate::failure::{CommandResult, Failure};
 use crate::options::{OutputFormat, ParameterArguments};
 use crate::render::text::escaped;
-use crate::session::{Session, print_json, print_line};
+use crate::session::{BaseSession, print_json, print_line};
 use crate::source;
 
 #[derive(Clone, Debug, Args)]
@@ -46,7 +46,7 @@ pub enum CompileTarget {
     StepFunctions,
 }
 
-pub fn execute(session: &Session, arguments: &CompileArguments) -> CommandResult {
+pub fn execute(session: &BaseSession, arguments: &CompileArguments) -> CommandResult {
     if arguments.schema {
         print_json(&dagmar_compiler::schema())?;
         return Ok(Exit::Success);

@@ -10,7 +10,8 @@ use dagmar_common::error::{Code, Error};
 use crate::commands::Arguments;
 use crate::exit::Exit;
 use crate::failure::CommandResult;
-use crate::session::{Session, stdout};
+use crate::session::BaseSession;
+use crate::terminal::stdout;
 
 /// Makes the program complete a command line instead of running it. Shells set it to their name.
 const COMPLETE_VARIABLE: &str = "DAGMAR_COMPLETE";
@@ -69,7 +70,7 @@ pub fn execute(arguments: &CompletionArguments) -> CommandResult {
 }
 
 /// Writes the manual pages of all commands into a directory.
-pub fn man(session: &Session, arguments: &ManArguments) -> CommandResult {
+pub fn man(session: &BaseSession, arguments: &ManArguments) -> CommandResult {
     let directory = session.project.root().join(&arguments.directory);
     let to_error = |error| Error::storage("write to", &directory, &error);
     std::fs::create_dir_all(&directory).map_err(to_error)?;

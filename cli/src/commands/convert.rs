@@ -11,7 +11,8 @@ use dagmar_compiler::{Conversion, ConversionNote, convert};
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::render::text::escaped;
-use crate::session::{Session, stdout};
+use crate::session::BaseSession;
+use crate::terminal::stdout;
 
 #[derive(Clone, Debug, Args)]
 pub struct ConvertArguments {
@@ -24,7 +25,7 @@ pub struct ConvertArguments {
 }
 
 /// Reports the conversion of each file, and writes the result if an output directory is given.
-pub fn execute(session: &Session, arguments: &ConvertArguments) -> CommandResult {
+pub fn execute(session: &BaseSession, arguments: &ConvertArguments) -> CommandResult {
     let texts = arguments.files.iter().map(|file| {
         std::fs::read_to_string(file).map_err(|error| match error.kind() {
             std::io::ErrorKind::IsADirectory => directory_error(file),

@@ -9,7 +9,7 @@ use crate::session::Session;
 pub fn execute(session: &Session) -> CommandResult {
     follow::to_end(
         session,
-        detached::accept(&session.directory)?,
+        detached::accept(session.directory()?)?,
         FollowOptions::new(Verbosity::Quiet),
     )
 }

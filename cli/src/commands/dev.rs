@@ -54,11 +54,10 @@ pub enum DevAction {
 }
 
 pub fn execute(session: &Session, arguments: &DevArguments) -> CommandResult {
-    if arguments.data.is_none() && arguments.action.is_none() {
-        session.project.prepare()?;
-    }
-    let directory =
-        arguments.data.clone().unwrap_or_else(|| session.project.state_dir().join("dev"));
+    let directory = match &arguments.data {
+        Some(directory) => directory.clone(),
+        None => session.state()?.dev_directory()?,
+    };
     let cluster = DevCluster::open(&directory)?;
     let Some(action) = &arguments.action else { return start(session, &cluster, arguments) };
     print_line(match action {

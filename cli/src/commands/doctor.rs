@@ -18,8 +18,9 @@ use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::error;
 use crate::render::text::escaped;
-use crate::session::{Session, print_json, stdout};
+use crate::session::{BaseSession, print_json};
 use crate::source;
+use crate::terminal::stdout;
 
 /// With less free space, a run may well be interrupted.
 const FREE_BYTES_MIN: u64 = 1 << 30;
@@ -39,7 +40,7 @@ pub struct DoctorArguments {
 
 /// Also checks a cluster if the command line or the environment names one.
 pub fn execute(
-    session: &Session,
+    session: &BaseSession,
     cluster: Option<&Client>,
     arguments: &DoctorArguments,
 ) -> CommandResult {
@@ -88,8 +89,8 @@ pub fn execute(
     Ok(exit)
 }
 
-fn directory(session: &Session) -> Check {
-    session.project.check_state()?;
+fn directory(session: &BaseSession) -> Check {
+    session.state()?;
     let root = session.project.root();
     let space = rustix::fs::statvfs(root);
     let space = space.map_err(|error| Error::storage("inspect", root, &error.into()))?;
@@ -103,15 +104,15 @@ fn directory(session: &Session) -> Check {
     Ok(summary)
 }
 
-fn runs(session: &Session) -> Check {
-    let damage = dagmar_runs::gc::unreadable_runs(&session.directory)?;
+fn runs(session: &BaseSession) -> Check {
+    let damage = dagmar_runs::gc::unreadable_runs(session.directory()?)?;
     if let Some(first) = damage.first() {
         let count = format_count(damage.len() as u64, "run");
         return Err(Error::new(Code::Damaged, format!("{count} cannot be read"))
             .with_detail(first)
             .with_help("dagmar ls    lists the unreadable runs"));
     }
-    let (runs, _) = list_runs(&*session.directory.service(), Default::default(), usize::MAX)?;
+    let (runs, _) = list_runs(&*session.directory()?.service(), Default::default(), usize::MAX)?;
     let interrupted: Vec<_> =
         runs.iter().filter(|run| run.state() == RunState::Interrupted).collect();
     if let Some(oldest) = interrupted.last() {
@@ -136,7 +137,7 @@ fn open_files() -> Check {
 }
 
 /// Only Python steps need it, so its absence is not an error.
-fn python(session: &Session) -> Check {
+fn python(session: &BaseSession) -> Check {
     let interpreter = session.python.runtime()?.interpreter;
     let output = Command::new(&interpreter).arg("--version").stdin(Stdio::null()).output();
     let version = output.ok().filter(|it| it.status.success()).map(|it| it.stdout);
@@ -147,7 +148,7 @@ fn python(session: &Session) -> Check {
     })
 }
 
-fn pipeline(session: &Session, file: &Path) -> Check {
+fn pipeline(session: &BaseSession, file: &Path) -> Check {
     let mut source = source::collect(session, "doctor", Some(file), &Default::default())?;
     source.is_graph_only = true;
     let compiled = source.compile().map_err(|_| {

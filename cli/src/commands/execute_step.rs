@@ -18,6 +18,7 @@ use crate::failure::{CommandResult, Failure};
 use crate::follow::{self, FollowOptions, Verbosity};
 use crate::render::progress;
 use crate::session::Session;
+use crate::terminal;
 
 #[derive(Clone, Debug, Args)]
 pub struct ExecuteStepArguments {
@@ -91,8 +92,8 @@ fn open(
     arguments: &ExecuteStepArguments,
     step: Option<&str>,
 ) -> Result<ExportedRun, Failure> {
-    session.project.prepare()?;
-    let store = ExportStore::open(&arguments.store, &session.project.catalog())?;
+    session.state()?.prepare()?;
+    let store = ExportStore::open(&arguments.store, &session.state()?.catalog())?;
     let mut plan = ExportPlan::fetch(&store, &arguments.plan)?;
     let source = PipelineSource {
         file: plan.download_graph(&store)?,
@@ -112,7 +113,7 @@ fn open(
         masked_variables: &arguments.masked,
         start_time: arguments.start_time.map(|time| WallTime(time.as_microsecond())),
     };
-    Ok(ExportedRun::open(&session.project, store, plan, invocation)?)
+    Ok(ExportedRun::open(session.state()?, store, plan, invocation)?)
 }
 
 /// Prints how a step has ended, and returns the exit code for it.
@@ -152,8 +153,11 @@ fn write_termination_message(arguments: &ExecuteStepArguments, line: &str) {
 fn print_output(fragment: &LogFragment) {
     // Ignore a closed stream: nobody is reading it.
     let _ = match fragment.stream {
-        LogStream::Stdout => std::io::stdout().write_all(&fragment.bytes),
-        LogStream::Stderr => std::io::stderr().write_all(&fragment.bytes),
+        LogStream::Stdout => {
+            let mut out = terminal::data_stdout();
+            out.write_all(&fragment.bytes).and_then(|()| out.flush())
+        }
+        LogStream::Stderr => terminal::data_stderr().write_all(&fragment.bytes),
         LogStream::Metrics => Ok(()),
     };
 }

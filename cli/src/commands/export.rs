@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use dagmar_daemon::config::parse_size;
-use dagmar_standalone::bundle::{self, BundledFiles};
+use dagmar_standalone::bundle::{BundledFiles, Export};
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
@@ -37,7 +37,13 @@ pub fn execute(session: &Session, arguments: &ExportArguments) -> CommandResult 
         input_bytes_max: arguments.max_input_size,
         external: arguments.external.clone(),
     });
-    bundle::export(&*session.service, &session.directory, &run, &target, files.as_ref())?;
+    let export =
+        Export { run: &run, target: &target, files: files.as_ref(), project: &session.project };
+    if session.service.shares_working_tree() {
+        export.write_local(session.directory()?)?;
+    } else {
+        export.write_remote(&*session.service, session.notices())?;
+    }
     print_line(target.display())?;
     Ok(Exit::Success)
 }

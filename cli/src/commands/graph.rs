@@ -1,6 +1,6 @@
 //! `dagmar graph`: draws the graph of a pipeline or a run, or the timeline of a run.
 
-use std::io::{IsTerminal as _, Write};
+use std::io::Write;
 use std::path::Path;
 
 use clap::{Args, ValueEnum};
@@ -19,8 +19,9 @@ use crate::options::ParameterArguments;
 use crate::render::html_report::{self, HtmlText};
 use crate::render::step_output::{OutputPrinter, OutputStyle};
 use crate::render::tail::Tail;
-use crate::session::{RunTarget, Session, stdout};
+use crate::session::{RunTarget, Session};
 use crate::source;
+use crate::terminal::{self, stdout};
 
 const ROWS_MAX: usize = 2_000;
 /// Limits on the composites that a timeline expands, each of which costs a pass over the run log.
@@ -126,12 +127,16 @@ fn write(
         GraphFormat::Json => {
             writeln!(out, "{:#}", json(graph, &StepStates::read(graph, entries)?))?
         }
-        GraphFormat::Proto if std::io::stdout().is_terminal() => {
+        GraphFormat::Proto if terminal::is_stdout_terminal() => {
             return Err(Error::new(Code::Usage, "cannot write binary output to a terminal")
                 .with_help("dagmar graph FILE -o proto > graph.pb")
                 .into());
         }
-        GraphFormat::Proto => out.write_all(&encode(graph))?,
+        GraphFormat::Proto => {
+            let mut out = terminal::data_stdout();
+            out.write_all(&encode(graph))?;
+            out.flush()?;
+        }
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use super::Command;
 use crate::commands::Arguments;
 use crate::exit::{self, Exit};
 use crate::failure::CommandResult;
-use crate::session::{Session, print_line, print_lines};
+use crate::session::{BaseSession, print_line, print_lines};
 
 /// The commands of `dagmar --help`, in groups.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
@@ -61,7 +61,7 @@ pub fn template() -> String {
     template + "\nOptions:\n{options}\n\nStart with `dagmar init`. Guides: `dagmar help guides`.\n"
 }
 
-pub fn execute(session: &Session, arguments: &HelpArguments) -> CommandResult {
+pub fn execute(session: &BaseSession, arguments: &HelpArguments) -> CommandResult {
     let text = match &*arguments.topic.join(" ") {
         "" => Arguments::command().render_long_help().to_string(),
         "exit-codes" => exit::help(),

@@ -31,13 +31,13 @@ pub fn execute(
 ) -> CommandResult {
     let runs = match (arguments.source.as_deref(), cluster) {
         (None, _) => {
-            download::from_store(&configured_store(session, arguments)?, &session.directory)?
+            download::from_store(&configured_store(session, arguments)?, session.directory()?)?
         }
-        (Some(url), _) if is_url(url) => download::from_store(url, &session.directory)?,
+        (Some(url), _) if is_url(url) => download::from_store(url, session.directory()?)?,
         (Some(file), None) => import_file(session, file)?,
         (Some(run), Some(_)) if names_run(arguments) => {
             let run = session.resolve_run("import", run)?;
-            download::ended_run(&*session.service, &session.directory, &run)?;
+            download::import_run(&*session.service, session.directory()?, &run)?;
             vec![run]
         }
         (Some(_), Some(address)) => {
@@ -65,11 +65,11 @@ fn import_file(session: &Session, file: &str) -> Result<Vec<RunId>, Error> {
     if !Path::new(file).exists() {
         return Err(with_usage(Error::new(Code::NotFound, format!("file {file} not found"))));
     }
-    bundle::import(&session.directory, Path::new(file))
+    bundle::import(session.directory()?, Path::new(file))
 }
 
 fn configured_store(session: &Session, arguments: &ImportArguments) -> Result<String, Error> {
-    let files = source::configuration(session.project.dir(), arguments.config.as_deref());
+    let files = source::configuration(&session.project, arguments.config.as_deref());
     let store = files.read().0.shared_store().map(str::to_owned);
     store.ok_or_else(|| with_usage(Error::new(Code::Usage, "no source to import from")))
 }

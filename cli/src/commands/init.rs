@@ -42,8 +42,8 @@ pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {
         }
         _ => Error::storage("write", &path, &error),
     })?;
-    session.project.prepare()?;
-    let schema = session.project.state_dir().join(SCHEMA);
+    session.state()?.prepare()?;
+    let schema = session.state()?.state_dir().join(SCHEMA);
     files::replace(&schema, format!("{:#}\n", dagmar_compiler::schema()).as_bytes())?;
     // Editors resolve the schema path relative to the file.
     let is_in_root = path.parent() == Some(session.project.root());

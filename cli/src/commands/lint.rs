@@ -13,8 +13,9 @@ use crate::failure::{CommandResult, Failure};
 use crate::options::{OutputFormat, ParameterArguments};
 use crate::render::error::{json_of_diagnostics, json_of_program_error};
 use crate::render::text::escaped;
-use crate::session::{Session, print_json, print_lines, stdout};
+use crate::session::{BaseSession, print_json, print_lines};
 use crate::source;
+use crate::terminal::{self, stdout};
 
 #[derive(Clone, Debug, Args)]
 pub struct LintArguments {
@@ -27,7 +28,7 @@ pub struct LintArguments {
     pub output: OutputFormat,
 }
 
-pub fn execute(session: &Session, arguments: &LintArguments) -> CommandResult {
+pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResult {
     let config = arguments.parameters.config.as_deref();
     let source = source::collect(session, "lint", arguments.file.as_deref(), &arguments.parameters);
     if let Some(config) = config.filter(|_| arguments.output == OutputFormat::Table) {
@@ -63,7 +64,8 @@ pub fn execute(session: &Session, arguments: &LintArguments) -> CommandResult {
             writeln!(out, "{json:#}")?;
         }
         (OutputFormat::Table, steps) => {
-            out.write_all(diagnostics.render(session.out.has_color).as_bytes())?;
+            let text = terminal::colored(session.out.has_color, |color| diagnostics.render(color));
+            out.write_all(text.as_bytes())?;
             let steps = display::format_count(steps.unwrap_or(0) as u64, "step");
             writeln!(out, "{}: {steps}, no errors", escaped(&file))?;
         }
@@ -77,8 +79,8 @@ fn json_report(file: Option<&str>, steps: Option<usize>, findings: &[Json]) -> J
 }
 
 /// Prints the services that a configuration selects.
-fn print_services(session: &Session, file: &std::path::Path) -> Result<(), Failure> {
-    let source = dagmar_submission::source::configuration(session.project.dir(), Some(file));
+fn print_services(session: &BaseSession, file: &std::path::Path) -> Result<(), Failure> {
+    let source = dagmar_submission::source::configuration(&session.project, Some(file));
     let (configuration, diagnostics) = source.read();
     if diagnostics.has_errors() {
         return Err(Failure::Rejected(diagnostics));

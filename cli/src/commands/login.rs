@@ -10,7 +10,7 @@ use dagmar_proto::v1;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
-use crate::session::{Session, print_line};
+use crate::session::{BaseSession, print_line};
 
 #[derive(Clone, Debug, Args)]
 pub struct LoginArguments {
@@ -29,7 +29,11 @@ pub struct LoginArguments {
     pub id_token_file: Option<PathBuf>,
 }
 
-pub fn execute(session: &Session, arguments: &LoginArguments, on: Option<&str>) -> CommandResult {
+pub fn execute(
+    session: &BaseSession,
+    arguments: &LoginArguments,
+    on: Option<&str>,
+) -> CommandResult {
     let LoginArguments { cluster, context, ca_file, id_token_file } = arguments;
     let target =
         LoginTarget::resolve(cluster.as_deref().or(on), context.as_deref(), ca_file.as_deref())?;

@@ -1,7 +1,5 @@
 //! `dagmar logs`: output of steps, raw for one step, otherwise line by line with the step's name.
 
-use std::io::IsTerminal;
-
 use clap::Args;
 use crossbeam_channel::select;
 use dagmar_common::cache_status::CacheStatus;
@@ -17,7 +15,8 @@ use crate::follow::detach_hint;
 use crate::render::live_writer::{LiveWriter, RedrawMode};
 use crate::render::step_output::{OutputPrinter, OutputStyle, ReplayedOutput, replay_notice};
 use crate::render::text::step_name;
-use crate::session::{RunTarget, Session, stdout};
+use crate::session::{RunTarget, Session};
+use crate::terminal;
 
 #[derive(Clone, Debug, Args)]
 pub struct LogsArguments {
@@ -57,14 +56,14 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
     let style = OutputStyle {
         selected: target.path.clone(),
         has_timestamps: arguments.timestamps,
-        is_terminal: std::io::stdout().is_terminal(),
+        is_terminal: terminal::is_stdout_terminal(),
         keeps_redraws: arguments.raw,
     };
     // Output can be readable even if the run log is not.
     let replayed = replayed_output(session, &target).unwrap_or_default();
     let mode = if arguments.follow { RedrawMode::of(session.out) } else { RedrawMode::Never };
-    let mut printer =
-        OutputPrinter::new(LiveWriter::new(stdout(), mode), style).with_replayed(replayed.clone());
+    let mut printer = OutputPrinter::new(LiveWriter::new(terminal::data_stdout(), mode), style)
+        .with_replayed(replayed.clone());
     loop {
         select! {
             recv(chunks) -> chunk => match chunk {

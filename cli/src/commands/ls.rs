@@ -12,7 +12,8 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::{OutputFormat, RunFilter};
 use crate::render;
-use crate::session::{Session, print_lines, stdout};
+use crate::session::{Session, print_lines};
+use crate::terminal::stdout;
 
 /// How many runs are listed without `--all`. Live runs are always listed, and count first.
 const DEFAULT_LIMIT: usize = 20;

@@ -12,7 +12,7 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::members as render;
-use crate::session::{Session, connect_or_local, print_json, print_line, print_lines};
+use crate::session::{BaseSession, connect_or_local, print_json, print_line, print_lines};
 
 #[derive(Clone, Debug, Args)]
 pub struct MemberArguments {
@@ -77,7 +77,7 @@ pub fn parse_role(text: &str) -> Result<Role, String> {
 }
 
 pub fn execute(
-    session: &Session,
+    session: &BaseSession,
     on: Option<&str>,
     token_file: Option<&Path>,
     action: &MemberAction,

@@ -18,7 +18,8 @@ use crate::failure::CommandResult;
 use crate::options::RunFilter;
 use crate::render::metric_rows::{self, Layout, MetricRow};
 use crate::render::text::escaped;
-use crate::session::{RunTarget, Session, print_lines, stdout};
+use crate::session::{RunTarget, Session, print_lines};
+use crate::terminal::stdout;
 
 /// Maximum number of runs to compare, unless more are named explicitly.
 const RUNS_MAX: usize = 20;
@@ -108,7 +109,9 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
         MetricsFormat::Json => metric_rows::write_json(stdout(), &rows, layout, arguments.series)?,
         MetricsFormat::Svg => {
             let svg = metrics_svg(&metric_rows::panels(&rows, layout));
-            std::io::stdout().write_all(svg.as_bytes())?
+            let mut out = stdout();
+            out.write_all(svg.as_bytes())?;
+            out.flush()?;
         }
     }
     Ok(Exit::Success)

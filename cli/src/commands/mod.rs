@@ -63,7 +63,7 @@ use crate::bench::{self, BenchArguments};
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::{ColorChoice, OutputFormat};
-use crate::session::{Session, connect_or_local};
+use crate::session::{BaseSession, connect_or_local};
 
 /// Dagmar runs pipelines on a laptop or a cluster, and records exactly what it ran
 #[derive(Clone, Debug, Parser)]
@@ -225,7 +225,7 @@ enum CommandScope {
     Cluster,
 }
 
-pub fn execute(session: &Session, mut arguments: Arguments) -> CommandResult {
+pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult {
     if arguments.local && arguments.on.is_some() {
         let error = Error::new(Code::Usage, "--local cannot be used with --on");
         return Err(error.with_help("remove one of the two flags").into());
@@ -234,50 +234,50 @@ pub fn execute(session: &Session, mut arguments: Arguments) -> CommandResult {
     let (on, token_file) = (address.as_deref(), arguments.token_file.as_deref());
     let Some(command) = &mut arguments.command else { return help::print_intro() };
     check_namespace(session, command, on)?;
-    let session = &match (take_bundle(command), command.scope()) {
-        (Some(file), _) => session.on_bundle(&file)?,
-        (None, CommandScope::Directory) => session.select(None, token_file)?,
-        (None, CommandScope::Either) => session.select(on, token_file)?,
-        (None, CommandScope::Cluster) if on.is_some() => session.select(on, token_file)?,
-        (None, CommandScope::None | CommandScope::Cluster) => session.clone(),
+    let bundle = take_bundle(command);
+    let is_local = matches!(command.scope(), CommandScope::Directory);
+    let with_runs = || match &bundle {
+        Some(file) => session.on_bundle(file),
+        None if is_local => session.select(None, token_file),
+        None => session.select(on, token_file),
     };
     match &*command {
-        Command::Init(arguments) => init::execute(session, arguments),
+        Command::Init(arguments) => init::execute(&with_runs()?, arguments),
         Command::Lint(arguments) => lint::execute(session, arguments),
-        Command::Graph(arguments) => graph::execute(session, arguments),
+        Command::Graph(arguments) => graph::execute(&with_runs()?, arguments),
         Command::Compile(arguments) => compile::execute(session, arguments),
         Command::Convert(arguments) => convert::execute(session, arguments),
-        Command::Wait(arguments) => wait::execute(session, arguments),
-        Command::Cancel(arguments) => cancel::execute(session, arguments),
-        Command::Pause(arguments) => pause::execute(session, arguments),
-        Command::Resume(arguments) => resume::execute(session, arguments),
-        Command::Retry(arguments) => retry::execute(session, arguments),
-        Command::Approve(arguments) => approve::execute(session, arguments),
-        Command::Ls(arguments) => ls::execute(session, arguments),
-        Command::Show(arguments) => show::execute(session, arguments),
-        Command::Logs(arguments) => logs::execute(session, arguments),
-        Command::Why(arguments) => why::execute(session, arguments),
-        Command::Diff(arguments) => diff::execute(session, arguments),
-        Command::Metrics(arguments) => metrics::execute(session, arguments),
-        Command::Top(arguments) => top::execute(session, arguments),
-        Command::Ui(arguments) => ui::execute(session, arguments),
-        Command::Catalog(arguments) => catalog::execute(session, arguments),
-        Command::Reproduce(arguments) => reproduce::execute(session, arguments),
-        Command::Shell(arguments) => shell::execute(session, arguments),
-        Command::Export(arguments) => export::execute(session, arguments),
+        Command::Wait(arguments) => wait::execute(&with_runs()?, arguments),
+        Command::Cancel(arguments) => cancel::execute(&with_runs()?, arguments),
+        Command::Pause(arguments) => pause::execute(&with_runs()?, arguments),
+        Command::Resume(arguments) => resume::execute(&with_runs()?, arguments),
+        Command::Retry(arguments) => retry::execute(&with_runs()?, arguments),
+        Command::Approve(arguments) => approve::execute(&with_runs()?, arguments),
+        Command::Ls(arguments) => ls::execute(&with_runs()?, arguments),
+        Command::Show(arguments) => show::execute(&with_runs()?, arguments),
+        Command::Logs(arguments) => logs::execute(&with_runs()?, arguments),
+        Command::Why(arguments) => why::execute(&with_runs()?, arguments),
+        Command::Diff(arguments) => diff::execute(&with_runs()?, arguments),
+        Command::Metrics(arguments) => metrics::execute(&with_runs()?, arguments),
+        Command::Top(arguments) => top::execute(&with_runs()?, arguments),
+        Command::Ui(arguments) => ui::execute(&with_runs()?, arguments),
+        Command::Catalog(arguments) => catalog::execute(&with_runs()?, arguments),
+        Command::Reproduce(arguments) => reproduce::execute(&with_runs()?, arguments),
+        Command::Shell(arguments) => shell::execute(&with_runs()?, arguments),
+        Command::Export(arguments) => export::execute(&with_runs()?, arguments),
         Command::Send(arguments) => send::execute(session, arguments, token_file),
-        Command::Rm(arguments) => rm::execute(session, arguments),
-        Command::Deploy(arguments) => deploy::execute(session, arguments),
-        Command::Pipeline(arguments) => pipeline::execute(session, arguments),
-        Command::Backfill(arguments) => backfill::execute(session, arguments),
-        Command::Dev(arguments) => dev::execute(session, arguments),
-        Command::ExecuteStep(arguments) => execute_step::execute(session, arguments),
-        Command::Run(run) => run::execute(session, run, arguments.local || on.is_some()),
-        Command::Import(arguments) => import::execute(session, arguments, on),
+        Command::Rm(arguments) => rm::execute(&with_runs()?, arguments),
+        Command::Deploy(arguments) => deploy::execute(&with_runs()?, arguments),
+        Command::Pipeline(arguments) => pipeline::execute(&with_runs()?, arguments),
+        Command::Backfill(arguments) => backfill::execute(&with_runs()?, arguments),
+        Command::Dev(arguments) => dev::execute(&with_runs()?, arguments),
+        Command::ExecuteStep(arguments) => execute_step::execute(&with_runs()?, arguments),
+        Command::Run(run) => run::execute(&with_runs()?, run, arguments.local || on.is_some()),
+        Command::Import(arguments) => import::execute(&with_runs()?, arguments, on),
         Command::Namespace(arguments) => {
             namespace::execute(session, on, token_file, &arguments.action)
         }
-        Command::Pool(arguments) => pool::execute(session, &arguments.action),
+        Command::Pool(arguments) => pool::execute(&with_runs()?, &arguments.action),
         Command::Schedule(arguments) => schedule::execute(session, &arguments.action),
         Command::Coordinator(arguments) => success(dagmar_coordinator::daemon::run(arguments)),
         Command::Worker(arguments) => match &arguments.action {
@@ -299,15 +299,21 @@ pub fn execute(session: &Session, mut arguments: Arguments) -> CommandResult {
         Command::Completion(arguments) => completion::execute(arguments),
         Command::Version => help::version(),
         Command::Man(arguments) => completion::man(session, arguments),
-        Command::Bench(arguments) if on.is_some() => success(bench::cluster(session, arguments)),
-        Command::Bench(arguments) => success(bench::embedded(arguments)),
-        Command::Detached => detached::execute(session),
+        Command::Bench(arguments) if on.is_some() => {
+            success(bench::cluster(&with_runs()?, arguments))
+        }
+        Command::Bench(arguments) => success(bench::embedded(with_runs()?.state()?, arguments)),
+        Command::Detached => detached::execute(&with_runs()?),
         Command::Supervisor => Ok(Exit::Usage),
     }
 }
 
 /// Refuses a `--namespace` that would silently have no effect.
-fn check_namespace(session: &Session, command: &Command, on: Option<&str>) -> Result<(), Error> {
+fn check_namespace(
+    session: &BaseSession,
+    command: &Command,
+    on: Option<&str>,
+) -> Result<(), Error> {
     let is_local = match command.scope() {
         CommandScope::Directory | CommandScope::Either => on.is_none(),
         CommandScope::Cluster => false,

@@ -12,7 +12,7 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::namespaces as render;
-use crate::session::{Session, connect_or_local, print_json, print_line, print_lines};
+use crate::session::{BaseSession, connect_or_local, print_json, print_line, print_lines};
 
 #[derive(Clone, Debug, Args)]
 pub struct NamespaceArguments {
@@ -81,7 +81,7 @@ impl SettingsArguments {
 
 /// Uses the coordinator at `on`, or by default the one on this machine.
 pub fn execute(
-    session: &Session,
+    session: &BaseSession,
     on: Option<&str>,
     token_file: Option<&Path>,
     action: &NamespaceAction,

@@ -13,7 +13,7 @@ use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::options::ParameterArguments;
 use crate::render::pipeline_help;
-use crate::session::{Session, print_lines};
+use crate::session::{BaseSession, print_lines};
 use crate::source;
 
 /// The options of `run` that the help lists, by their ids.
@@ -29,7 +29,7 @@ pub fn print_if_requested(error: &clap::Error) -> Option<Exit> {
     let Command::Run(RunArguments { file: Some(file), parameters, .. }) = command? else {
         return None;
     };
-    let session = Session::new(color, None).ok()?;
+    let session = BaseSession::new(color, None).ok()?;
     let is_pipeline = source::is_file(&file) && source::function(&session, &file).is_none();
     is_pipeline.then(|| {
         let printed = print(&session, &file, parameters);
@@ -37,7 +37,7 @@ pub fn print_if_requested(error: &clap::Error) -> Option<Exit> {
     })
 }
 
-fn print(session: &Session, file: &Path, parameters: ParameterArguments) -> CommandResult {
+fn print(session: &BaseSession, file: &Path, parameters: ParameterArguments) -> CommandResult {
     // The values may be what the user needs help with.
     let parameters = ParameterArguments { config: parameters.config, ..Default::default() };
     let mut source =

@@ -9,7 +9,7 @@ use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::record::RunStatus;
 use dagmar_proto::v1::{GetReproductionReportResponse as Report, ReproductionVerdict};
 use dagmar_submission::run_names;
-use dagmar_submission::source::Overrides;
+use dagmar_submission::source::{Overrides, PipelineFile};
 
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
@@ -137,13 +137,23 @@ fn originals(session: &Session, arguments: &ReproduceArguments) -> Result<Vec<Ru
     let Some(count) = arguments.last else {
         return arguments.runs.iter().map(|run| session.resolve_run("reproduce", run)).collect();
     };
-    let runs =
-        session.submission_builder().last_runs(count.into(), arguments.pipeline.as_deref())?;
+    let file = given_file(session, arguments)?;
+    let builder = session.submission_builder();
+    let runs = builder.last_runs(count.into(), arguments.pipeline.as_deref(), file.as_ref())?;
     if runs.is_empty() {
         return Err(Error::new(Code::NotFound, "this project has no successful run to try")
-            .with_help("dagmar ls --all"));
+            .with_help("dagmar ls --all")
+            .with_help("add --file FILE to include the runs of that file by other users"));
     }
     Ok(runs)
+}
+
+fn given_file(
+    session: &Session,
+    arguments: &ReproduceArguments,
+) -> Result<Option<PipelineFile>, Error> {
+    let locate = |file| source::locate(session, "reproduce --with-changes --file", Some(file));
+    arguments.file.as_deref().map(locate).transpose()
 }
 
 /// None if the new run was cancelled.
@@ -154,8 +164,7 @@ fn reproduce(
 ) -> Result<Option<Report>, Failure> {
     let code = if arguments.has_changes() {
         let record = session.service.run_log(original)?.record;
-        let locate = |file| source::locate(session, "reproduce --with-changes --file", Some(file));
-        let file = arguments.file.as_deref().map(locate).transpose()?;
+        let file = given_file(session, arguments)?;
         let overrides = Overrides { parameters: arguments.param.clone(), ..Overrides::default() };
         let submission = session.submission_builder().with_inputs_of(&record, file, overrides)?;
         let recorded_inputs = arguments.recorded_input.clone();

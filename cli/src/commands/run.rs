@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use dagmar_api::{ResultReuse, StartMode, SubmitRequest};
-use dagmar_common::context::{PythonPipeline, RunContext};
+use dagmar_common::context::PythonPipeline;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RunId, check_run_id};
-use dagmar_common::record::{Submission, display};
+use dagmar_common::record::{RunRecord, Submission, display};
 use dagmar_compiler::{CompiledPipeline, PipelineSource};
 use dagmar_standalone::nested_runs;
 use dagmar_submission::RunOptions;
@@ -233,7 +233,7 @@ fn source_from_run(
             .submission_builder()
             .pipeline_of_run(&record, source::overrides(&arguments.parameters))?
     } else {
-        pipeline_source(session, arguments, Some(&record.context))?
+        pipeline_source(session, arguments, Some(&record))?
     };
     inherit_parameters(&mut source, &record, |_, _| true);
     Ok(source)
@@ -261,7 +261,7 @@ fn describe(pipeline: &CompiledPipeline) -> String {
 fn pipeline_source(
     session: &Session,
     arguments: &RunArguments,
-    earlier: Option<&RunContext>,
+    earlier: Option<&RunRecord>,
 ) -> Result<PipelineSource, Error> {
     let file = arguments.file.as_deref();
     if is_on_stdin(arguments) {
@@ -274,7 +274,9 @@ fn pipeline_source(
     };
     let file = match (single, earlier) {
         (Some(InlinePipeline { name, text }), _) => PipelineFile::inline(name, text),
-        (None, Some(context)) => source::locate(session, "run", file)?.or_recorded(context),
+        (None, Some(record)) => {
+            session.submission_builder().file_like(record, source::locate(session, "run", file)?)?
+        }
         (None, None) => source::locate(session, "run", file).map_err(|error| {
             let Some(name) = deployed::name(arguments) else { return error };
             error.with_help(format!(

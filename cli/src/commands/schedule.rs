@@ -11,7 +11,7 @@ use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::options::ParameterArguments;
 use crate::render::schedules as render;
-use crate::session::{Session, print_line};
+use crate::session::{BaseSession, print_line};
 use crate::source;
 
 #[derive(Clone, Debug, Args)]
@@ -48,10 +48,10 @@ pub enum ScheduleAction {
     },
 }
 
-pub fn execute(session: &Session, action: &ScheduleAction) -> CommandResult {
+pub fn execute(session: &BaseSession, action: &ScheduleAction) -> CommandResult {
     match action {
         ScheduleAction::Install { file, parameters } => {
-            install(&session.local(), file.as_deref(), parameters)?
+            install(session, file.as_deref(), parameters)?
         }
         ScheduleAction::Ls => ls(session)?,
         ScheduleAction::Remove { schedule } => {
@@ -71,7 +71,7 @@ pub fn execute(session: &Session, action: &ScheduleAction) -> CommandResult {
 
 /// Schedules the pipeline as it will be in the working tree at each due time.
 fn install(
-    session: &Session,
+    session: &BaseSession,
     file: Option<&Path>,
     parameters: &ParameterArguments,
 ) -> Result<(), Failure> {
@@ -101,7 +101,7 @@ fn install(
     Ok(())
 }
 
-fn ls(session: &Session) -> Result<(), Failure> {
+fn ls(session: &BaseSession) -> Result<(), Failure> {
     let schedules = schedules::list()?;
     if schedules.is_empty() {
         session

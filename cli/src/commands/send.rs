@@ -9,7 +9,7 @@ use crate::failure::CommandResult;
 use crate::follow::{self, FollowOptions};
 use crate::options::{OutputFormat, VerbosityArguments};
 use crate::render::plan::reused_steps;
-use crate::session::Session;
+use crate::session::BaseSession;
 
 #[derive(Clone, Debug, Args)]
 pub struct SendArguments {
@@ -30,17 +30,17 @@ pub struct SendArguments {
 }
 
 pub fn execute(
-    local: &Session,
+    session: &BaseSession,
     arguments: &SendArguments,
     token_file: Option<&Path>,
 ) -> CommandResult {
     let cluster_name = &*arguments.context;
-    let cluster = local.connect(cluster_name, token_file)?;
-    local.set_quiet(arguments.verbosity.quiet);
-    local.project.check_state()?;
+    let cluster = session.connect(cluster_name, token_file)?;
+    session.set_quiet(arguments.verbosity.quiet);
+    let local = session.local()?;
     let run = local.resolve_run("send", &arguments.run)?;
     let started =
-        Transfer { directory: &local.directory, cluster: &cluster, cluster_name }.send(&run)?;
+        Transfer { directory: local.directory()?, cluster: &cluster, cluster_name }.send(&run)?;
     let session = &local.on_cluster(cluster);
 
     let reused = reused_steps(started.plan.as_ref().map_or(0, |plan| plan.reused_count));

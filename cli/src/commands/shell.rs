@@ -30,9 +30,9 @@ pub fn execute(session: &Session, arguments: &ShellArguments) -> CommandResult {
     let shell = StepShell::prepare(&*session.service, &run, &path, attempt, arguments.in_place)?;
 
     // The shell runs on this machine, wherever the step ran.
-    let mut local = session.local();
+    let mut local = session.local()?;
     local.err.is_live = false;
-    let started = shell.start(&*session.service, &local.directory)?;
+    let started = shell.start(&*session.service, local.directory()?)?;
     let run_ids = vec![started.run.to_string()];
     let exit = follow::to_end(&local, started, FollowOptions::silent())?;
     // The shell's run has values and files of the earlier run, which must not outlive that run. A

@@ -20,7 +20,7 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::members as render;
-use crate::session::{Session, connect_or_local, print_json, print_line, print_lines};
+use crate::session::{BaseSession, connect_or_local, print_json, print_line, print_lines};
 
 /// In seconds.
 const HOUR: u64 = 3_600;
@@ -102,7 +102,7 @@ pub struct CreateArguments {
 
 /// Calls the coordinator at `on`, or by default the one on this machine.
 pub fn execute(
-    session: &Session,
+    session: &BaseSession,
     on: Option<&str>,
     token_file: Option<&Path>,
     action: &TokenAction,
@@ -141,7 +141,7 @@ pub fn execute(
 }
 
 fn create(
-    session: &Session,
+    session: &BaseSession,
     client: &Client,
     address: &Address,
     arguments: &CreateArguments,

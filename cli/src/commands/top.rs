@@ -17,7 +17,8 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::{self, queue, workers};
-use crate::session::{Session, print_json, print_lines, stdout};
+use crate::session::{Session, print_json, print_lines};
+use crate::terminal::{self, stdout};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for polling the keyboard.
@@ -56,7 +57,7 @@ pub fn execute(session: &Session, arguments: &TopArguments) -> CommandResult {
         // The terminal may have been resized.
         let height = render::Screen::stdout(session.color).height;
         let mut out = stdout();
-        out.write_all(CLEAR_SCREEN.as_bytes())?;
+        out.write_all(terminal::trusted(CLEAR_SCREEN).as_bytes())?;
         lines.iter().take(height.saturating_sub(1)).try_for_each(|line| writeln!(out, "{line}"))?;
         out.flush()?;
         if wait_for_quit(&interrupts, terminal.is_some()) {

@@ -17,7 +17,8 @@ use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::catalog::{artifact_json, shown_files};
 use crate::render::text::{escaped, step_name};
-use crate::session::{RunTarget, Session, print_json, print_lines, stdout};
+use crate::session::{RunTarget, Session, print_json, print_lines};
+use crate::terminal::stdout;
 
 #[derive(Clone, Debug, Args)]
 pub struct WhyArguments {

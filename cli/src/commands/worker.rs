@@ -16,7 +16,7 @@ use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::workers::{self, id_text};
 use crate::run_reference::find_by_name_or_id;
-use crate::session::{Session, connect_or_local, print_json, print_line, print_lines};
+use crate::session::{BaseSession, connect_or_local, print_json, print_line, print_lines};
 
 #[derive(Clone, Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -56,7 +56,7 @@ pub enum WorkerAction {
 
 /// Uses the coordinator at `on`, or by default the one on this machine.
 pub fn execute(
-    session: &Session,
+    session: &BaseSession,
     on: Option<&str>,
     token_file: Option<&Path>,
     namespaces: &[Namespace],

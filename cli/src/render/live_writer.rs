@@ -112,6 +112,7 @@ mod tests {
         assert_eq!(written(RedrawMode::Never), "done\nhalf");
         assert_eq!(written(RedrawMode::CarriageReturn), "1%\r  \r2%  x\r     \rdone\nhalf");
         let expected = "1%\n\r\x1b[1A\x1b[J2%\nx\n\r\x1b[2A\x1b[Jdone\nhalf";
-        assert_eq!(written(RedrawMode::Terminal(Screen::plain())), expected);
+        let redrawn = written(RedrawMode::Terminal(Screen::plain()));
+        assert_eq!(crate::terminal::shown(&redrawn), expected);
     }
 }

@@ -25,6 +25,7 @@ use super::map_items::is_below;
 use super::screen::{StatusMark, mark_of_node, mark_of_run};
 use super::suggestions::in_namespace;
 use super::text::{escaped, padded, step_name, truncate, truncate_middle, width};
+use crate::terminal;
 
 /// Screen lines not used for steps: the header, a pause, the totals, the cursor's line, and one
 /// line of earlier output.
@@ -356,7 +357,7 @@ fn visible_width(text: &str) -> usize {
 /// since they were drawn has wrapped them.
 pub fn erase(lines: &[String], screen: &Screen) -> String {
     let rows: usize = lines.iter().map(|line| visible_width(line).div_ceil(screen.width)).sum();
-    if rows == 0 { String::new() } else { format!("\r\u{1b}[{rows}A\u{1b}[J") }
+    if rows == 0 { String::new() } else { terminal::trusted(&format!("\r\u{1b}[{rows}A\u{1b}[J")) }
 }
 
 /// `3 done, 1 failed, 2 running, 4 waiting`

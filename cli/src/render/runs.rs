@@ -436,11 +436,12 @@ impl Origin<'_> {
         let mut texts = Vec::new();
         for (index, code) in known.iter().enumerate() {
             let is_same_commit = index > 0 && known[index - 1].identifier == code.identifier;
+            let commit = escaped(&format!("{:.12}", code.identifier));
             texts.push(match (is_same_commit, code.message.as_str()) {
                 (true, "") => "no changes".to_owned(),
                 (true, message) => escaped(message),
-                (false, "") => format!("{:.12}", code.identifier),
-                (false, message) => format!("{:.12}, {}", code.identifier, escaped(message)),
+                (false, "") => commit,
+                (false, message) => format!("{commit}, {}", escaped(message)),
             });
         }
         texts.join("; then ")

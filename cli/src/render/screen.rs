@@ -7,6 +7,7 @@ use anstyle::{AnsiColor, Style};
 use dagmar_common::record::{NodeStatus, RunStatus};
 
 use crate::options::ColorChoice;
+use crate::terminal;
 
 /// Narrower terminals are treated as this wide, and wrap.
 const WIDTH_MIN: usize = 20;
@@ -35,11 +36,11 @@ pub struct StatusMark {
 
 impl Screen {
     pub fn stderr(color: ColorChoice) -> Self {
-        Screen::of(&std::io::stderr(), color, &|name| std::env::var_os(name))
+        Screen::of(&rustix::stdio::stderr(), color, &|name| std::env::var_os(name))
     }
 
     pub fn stdout(color: ColorChoice) -> Self {
-        Screen::of(&std::io::stdout(), color, &|name| std::env::var_os(name))
+        Screen::of(&rustix::stdio::stdout(), color, &|name| std::env::var_os(name))
     }
 
     fn of(
@@ -117,7 +118,12 @@ impl Screen {
     }
 
     pub fn paint(&self, style: Style, text: &str) -> String {
-        if self.has_color { format!("{style}{text}{style:#}") } else { text.to_owned() }
+        if !self.has_color {
+            return text.to_owned();
+        }
+        let start = terminal::trusted(&style.to_string());
+        let end = terminal::trusted(&format!("{style:#}"));
+        format!("{start}{text}{end}")
     }
 }
 
@@ -201,7 +207,7 @@ mod tests {
     #[test]
     fn a_dumb_terminal_or_another_encoding_gets_plain_words() {
         let plain = screen(true, ColorChoice::Auto, &[("LANG", "de_DE.ISO-8859-1")]);
-        assert_eq!(plain.symbol(DONE), "\u{1b}[32mok\u{1b}[0m");
+        assert_eq!(terminal::shown(&plain.symbol(DONE)), "\u{1b}[32mok\u{1b}[0m");
         assert!(!screen(true, ColorChoice::Auto, &[("TERM", "dumb")]).is_live);
         let utf8 = [("LC_ALL", "C.UTF-8"), ("NO_COLOR", "1")];
         assert_eq!(screen(true, ColorChoice::Auto, &utf8).symbol(DONE), "✓");

@@ -4,7 +4,10 @@ use dagmar_common::step_path::format_step_path;
 
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
-/// Escapes control characters, so that output of steps cannot move the cursor.
+use crate::terminal;
+
+/// Escapes control characters before the text is measured, and keeps it on one line. Whatever is
+/// not escaped here is escaped when it is printed.
 pub fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
@@ -22,11 +25,10 @@ pub fn step_name(path: &str) -> String {
 }
 
 fn escape(character: char, out: &mut String) {
-    match character {
-        // Bidirectional overrides reorder the text around them.
-        '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => out.extend(character.escape_unicode()),
-        _ if character.is_control() => out.extend(character.escape_default()),
-        _ => out.push(character),
+    if terminal::is_control(character) {
+        out.extend(character.escape_default());
+    } else {
+        out.push(character);
     }
 }
 

@@ -1,5 +1,6 @@
 //! What a client can ask a service whose steps run on the client's machine.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_common::error::Error;
@@ -11,6 +12,13 @@ use dagmar_common::value::Value;
 pub trait LocalWorker {
     /// Its resources if steps may use `jobs` CPUs, by default all.
     fn capacity(&self, jobs: Option<u32>) -> LocalCapacity;
+
+    /// The state directory, which has passed its checks.
+    fn state_directory(&self) -> &Path;
+
+    /// Whether a run was submitted in this directory, and did not arrive from elsewhere. The answer
+    /// never depends on what the record of the run says.
+    fn is_own(&self, run: &RunId) -> bool;
 
     /// Fails if the artifacts that a task got in the run `from` would overwrite unsaved files.
     fn check_step_inputs(

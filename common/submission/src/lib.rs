@@ -22,6 +22,7 @@ pub mod deployment;
 pub mod git;
 mod in_place;
 pub mod in_place_snapshot;
+mod origin;
 pub mod pipeline_files;
 mod project_dir;
 pub mod python;
@@ -32,5 +33,6 @@ pub mod single_step;
 pub mod source;
 
 pub use builder::{RunOptions, SubmissionBuilder, local_images, run_context};
+pub use origin::{Foreign, Origin, OwnRecord};
 pub use project_dir::{ProjectDir, STATE_DIR};
 pub use retry::{RetryOptions, RetryRequestError};

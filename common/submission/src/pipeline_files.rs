@@ -4,8 +4,9 @@ use std::fmt;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use dagmar_common::context::RunContext;
 use dagmar_common::ids::Digest;
+
+use crate::OwnRecord;
 
 /// A pipeline file that differs from the submitted one.
 pub struct ChangedFile {
@@ -25,7 +26,8 @@ impl fmt::Display for ChangedFile {
 }
 
 /// Returns a file that has changed since the submission, or else one that is gone.
-pub fn changed_file(root: &Path, context: &RunContext) -> Option<ChangedFile> {
+pub fn changed_file(root: &Path, run: OwnRecord<'_>) -> Option<ChangedFile> {
+    let context = run.context();
     let main = (&context.pipeline_file, context.pipeline_digest.as_ref()?);
     let files = std::iter::once(main).chain(&context.nested_files);
     let changed = files.filter_map(|(file, submitted)| {
@@ -41,6 +43,6 @@ pub fn changed_file(root: &Path, context: &RunContext) -> Option<ChangedFile> {
 }
 
 /// Whether `root` has the pipeline of a run as it was submitted, and so is the run's project.
-pub fn is_project_of(root: &Path, context: &RunContext) -> bool {
-    changed_file(root, context).is_none() && root.join(&context.pipeline_file).is_file()
+pub(crate) fn is_project_of(root: &Path, run: OwnRecord<'_>) -> bool {
+    changed_file(root, run).is_none() && root.join(&run.context().pipeline_file).is_file()
 }

@@ -37,7 +37,8 @@ impl ProjectDir {
         &self.root
     }
 
-    /// The directory with the local runs, which is never part of a snapshot.
+    /// Where the local runs are, which are never part of a snapshot. Nothing in it is checked: to
+    /// use its contents, open the `Project` of `dagmar-standalone`.
     pub fn state(&self) -> &Path {
         &self.state
     }

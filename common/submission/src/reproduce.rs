@@ -27,11 +27,7 @@ impl SubmissionBuilder<'_> {
             ..RunOptions::default()
         })?;
         let mut source = match file {
-            Some(file) => source::pipeline(
-                self.project,
-                file.or_recorded(context),
-                overrides.or_recorded(context),
-            ),
+            Some(file) => self.pipeline_like(record, &self.origin(record)?, file, overrides),
             None => self.pipeline_of_run(record, overrides)?,
         };
         source::inherit_parameters(&mut source, record, |_, _| true);
@@ -41,9 +37,15 @@ impl SubmissionBuilder<'_> {
     }
 
     /// The newest successful runs of this project, without reproductions. Unless `pipeline` names
-    /// one, they are those of the pipelines whose files still exist.
-    pub fn last_runs(&self, count: usize, pipeline: Option<&str>) -> Result<Vec<RunId>, Error> {
-        let (root, mut runs) = (self.project.root(), Vec::new());
+    /// one, they are those of `file`, and those whose own pipeline files can be used.
+    pub fn last_runs(
+        &self,
+        count: usize,
+        pipeline: Option<&str>,
+        file: Option<&PipelineFile>,
+    ) -> Result<Vec<RunId>, Error> {
+        let root = self.project.root();
+        let mut runs = Vec::new();
         let project = git::project_name(root);
         let mut query = ListRunsQuery {
             statuses: vec![RunStatus::Succeeded],
@@ -58,8 +60,10 @@ impl SubmissionBuilder<'_> {
                 if runs.len() == count {
                     return Ok(runs);
                 }
-                let context = self.service.run_log(&summary.run_id)?.record.context;
-                let has_file = PipelineFile::of_run(root, &context).is_some();
+                let record = self.service.run_log(&summary.run_id)?.record;
+                let context = &record.context;
+                let has_file = file.is_some_and(|file| file.is_named_by(&record))
+                    || PipelineFile::of_run(root, &record, &self.origin(&record)?).is_some();
                 if context.reproduction.is_none()
                     && (has_file || pipeline.is_some())
                     && (self.service.shares_working_tree() || context.project == project)

@@ -4,16 +4,15 @@ use std::path::Path;
 
 use bytes::Bytes;
 use dagmar_api::{RetryRequest, RetrySource, new_request_id};
-use dagmar_common::context::{RunContext, RunDeployment};
+use dagmar_common::context::RunDeployment;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::decode_result;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::{RunRecord, RunStatus, Submission};
 use dagmar_compiler::Diagnostics;
-use dagmar_daemon::host_name;
 
 use crate::source::{self, Overrides, PipelineFile};
-use crate::{RunOptions, SubmissionBuilder, git, pipeline_files};
+use crate::{Foreign, Origin, OwnRecord, RunOptions, SubmissionBuilder, git, pipeline_files};
 
 #[derive(Clone, Debug)]
 pub struct RetryOptions {
@@ -110,16 +109,36 @@ impl SubmissionBuilder<'_> {
             ));
             return Ok(RetrySource::Original);
         }
-        if let Some(owner) = self.other_user(context)? {
-            let help = format!("dagmar run FILE --use-cached {run}    starts your own run");
-            return use_recorded(format!("{run} belongs to {owner}"), help);
-        }
 
         let root = self.project.root();
         let help = format!("dagmar retry {run} FILE    retries with that pipeline");
-        let file = match (&options.file, PipelineFile::of_run(root, context)) {
-            (Some(file), _) => file.clone().or_recorded(context),
-            (None, _) if !is_in_project(root, context) => {
+        let origin = self.origin(record)?;
+        // Another user's retry must not take a run away from its owner's project.
+        let default_file = match origin {
+            Origin::Foreign(Foreign::Shared) if context.project == git::project_name(root) => {
+                PipelineFile::of_run(root, record, &origin)
+            }
+            _ => None,
+        };
+        let own = match (&origin, options.file.clone().or(default_file)) {
+            (Origin::Own(own), _) => *own,
+            (Origin::Foreign(reason @ Foreign::OtherUser(_)), _) => {
+                let help = format!("dagmar run FILE --use-cached {run}    starts your own run");
+                return use_recorded(format!("{run} {reason}"), help);
+            }
+            (Origin::Foreign(_), Some(file)) => {
+                return self.recompile(record, &origin, &recorded, file, options);
+            }
+            (Origin::Foreign(reason), None) => {
+                let source = use_recorded(format!("{run} {reason}"), help.clone())?;
+                self.notices.info(format!("  {help}"));
+                return Ok(source);
+            }
+        };
+
+        let file = match (&options.file, PipelineFile::of_own_run(root, own)) {
+            (Some(file), _) => file.clone(),
+            (None, _) if !is_in_project(root, own) => {
                 return use_recorded(format!("{run} is from another project"), help);
             }
             (None, Some(file)) => file,
@@ -149,34 +168,21 @@ impl SubmissionBuilder<'_> {
                 return Ok(RetrySource::Current(Box::new(recorded)));
             }
         };
-        if let Some(changed) = pipeline_files::changed_file(root, context) {
+        if let Some(changed) = pipeline_files::changed_file(root, own) {
             self.notices.info(changed);
         }
-        let current = self.recompile(record, &recorded, file, options.overrides.clone())?;
-        Ok(RetrySource::Current(Box::new(current)))
-    }
-
-    /// The name of the user who started the run, unless it is the caller.
-    pub(crate) fn other_user(&self, context: &RunContext) -> Result<Option<String>, Error> {
-        // In a directory, the recorded owner can come from `sudo`, a certificate or a pod even
-        // though the run is the caller's. Also, a run without a snapshot has no other code.
-        if self.service.shares_working_tree()
-            && (!has_recorded_code(context) || context.client_host == host_name())
-        {
-            return Ok(None);
-        }
-        let Some(owner) = context.owner() else { return Ok(None) };
-        Ok((owner.name != self.service.caller()?.name).then(|| owner.name.clone()))
+        self.recompile(record, &origin, &recorded, file, options)
     }
 
     /// Compiles a pipeline with the options, configuration and explicit parameters of a run.
     fn recompile(
         &self,
         record: &RunRecord,
+        origin: &Origin<'_>,
         recorded: &Submission,
         file: PipelineFile,
-        overrides: Overrides,
-    ) -> Result<Submission, RetryRequestError> {
+        options: &RetryOptions,
+    ) -> Result<RetrySource, RetryRequestError> {
         let context = &record.context;
         let builder = self.clone().with_options(RunOptions {
             run_id: Some(record.run_id.clone()),
@@ -185,7 +191,7 @@ impl SubmissionBuilder<'_> {
             is_isolated: context.code_snapshot.is_some(),
             is_interactive: false,
         })?;
-        let mut source = source::pipeline(self.project, file, overrides.or_recorded(context));
+        let mut source = self.pipeline_like(record, origin, file, options.overrides.clone());
         source.is_traced = context.is_traced;
         // A value that came from a default follows the pipeline's current default.
         let declared = recorded.decode_graph()?.parameters;
@@ -208,17 +214,14 @@ impl SubmissionBuilder<'_> {
                 builder.add_tracking(&mut current)?;
             }
         }
-        Ok(current)
+        Ok(RetrySource::Current(Box::new(current)))
     }
 }
 
-fn has_recorded_code(context: &RunContext) -> bool {
-    context.snapshot().is_some()
-}
-
 /// Many projects have a `pipeline.yaml`, so the file name alone proves nothing.
-fn is_in_project(root: &Path, context: &RunContext) -> bool {
+fn is_in_project(root: &Path, run: OwnRecord<'_>) -> bool {
+    let context = run.context();
     context.project == git::project_name(root)
-        || pipeline_files::is_project_of(root, context)
-        || !has_recorded_code(context) && root.join(&context.pipeline_file).is_file()
+        || pipeline_files::is_project_of(root, run)
+        || context.snapshot().is_none() && root.join(&context.pipeline_file).is_file()
 }

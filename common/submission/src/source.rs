@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::context::{PythonPipeline, RunContext};
+use dagmar_common::context::PythonPipeline;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::{self, PREFIXES, name_after_prefix};
@@ -13,10 +13,13 @@ use dagmar_common::value::Value;
 use dagmar_compiler::{ConfigurationSource, PipelineSource};
 use serde_json::Value as Json;
 
-use crate::{ProjectDir, SubmissionBuilder};
+use crate::{Origin, OwnRecord, ProjectDir, SubmissionBuilder};
 
 /// Prefixes of the environment variables for settings, highest precedence first.
 const SETTING_PREFIXES: [&str; 3] = ["DAGMAR_", "RUNNABLE_", "MAGNUS_"];
+
+/// The pipeline files that need not be named, in order of precedence.
+pub const DEFAULT_PIPELINE_FILES: [&str; 3] = ["pipeline.yaml", "pipeline.yml", "pipeline.py"];
 
 /// Files that runnable and Magnus read by default. The second only selects services that no other
 /// file has selected.
@@ -49,20 +52,42 @@ impl PipelineFile {
         path.ends_with(".py").then(|| PipelineFile { python, ..PipelineFile::at(path) })
     }
 
-    /// The file that a run was compiled from, if `root` has it.
-    pub(crate) fn of_run(root: &Path, context: &RunContext) -> Option<Self> {
+    /// The file that a run was compiled from, if `root` has it. Somebody else's record cannot name
+    /// a file, so it gets only the default one, and no program, since loading executes that.
+    pub(crate) fn of_run(root: &Path, record: &RunRecord, origin: &Origin<'_>) -> Option<Self> {
+        if let Some(own) = origin.own() {
+            return PipelineFile::of_own_run(root, own);
+        }
+
+        let default = DEFAULT_PIPELINE_FILES.into_iter().find(|name| root.join(name).is_file())?;
+        let file = PipelineFile::at(default);
+        let is_program = PipelineFile::python(file.path()).is_some();
+        (!is_program && file.is_named_by(record)).then_some(file)
+    }
+
+    pub(crate) fn of_own_run(root: &Path, run: OwnRecord<'_>) -> Option<Self> {
+        let context = run.context();
         let exists =
             context.pipeline_digest.is_some() && root.join(&context.pipeline_file).is_file();
         let python = context.python_pipeline.clone();
         exists.then(|| PipelineFile { python, ..PipelineFile::at(&context.pipeline_file) })
     }
 
-    /// If this is the program of a run, takes what the user has left open from that run.
-    #[must_use]
-    pub fn or_recorded(mut self, context: &RunContext) -> Self {
+    /// Whether a run was compiled from a file of this name.
+    pub(crate) fn is_named_by(&self, record: &RunRecord) -> bool {
+        self.has_path(&record.context.pipeline_file)
+    }
+
+    fn has_path(&self, recorded: &str) -> bool {
         let path = self.path.strip_prefix(".").unwrap_or(&self.path);
-        if let (Some(own), Some(recorded)) = (&mut self.python, &context.python_pipeline)
-            && path == Path::new(context.pipeline_file.trim_start_matches("./"))
+        path == Path::new(recorded.trim_start_matches("./"))
+    }
+
+    /// If this is the program of a run, takes what the user has left open from that run.
+    fn or_recorded(mut self, run: OwnRecord<'_>) -> Self {
+        let context = run.context();
+        if self.has_path(&context.pipeline_file)
+            && let (Some(own), Some(recorded)) = (&mut self.python, &context.python_pipeline)
             && (own.name.is_empty() || own.name == recorded.name)
         {
             own.clone_from(recorded);
@@ -82,15 +107,6 @@ pub struct Overrides {
     pub parameters: Vec<String>,
     pub parameters_file: Option<PathBuf>,
     pub configuration_file: Option<PathBuf>,
-}
-
-impl Overrides {
-    /// Makes the configuration file default to that of an earlier run.
-    pub(crate) fn or_recorded(self, context: &RunContext) -> Self {
-        let recorded = Some(&context.configuration_file).filter(|file| !file.is_empty());
-        let configuration_file = self.configuration_file.or(recorded.map(PathBuf::from));
-        Overrides { configuration_file, ..self }
-    }
 }
 
 /// A pipeline with the parameters and the configuration from `overrides` and the environment.
@@ -115,26 +131,67 @@ impl SubmissionBuilder<'_> {
         record: &RunRecord,
         overrides: Overrides,
     ) -> Result<PipelineSource, Error> {
-        let (run, context) = (&record.run_id, &record.context);
-        let Some(file) = PipelineFile::of_run(self.project.root(), context) else {
-            let message = format!("the pipeline file of {run} was not found in this directory");
-            return Err(Error::new(Code::NoPipelineFile, message)
-                .with_help(format!("dagmar run FILE --from {run}"))
-                .with_help(format!("dagmar reproduce {run}    runs its recorded pipeline")));
-        };
-        if file.python.is_some()
-            && let Some(owner) = self.other_user(context)?
-        {
-            let message = format!("{run} belongs to {owner}, so you must name its program");
-            return Err(Error::new(Code::Usage, message)
-                .with_detail(format!(
-                    "loading {} executes it on this machine",
-                    context.pipeline_file
-                ))
-                .with_help(format!("dagmar run FILE --from {run}"))
-                .with_help(format!("dagmar reproduce {run} --with-changes --file FILE")));
+        let run = &record.run_id;
+        let origin = self.origin(record)?;
+        if let Some(file) = PipelineFile::of_run(self.project.root(), record, &origin) {
+            return Ok(self.pipeline_like(record, &origin, file, overrides));
         }
-        Ok(pipeline(self.project, file, overrides.or_recorded(context)))
+
+        let error = match origin {
+            Origin::Own(_) => Error::new(
+                Code::NoPipelineFile,
+                format!("the pipeline file of {run} was not found in this directory"),
+            ),
+            Origin::Foreign(reason) => {
+                Error::new(Code::Usage, format!("{run} {reason}, so you must name its pipeline"))
+                    .with_detail(format!("its record names {}", record.context.pipeline_file))
+            }
+        };
+        Err(error
+            .with_help(format!("dagmar run FILE --from {run}"))
+            .with_help(format!("dagmar reproduce {run} --with-changes --file FILE"))
+            .with_help(format!("dagmar reproduce {run}    runs its recorded pipeline")))
+    }
+
+    /// If `file` is the program of the caller's own run, selects the same pipeline in it.
+    pub fn file_like(&self, record: &RunRecord, file: PipelineFile) -> Result<PipelineFile, Error> {
+        Ok(match self.origin(record)? {
+            Origin::Own(own) => file.or_recorded(own),
+            Origin::Foreign(_) => file,
+        })
+    }
+
+    /// The pipeline in `file`. What the caller has left open comes from the caller's own run.
+    pub(crate) fn pipeline_like(
+        &self,
+        record: &RunRecord,
+        origin: &Origin<'_>,
+        mut file: PipelineFile,
+        mut overrides: Overrides,
+    ) -> PipelineSource {
+        let recorded = &record.context.configuration_file;
+        let lacks_configuration = overrides.configuration_file.is_none() && !recorded.is_empty();
+        if let Some(own) = origin.own() {
+            file = file.or_recorded(own);
+            if lacks_configuration && own.may_read_configuration() {
+                overrides.configuration_file = Some(recorded.into());
+            }
+        }
+
+        let source = pipeline(self.project, file, overrides);
+        let files = &source.configuration.files;
+        if lacks_configuration && !files.iter().any(|file| file == Path::new(recorded)) {
+            self.notices.warn(format!(
+                "{} used the configuration {recorded}, which is read only if you name it\n  \
+                 use --config FILE, or set DAGMAR_CONFIGURATION_FILE",
+                record.run_id
+            ));
+        }
+        source
+    }
+
+    pub(crate) fn origin<'r>(&self, record: &'r RunRecord) -> Result<Origin<'r>, Error> {
+        Origin::of(self.service, self.project, record)
     }
 }
 

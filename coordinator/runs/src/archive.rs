@@ -12,7 +12,7 @@ use dagmar_api::{RunLog, RunLogEntries};
 use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Graph;
-use dagmar_common::ids::RunId;
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::limits::ARCHIVE_SEGMENTS_MAX;
 use dagmar_common::record::archive_format::{
     ArchiveDecodeError, ArchiveManifest, SegmentInfo, SegmentWriter, open_manifest, read_segment,
@@ -149,6 +149,20 @@ fn finish(
 ) -> Result<ArchiveManifest, Error> {
     put(GRAPH_FILE, &envelope::seal(EnvelopeKind::Graph, GRAPH_VERSION, graph))?;
     put(MANIFEST_FILE, &seal_manifest(&manifest)).map(|()| manifest)
+}
+
+/// Whether an archive can have a file at this path. None of these names can be executed or imported.
+pub fn is_archive_file(path: &str) -> bool {
+    match path.split_once('/') {
+        None => path == MANIFEST_FILE || path == GRAPH_FILE,
+        Some((SEGMENTS_DIR, name)) => Digest::from_hex(name).is_some(),
+        Some((LOGS_DIR, name)) => is_log_segment(name),
+        Some(_) => false,
+    }
+}
+
+fn is_log_segment(name: &str) -> bool {
+    name.strip_suffix(".log").is_some_and(|number| number.parse::<u64>().is_ok())
 }
 
 fn segment_file(segment: &SegmentInfo) -> String {
@@ -337,7 +351,7 @@ impl Archive {
         };
         let ArchiveManifest { segments, logs, record, .. } = &self.manifest;
         // The names become paths, and anybody may have written the manifest.
-        if logs.iter().any(|name| Path::new(name).file_name() != Some(name.as_ref())) {
+        if !logs.iter().all(|name| is_log_segment(name)) {
             let message = format!("the archive of {} has an invalid file name", record.run_id);
             return Err(Error::new(Code::Damaged, message));
         }

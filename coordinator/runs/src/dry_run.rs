@@ -13,7 +13,7 @@ use dagmar_compiler::{ConditionBindings, ConditionEvaluator};
 use dagmar_proto::v1::{self, StepAction, WorkerStatus};
 
 use crate::retry::plan::{Listing, describe};
-use crate::{RunBackend, use_cached};
+use crate::{RunBackend, SecretLookups, use_cached};
 
 /// The predictions for tasks with `cache: true`, by path with `*` for every item. Nothing is known
 /// about a task that is absent.
@@ -33,6 +33,7 @@ pub struct StepForecast {
 
 const UNKNOWN_LOCALLY: &str = "its inputs are not known before the run";
 const UNKNOWN_ON_CLUSTER: &str = "only a worker can look up the cache";
+pub const UNKNOWN_SECRET: &str = "it depends on a secret, which a dry run does not look up";
 const LISTED_WORKERS_MAX: usize = 100;
 
 impl StepForecast {
@@ -75,7 +76,11 @@ pub(crate) fn plan(
 ) -> Result<v1::RunPlan, Error> {
     let graph = submission.decode_graph()?;
     let mut plan = match use_cached {
-        Some(source) => describe(&use_cached::plan(backend, submission, source)?.1, Listing::All),
+        Some(source) => {
+            let (_, plan) =
+                use_cached::plan(backend, submission, source, SecretLookups::Forbidden)?;
+            describe(&plan, Listing::All)
+        }
         None => plan_from_cache(backend, submission, &graph),
     };
     let mut skipped = skipped_steps(submission, &graph);

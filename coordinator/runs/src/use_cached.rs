@@ -10,7 +10,7 @@ use crate::archive::Archive;
 use crate::retry::changes::{self, InvalidationScope};
 use crate::retry::not_ended_error;
 use crate::retry::plan::{self, Listing, ReusePlan};
-use crate::{ImportedSteps, RunBackend, RunLaunch};
+use crate::{ImportedSteps, RunBackend, RunLaunch, SecretLookups};
 
 pub(crate) fn submit(
     backend: &impl RunBackend,
@@ -19,7 +19,7 @@ pub(crate) fn submit(
     mode: StartMode,
 ) -> Result<StartedRun, Error> {
     submission.context.original_run_id = Some(source.to_string());
-    let (archive, plan) = plan(backend, &submission, source)?;
+    let (archive, plan) = plan(backend, &submission, source, SecretLookups::Allowed)?;
     if let Some(tree) = backend.working_tree() {
         tree.restore(&archive, &mut submission, &plan.steps, &plan.findings.written)?;
     }
@@ -32,6 +32,7 @@ pub(crate) fn plan(
     backend: &impl RunBackend,
     submission: &Submission,
     source: &RunId,
+    secrets: SecretLookups,
 ) -> Result<(Archive, ReusePlan), Error> {
     let archive = backend.archive_if_ended(source)?.ok_or_else(|| not_ended_error(source))?;
     crate::check_not_reproduction(&archive.manifest.record)?;
@@ -42,6 +43,7 @@ pub(crate) fn plan(
         submission,
         [&recorded, &graph],
         InvalidationScope::NewRun,
+        secrets,
     )?;
     let steps = plan::build(&archive, RetryPlanner::reusing(&graph, source.clone(), changes))?;
     Ok((archive, ReusePlan { steps, findings }))

@@ -5,6 +5,7 @@ use std::path::Path;
 use dagmar_api::{LocalWorker, RunLog};
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, Task};
+use dagmar_common::ids::RunId;
 use dagmar_common::record::Submission;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_coordinator_core::retry::RetryPlan;
@@ -15,9 +16,20 @@ use crate::dry_run::CacheForecast;
 use crate::images::ImagesByName;
 use crate::retry::written_files::WrittenFiles;
 
+/// Whether planning may look up secrets, which can execute commands and plugins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SecretLookups {
+    /// The user has asked for a run, whose steps would look them up too.
+    Allowed,
+    Forbidden,
+}
+
 /// The project of a directory, in which steps without a code snapshot run.
 pub trait WorkingTree: LocalWorker {
     fn root(&self) -> &Path;
+
+    /// Records that a run now has the caller's own pipeline. See [`LocalWorker::is_own`].
+    fn make_own(&self, run: &RunId) -> Result<(), Error>;
 
     /// Hashes files, and remembers the hashes for later commands.
     fn file_hashes(&self) -> FileHashes;
@@ -25,12 +37,14 @@ pub trait WorkingTree: LocalWorker {
     /// The salt in this directory's traces; None if it has not traced a step yet.
     fn salt(&self) -> Option<Salt>;
 
-    /// The variables and secrets in a key that the task would now get with other values.
+    /// The variables and secrets in a key that the task would now get with other values. Secrets
+    /// that must not be looked up are left out.
     fn changed_variables(
         &self,
         submission: &Submission,
         task: &Task,
         key: &StepKey,
+        secrets: SecretLookups,
     ) -> Vec<KeyPart>;
 
     /// The local images that the tasks' container names refer to.

@@ -29,7 +29,7 @@ fn service(project: &Project, runs: Arc<FixedRuns>) -> Arc<dyn RunService> {
 
 fn fixture() -> (Fixture, Client) {
     let temp = TempDir::new().unwrap();
-    let project = Project::at(temp.path());
+    let project = Project::at(temp.path()).unwrap();
     let live = LiveRun::claim(&project, &RunId::new("greedy-yonath-1608")).unwrap().unwrap();
     let runs = Arc::new(FixedRuns::default());
     let socket = Some(OwnerSocket::open(&live, service(&project, runs.clone())).unwrap());
@@ -100,7 +100,7 @@ fn a_socket_is_reached_however_long_its_path_is() {
     let temp = TempDir::new().unwrap();
     let root = temp.path().join("x".repeat(200));
     std::fs::create_dir(&root).unwrap();
-    let project = Project::at(root);
+    let project = Project::at(root).unwrap();
     let live = LiveRun::claim(&project, &dagmar_fixtures::record().run_id).unwrap().unwrap();
     let _socket = OwnerSocket::open(&live, service(&project, Arc::default())).unwrap();
     let Some(RunPresence::Owned(owner)) = presence_of(&project, live.run()).unwrap() else {

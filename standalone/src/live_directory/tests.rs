@@ -11,7 +11,7 @@ use super::*;
 #[test]
 fn a_process_that_claims() {
     let Some(root) = std::env::var_os("DAGMAR_TEST_CLAIM_IN") else { return };
-    let claimed = LiveRun::claim(&Project::at(root), &RunId::new("r")).unwrap();
+    let claimed = LiveRun::claim(&Project::at(root).unwrap(), &RunId::new("r")).unwrap();
     if let Some(live) = &claimed {
         write_log(live);
     }
@@ -41,7 +41,7 @@ fn spawn_claimant(project: &Project) -> (std::process::Child, bool) {
 #[test]
 fn a_name_is_claimed_by_one_process_and_freed_by_its_death() {
     let temp = TempDir::new().unwrap();
-    let (project, run) = (Project::at(temp.path()), RunId::new("r"));
+    let (project, run) = (Project::at(temp.path()).unwrap(), RunId::new("r"));
     let (mut owner, has_claimed) = spawn_claimant(&project);
     assert!(has_claimed);
     let Some(RunPresence::Owned(recorded)) = presence_of(&project, &run).unwrap() else {
@@ -72,7 +72,7 @@ fn a_name_is_claimed_by_one_process_and_freed_by_its_death() {
 #[test]
 fn a_claim_without_an_owner_file_is_free() {
     let temp = TempDir::new().unwrap();
-    let (project, run) = (Project::at(temp.path()), RunId::new("r"));
+    let (project, run) = (Project::at(temp.path()).unwrap(), RunId::new("r"));
     project.prepare().unwrap();
     fs::create_dir(project.live().join("r")).unwrap();
     assert_eq!(presence_of(&project, &run), Ok(None));
@@ -83,7 +83,7 @@ fn a_claim_without_an_owner_file_is_free() {
 #[test]
 fn a_run_that_never_started_is_removed() {
     let temp = TempDir::new().unwrap();
-    let (project, run) = (Project::at(temp.path()), RunId::new("r"));
+    let (project, run) = (Project::at(temp.path()).unwrap(), RunId::new("r"));
     drop(LiveRun::claim(&project, &run).unwrap());
     assert_eq!(presence_of(&project, &run), Ok(None));
     assert_eq!(list(&project), Ok(Vec::new()));
@@ -101,7 +101,7 @@ fn a_run_that_never_started_is_removed() {
 #[test]
 fn an_archive_keeps_its_name_and_the_directory_stays_out_of_git() {
     let temp = TempDir::new().unwrap();
-    let (project, run) = (Project::at(temp.path()), RunId::new("r"));
+    let (project, run) = (Project::at(temp.path()).unwrap(), RunId::new("r"));
     project.prepare().unwrap();
     assert_eq!(fs::read_to_string(project.state_dir().join(".gitignore")).unwrap(), "*\n");
     fs::create_dir(project.history().runs_dir().join("r")).unwrap();
@@ -112,7 +112,7 @@ fn an_archive_keeps_its_name_and_the_directory_stays_out_of_git() {
 #[test]
 fn interrupted_removals_are_finished() {
     let temp = TempDir::new().unwrap();
-    let project = Project::at(temp.path());
+    let project = Project::at(temp.path()).unwrap();
     project.prepare().unwrap();
     let [stale, held] = [".ended-left", ".ended-held"].map(|name| project.live().join(name));
     for dir in [&stale, &held] {

@@ -26,6 +26,7 @@ use dagmar_common::time::{Span, WallTime};
 use dagmar_compiler::CompiledPipeline;
 use dagmar_runs::RunHistory;
 use dagmar_storage::files;
+use dagmar_submission::ProjectDir;
 use dagmar_submission::in_place_snapshot::SnapshotLimits;
 use serde::{Deserialize, Serialize};
 
@@ -228,7 +229,8 @@ impl LocalSchedule {
     /// The latest scheduled run; None if there is none or the directory is unreadable.
     fn last_run(&self) -> Option<RunSummary> {
         let state = self.environment.get("DAGMAR_DIR");
-        let project = Project::with_state(&self.directory, state.map(String::as_str));
+        let directory = ProjectDir::new(&self.directory, state.map(String::as_str));
+        let project = Project::open(directory).ok()?;
         let (tag, pipeline) = (TAG.to_owned(), self.pipeline.clone());
         let query = ListRunsQuery { tag, pipeline, ..ListRunsQuery::default() };
         project.history().indexed().ok()?.index.all(query).next()?.ok()

@@ -30,7 +30,7 @@ fn an_imported_run_can_be_continued() {
     }
     assert_eq!(other.dagmar(&["logs", "r/load"]).out, "said\n");
     other.write("ok", "");
-    let rerun = other.dagmar(&["retry", "r"]);
+    let rerun = other.dagmar(&["retry", "r", "pipeline.yaml"]);
     assert_eq!(rerun.code, Some(0), "{rerun:?}");
     assert_eq!(other.dagmar(&["logs", "r/tell:2"]).out, "a\n", "its file came along");
 
@@ -84,7 +84,7 @@ steps:
     assert_eq!(project.dagmar(&["export", "r", "-o", &bare, "--no-files"]).code, Some(0));
     assert_eq!(other.dagmar(&["import", &bare]).code, Some(0));
     other.write("ok", "");
-    let refused = other.dagmar(&["retry", "r"]);
+    let refused = other.dagmar(&["retry", "r", "pipeline.yaml"]);
     assert_eq!(refused.code, Some(1), "{refused:?}");
     for expected in
         ["words of count", "out.txt of load", "dagmar export r", "--step count --step load"]
@@ -107,7 +107,7 @@ steps:
     assert_eq!(other.dagmar(&["ls", "-q"]).out, "copied\nr\n", "no run was started");
     assert_eq!(project.dagmar(&["export", "r", "-o", &full]).code, Some(0));
     assert_eq!(other.dagmar(&["import", &full]).code, Some(0));
-    assert_eq!(other.dagmar(&["retry", "r"]).code, Some(0));
+    assert_eq!(other.dagmar(&["retry", "r", "pipeline.yaml"]).code, Some(0));
 }
 
 #[test]

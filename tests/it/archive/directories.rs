@@ -95,7 +95,7 @@ fn an_export_leaves_out_files_that_only_share_a_pack() {
     let own_blob = Digest::of(lines.as_bytes()).to_string();
     assert_exit(other.dagmar(&["catalog", "gc", "--older-than", "0s"]), 0, &[]);
     assert!(other.list(".dagmar/catalog").contains(&own_blob), "the pack was shared");
-    assert_exit(other.dagmar(&["retry", "r", "--keep-successful"]), 1, &[]);
+    assert_exit(other.dagmar(&["retry", "r", "pipeline.yaml", "--keep-successful"]), 1, &[]);
     assert_eq!(other.read("out/a.txt"), lines);
 
     let cluster = Cluster::in_project(TestProject::new());
@@ -114,7 +114,11 @@ fn a_run_without_its_listings_shows_the_directory_and_is_not_retried() {
     assert_exit(project.dagmar(&["export", "r", "-o", &file, "--no-files"]), 0, &[]);
     assert_exit(other.dagmar(&["import", "r.tar"]), 0, &[]);
     assert_eq!(listed(&other.run_log("r").unwrap(), "make"), ["put out/"]);
-    assert_exit(other.dagmar(&["retry", "r", "--keep-successful"]), 1, &["out/ of make"]);
+    assert_exit(
+        other.dagmar(&["retry", "r", "pipeline.yaml", "--keep-successful"]),
+        1,
+        &["out/ of make"],
+    );
 }
 
 #[test]

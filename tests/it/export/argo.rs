@@ -139,7 +139,7 @@ steps:
     assert_eq!((fetched.code, fetched.out.as_str()), (Some(0), "r\n"), "{}", fetched.err);
     assert_eq!(project.dagmar(&["import", "-c", "argo.yaml"]).out, "");
     project.remove("broken");
-    let retried = project.dagmar(&["retry", "r"]);
+    let retried = project.dagmar(&["retry", "r", "pipeline.yaml"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
     assert!(retried.err.contains("1 step keeps its result"), "{}", retried.err);
 }
@@ -192,7 +192,7 @@ steps:
     let retried = retry.env("PLACE", "laptop").output().expect("the program starts");
     let stderr = String::from_utf8_lossy(&retried.stderr);
     assert!(retried.status.success(), "{stderr}");
-    assert!(stderr.contains("r is from another project"), "{stderr}");
+    assert!(stderr.contains("r was not submitted in this directory"), "{stderr}");
     assert_eq!(laptop.dagmar(&["logs", "r/b:2"]).out, "1 on laptop\n");
 }
 

@@ -4,6 +4,7 @@ pub mod access_matrix;
 pub mod isolation;
 pub mod members;
 pub mod project_safety;
+pub mod records;
 pub mod revocation;
 pub mod secrets;
 pub mod users;

@@ -35,7 +35,8 @@ pub fn on_each_backend(pipeline: &str, test: impl Fn(&Target<'_>)) {
     println!("in a directory:");
     let project = TestProject::with(pipeline);
     let service =
-        StandaloneBackend::new(Project::at(project.path("")), Notices::default()).service();
+        StandaloneBackend::new(Project::at(project.path("")).unwrap(), Notices::default())
+            .service();
     test(&Target { project: &project, service, address: None });
 
     println!("on a cluster:");

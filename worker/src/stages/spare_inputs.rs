@@ -18,17 +18,18 @@ pub fn spare_inputs_dir(store: &Path) -> PathBuf {
 }
 
 /// Replaces the spares by the large inputs of a run, if it has any. Call it before the run's
-/// directory is removed.
-pub fn keep_spare_inputs(run_dir: &Path, store: &Path) {
+/// directory is removed. Returns whether the directory of the spares is new.
+pub fn keep_spare_inputs(run_dir: &Path, store: &Path) -> bool {
     let (records, spares) = (records_in(&run_dir.join("inputs")), spare_inputs_dir(store));
     if records.is_empty() {
-        return;
+        return false;
     }
     let _ = fs::rename(&spares, run_dir.join("replaced-spares"));
-    let _ = fs::create_dir(&spares);
+    let is_new = fs::create_dir(&spares).is_ok();
     for path in records.into_iter().flat_map(|record| [record.with_extension(""), record]) {
         let _ = fs::rename(&path, spares.join(path.file_name().unwrap_or_default()));
     }
+    is_new
 }
 
 /// Moves a spare with the kind and the name of `wanted` to `staging`, and returns what it held when

@@ -1,16 +1,14 @@
 //! Long text on a terminal.
 
-use std::io::{ErrorKind, IsTerminal, Write};
+use std::io::{ErrorKind, Write};
 use std::process::{Command, Stdio};
 
-use crate::session::stdout;
+use crate::terminal::{self, stdout};
 
 /// Shows text in the user's pager if stdout is a terminal.
 pub fn show(text: &str) -> Result<(), std::io::Error> {
-    if !std::io::stdout().is_terminal() {
-        let mut out = stdout();
-        out.write_all(text.as_bytes())?;
-        return out.flush();
+    if !terminal::is_stdout_terminal() {
+        return print(text);
     }
     let pager = std::env::var("PAGER").ok().filter(|pager| !pager.is_empty());
     let pager = pager.unwrap_or_else(|| "less".to_owned());
@@ -27,6 +25,12 @@ pub fn show(text: &str) -> Result<(), std::io::Error> {
         // The user quit the pager before the end.
         Err(error) if error.kind() == ErrorKind::BrokenPipe && status.success() => Ok(()),
         Ok(()) if status.success() => Ok(()),
-        _ => std::io::stdout().write_all(text.as_bytes()),
+        _ => print(text),
     }
+}
+
+fn print(text: &str) -> Result<(), std::io::Error> {
+    let mut out = stdout();
+    out.write_all(text.as_bytes())?;
+    out.flush()
 }

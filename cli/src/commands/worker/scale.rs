@@ -15,7 +15,7 @@ use dagmar_worker::resources;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
-use crate::session::{Session, connect_or_local, print_line};
+use crate::session::{BaseSession, connect_or_local, print_line};
 
 #[derive(Clone, Debug, Args)]
 pub struct ScaleArguments {
@@ -92,7 +92,7 @@ fn pool_name(text: &str) -> Result<String, String> {
 
 /// Starts workers until it receives a signal. Running workers exit on their own.
 pub fn execute(
-    session: &Session,
+    session: &BaseSession,
     on: Option<&str>,
     token_file: Option<&Path>,
     namespaces: &[Namespace],
@@ -150,7 +150,7 @@ fn pool_config(arguments: &ScaleArguments) -> PoolConfig {
 }
 
 fn worker_template(
-    session: &Session,
+    session: &BaseSession,
     arguments: &ScaleArguments,
     coordinator: &Address,
     namespace: Namespace,

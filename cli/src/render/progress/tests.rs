@@ -186,8 +186,11 @@ fn the_display_fits_every_screen() {
 fn erasing_includes_the_rows_that_a_resize_has_wrapped() {
     let wide = Screen { has_color: true, ..Screen::plain() };
     let lines = watched(None, wide, |_| {});
-    assert_eq!(erase(&lines, &wide), "\r\u{1b}[4A\u{1b}[J");
-    assert_eq!(erase(&lines, &Screen { width: 30, ..wide }), "\r\u{1b}[7A\u{1b}[J");
+    assert_eq!(terminal::shown(&erase(&lines, &wide)), "\r\u{1b}[4A\u{1b}[J");
+    assert_eq!(
+        terminal::shown(&erase(&lines, &Screen { width: 30, ..wide })),
+        "\r\u{1b}[7A\u{1b}[J"
+    );
     assert_eq!(erase(&[], &wide), "");
 }
 

@@ -86,6 +86,7 @@ fn take(
     limits: SnapshotLimits,
     gaps: &mut Gaps,
 ) -> Option<(Option<Digest>, CodeIdentity)> {
+    let memo_directory = service.local_worker()?.state_directory().join(MEMO_DIR);
     let (root, listed_at) = (project.root(), SystemTime::now());
     let lookup = CodeLookup::start(root);
     let (checkout, exclusions) = (Checkout::open(root), Exclusions::of(project, graph, context));
@@ -100,7 +101,7 @@ fn take(
     let mut written = None;
     // From here until the run has started, `rm` and garbage collection wait.
     let uploaded = service.upload(&|_| {}, &mut |sink| {
-        let memo = HashMemo::new(&project.state().join(MEMO_DIR), root);
+        let memo = HashMemo::new(&memo_directory, root);
         let writer = SnapshotWriter {
             root,
             files: &files,

@@ -22,7 +22,6 @@ use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
 use dagmar_common::record::{NodeStatus, RunRecord, Submission, SuccessMark};
 use dagmar_coordinator_core::retry::RetryPlan;
-use dagmar_daemon::host_name;
 use dagmar_storage::references::References;
 pub(crate) use earlier_writes::record_writes;
 use outside::OutsideFiles;
@@ -198,13 +197,25 @@ pub(crate) fn use_recorded_code(
     context: &mut RunContext,
     is_original: bool,
 ) -> Result<(), Error> {
-    let Some(tree) = backend.working_tree().filter(|_| context.code_snapshot.is_none()) else {
+    let Some(tree) = backend.working_tree() else {
         return code_snapshots::use_recorded(backend, run, context);
     };
+    let is_own = tree.is_own(run);
+    if !is_own {
+        remove_destinations(context);
+    }
+    if context.code_snapshot.is_some() {
+        return code_snapshots::use_recorded(backend, run, context);
+    }
+
     let lacks_pipeline =
-        context.pipeline_digest.is_some() && !tree.root().join(&context.pipeline_file).is_file();
-    let is_foreign = lacks_pipeline || context.client_host != host_name();
+        || context.pipeline_digest.is_some() && !tree.root().join(&context.pipeline_file).is_file();
+    let is_foreign = !is_own || lacks_pipeline();
     match context.in_place_snapshot {
+        None if !is_own => {
+            let help = format!("dagmar retry {run} FILE    retries with that pipeline");
+            return Err(no_snapshot_error(run).with_help(help));
+        }
         None if is_original => return Err(no_snapshot_error(run)),
         Some(files) if is_original || is_foreign => {
             let files = Some(files);
@@ -213,6 +224,15 @@ pub(crate) fn use_recorded_code(
         _ => {}
     }
     Ok(())
+}
+
+/// Removes the places to which a run is delivered. Those in somebody else's record are not the
+/// caller's choice: they can be any address, with the caller's credentials, or any local directory.
+pub fn remove_destinations(context: &mut RunContext) {
+    context.tracker = None;
+    context.notifier = None;
+    context.run_log_store = None;
+    context.catalog = None;
 }
 
 /// Adds the recorded inputs and the files of kept steps to the fresh directory of a retry, and

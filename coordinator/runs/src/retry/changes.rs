@@ -40,7 +40,7 @@ use crate::archive::Archive;
 use crate::images::{self, ImagesByName};
 use crate::recorded_inputs::if_available;
 use crate::steps::{TaskIndex, for_each_step};
-use crate::{RunBackend, WorkingTree, blobs};
+use crate::{RunBackend, SecretLookups, WorkingTree, blobs};
 
 /// A step names this many doubts as reasons.
 const DOUBTS_MAX: usize = 5;
@@ -67,6 +67,8 @@ pub(crate) struct Findings {
     pub untraced: BTreeSet<String>,
     /// By task: an input that could not be checked.
     pub unchecked: BTreeMap<String, TracedPath>,
+    /// The tasks whose results depend on secrets that were not looked up.
+    pub unchecked_secrets: BTreeSet<String>,
 }
 
 /// `graphs` are those of the archive and of the submission.
@@ -76,6 +78,7 @@ pub(crate) fn find(
     submission: &Submission,
     [recorded, graph]: [&Graph; 2],
     scope: InvalidationScope,
+    secrets: SecretLookups,
 ) -> Result<(GraphChanges, Findings), Error> {
     let (record, context) = (&archive.manifest.record, &submission.context);
     let (tree, written) = (backend.working_tree(), WrittenFiles::of(archive, backend)?);
@@ -87,6 +90,7 @@ pub(crate) fn find(
     let files = CurrentFiles::new(backend, snapshot.as_deref().filter(|_| !is_in_place), live);
     let mut review = StepReview {
         scope,
+        secrets,
         context: &record.context,
         submission,
         tree,
@@ -169,6 +173,7 @@ impl Snapshots<'_> {
 /// Judges the steps of the earlier run one by one.
 struct StepReview<'a> {
     scope: InvalidationScope,
+    secrets: SecretLookups,
     /// That of the earlier run.
     context: &'a RunContext,
     submission: &'a Submission,
@@ -271,6 +276,10 @@ impl<'a> StepReview<'a> {
         reasons.extend(doubts.map(|doubt| PlanReason::NotCacheable(doubt.to_string())));
         if is_new_run {
             reasons.extend(self.check_host(task, trace));
+            let has_secrets = trace.key.parts.keys().any(|part| matches!(part, KeyPart::Secret(_)));
+            if has_secrets && self.tree.is_some() && self.secrets == SecretLookups::Forbidden {
+                self.findings.unchecked_secrets.insert(wildcard_path(&step.path));
+            }
             let is_unknown = comparison.unknown.is_some() || self.tree.is_none();
             let needs_lookup = task.cache.is_some() && (is_unknown || may_have_expired(step, task));
             if needs_lookup && reasons.is_empty() {
@@ -288,8 +297,9 @@ impl<'a> StepReview<'a> {
         let allows_network = task.cache.as_ref().is_some_and(|cache| cache.allows_network());
         let address = trace.connections.first().filter(|_| !allows_network);
         let network = address.map(|address| format!("the step connected to {address}"));
-        let compare =
-            |tree: &dyn WorkingTree| tree.changed_variables(self.submission, task, &trace.key);
+        let compare = |tree: &dyn WorkingTree| {
+            tree.changed_variables(self.submission, task, &trace.key, self.secrets)
+        };
         let known = self.changed_variables.entry((task, trace.key.digest(KeyPart::is_salted)));
         let variables = known.or_insert_with(|| self.tree.map(compare).unwrap_or_default());
         let variables = variables.iter().map(|part| format!("{part} changed"));

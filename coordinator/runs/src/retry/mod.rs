@@ -23,7 +23,7 @@ use dagmar_proto::v1;
 use plan::{Listing, ReusePlan};
 
 use crate::archive::Archive;
-use crate::{ImportedSteps, RunBackend, RunLaunch, code_snapshots, reproduce};
+use crate::{ImportedSteps, RunBackend, RunLaunch, SecretLookups, code_snapshots, reproduce};
 
 pub fn retry(
     backend: &impl RunBackend,
@@ -38,6 +38,7 @@ pub fn retry(
             NextGeneration::plan(backend, draft, request.clone()).map(drop)
         })?,
     };
+    let has_callers_pipeline = matches!(request.source, RetrySource::Current(_));
     let mut next = NextGeneration::plan(backend, &archive, request)?;
     let summary = next.describe(Listing::Notable);
     reproduce::record_writes(backend, &archive, &mut next.submission.context)?;
@@ -61,6 +62,9 @@ pub fn retry(
         ImportedSteps { generation: next.generation, steps: next.plan.steps.encode_steps() };
     match backend.start(RunLaunch { submission: next.submission, import: Some(import) }, mode) {
         Ok(started) => {
+            if has_callers_pipeline && let Some(tree) = backend.working_tree() {
+                warnings.extend(tree.make_own(&run).err().map(|error| error.to_string()));
+            }
             warnings.extend(started.warnings);
             Ok(StartedRun { plan: Some(summary), warnings, ..started })
         }
@@ -142,8 +146,14 @@ impl NextGeneration {
                 graph = extended;
             }
         }
-        let (changes, findings) =
-            changes::find(backend, archive, &submission, [&recorded, &graph], scope)?;
+        let (changes, findings) = changes::find(
+            backend,
+            archive,
+            &submission,
+            [&recorded, &graph],
+            scope,
+            SecretLookups::Forbidden,
+        )?;
         let marks = plan::marked_steps(&graph, mark, &submission)?;
         let planner = RetryPlanner::with_changes(&graph, selection, changes).marking(marks);
         let steps = plan::build(archive, planner)?;

@@ -25,6 +25,7 @@ use dagmar_storage::references::{BlobUse, BlobUses, FindMissing, References};
 
 use super::changes::Findings;
 use crate::archive::Archive;
+use crate::dry_run::UNKNOWN_SECRET;
 use crate::steps::for_each_step;
 use crate::{RunBackend, blobs, diff};
 
@@ -130,7 +131,8 @@ pub(crate) fn describe(plan: &ReusePlan, listing: Listing) -> v1::RunPlan {
     let files = &findings.changed_files;
     let is_notable = |task: &TaskPlan| task.action != TaskAction::Skip && !task.reasons.is_empty();
     let mut tasks = plan.tasks().filter(|task| listing == Listing::All || is_notable(task));
-    let steps = tasks.by_ref().take(listing.limit()).map(planned_step).collect();
+    let planned = tasks.by_ref().take(listing.limit());
+    let steps = planned.map(|task| planned_step(task, findings)).collect();
     let omitted_step_count = tasks.count() as u64;
     v1::RunPlan {
         reused_count: plan.reused_count(),
@@ -148,7 +150,17 @@ pub(crate) fn describe(plan: &ReusePlan, listing: Listing) -> v1::RunPlan {
     }
 }
 
-fn planned_step(TaskPlan { path, action, reused, rerun, reasons }: TaskPlan) -> v1::PlannedStep {
+fn planned_step(task: TaskPlan, findings: &Findings) -> v1::PlannedStep {
+    let TaskPlan { path, action, reused, rerun, reasons } = task;
+    if action == TaskAction::Reuse && findings.unchecked_secrets.contains(&path) {
+        return v1::PlannedStep {
+            path: format_step_path(&path),
+            action: v1::StepAction::Unknown.into(),
+            reasons: vec![UNKNOWN_SECRET.to_owned()],
+            ..Default::default()
+        };
+    }
+
     let action = match action {
         TaskAction::Run => v1::StepAction::Run,
         TaskAction::Reuse => v1::StepAction::Reuse,

@@ -1,4 +1,4 @@
-//! The lookups of a dry run. They change nothing, and see what earlier hits would restore.
+//! The lookups of a dry run. They change and execute nothing, and see what earlier hits would restore.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -9,7 +9,7 @@ use dagmar_storage::trace::{KeyPart, StepKey};
 use dagmar_storage::{ResultCache, code_snapshot};
 
 use super::ExecutorLink;
-use super::key::Trial;
+use super::key::{Trial, secrets_in_key};
 use super::lookup::{Lookup, outputs_of};
 use super::view::{PredictedFiles, StepView};
 use crate::stages::select_artifacts;
@@ -22,6 +22,8 @@ pub enum CachePrediction {
     Miss(Vec<String>),
     /// With the reason.
     Unknown(String),
+    /// Its key has a secret, and looking that up may execute a command.
+    NeedsSecret,
 }
 
 /// Predicts the steps of one local run, in the order in which they would start.
@@ -42,7 +44,16 @@ impl CacheForecaster {
         CacheForecaster { workspaces, files: None }
     }
 
-    /// The variables and secrets that differ between a recorded key and that of a trial.
+    /// Executes the commands and plugins that provide the secrets of a trial. Not for a dry run.
+    pub fn fetch_secrets(&self, start: &StartTrial) {
+        let workspaces = &self.workspaces;
+        let environment = workspaces.environment.get().map(Vec::as_slice).unwrap_or_default();
+        let secrets = workspaces.secret_caches.for_trial(start);
+        secrets.fetch_missing(&start.task, &workspaces.root, environment);
+    }
+
+    /// The variables and secrets that differ between a recorded key and that of a trial. A secret
+    /// that [`Self::fetch_secrets`] has not fetched counts as absent.
     pub fn changed_variables(
         &self,
         start: &StartTrial,
@@ -52,8 +63,6 @@ impl CacheForecaster {
         if ResultCache::next_to(&workspaces.blobs).existing_salt()?.is_none() {
             return Ok(Vec::new());
         }
-        let environment = workspaces.environment.get().map(Vec::as_slice).unwrap_or_default();
-        workspaces.secret_caches.for_trial(start).fetch_missing(&start.task, root, environment);
         let current = Trial::new(workspaces, start, root)?.fixed_key()?;
         // The engine sets this variable from the outcomes of earlier steps.
         let failures = KeyPart::Variable("DAGMAR_FAILURES".to_owned());
@@ -68,8 +77,9 @@ impl CacheForecaster {
             return Ok(CachePrediction::Miss(Vec::new()));
         }
         let (root, task) = (&workspaces.root, &start.task);
-        let environment = workspaces.environment.get().map(Vec::as_slice).unwrap_or_default();
-        workspaces.secret_caches.for_trial(start).fetch_missing(task, root, environment);
+        if secrets_in_key(task).next().is_some() {
+            return Ok(CachePrediction::NeedsSecret);
+        }
         let trial = Trial::new(workspaces, start, root)?;
 
         let project = match (&mut self.files, start.code_snapshot) {

@@ -183,7 +183,7 @@ impl<'a> Trial<'a> {
         let secret_cache = workspaces.secret_caches.for_trial(start);
         let found = secrets::look_up(task, environment, &secret_cache, [project, &workspaces.root]);
         let found = found.unwrap_or_default().variables;
-        for name in task.secrets.exposed().filter(|name| !is_ignored(task, name)) {
+        for name in secrets_in_key(task) {
             let value = found.iter().find(|(found, _)| found == name);
             let hash = value.map_or(ABSENT, |(_, value)| salt.hash(value));
             parts.insert(KeyPart::Secret(name.clone()), hash);
@@ -428,6 +428,10 @@ fn digest_of(json: &Json) -> Digest {
 
 fn is_ignored(task: &Task, variable: &str) -> bool {
     task.cache.iter().flat_map(|it| &it.ignored_variables).any(|it| matches(it, variable))
+}
+
+pub(super) fn secrets_in_key(task: &Task) -> impl Iterator<Item = &String> {
+    task.secrets.exposed().filter(|name| !is_ignored(task, name))
 }
 
 /// Whether a name matches a pattern in which `*` stands for any text.
