@@ -5,6 +5,7 @@ pub mod isolation;
 pub mod members;
 pub mod project_safety;
 pub mod races;
+pub mod records;
 pub mod revocation;
 pub mod secrets;
 pub mod users;
