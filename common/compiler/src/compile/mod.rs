@@ -12,6 +12,7 @@ mod references;
 mod symbols;
 
 use std::collections::HashMap;
+use std::hash::BuildHasher;
 
 use dagmar_common::graph::{
     Branch, Composite, CompositeMode, Condition, FinalizerKind, Graph, NodeKind, Parameter,
@@ -38,7 +39,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
             settings: spec.settings,
             ..Graph::default()
         },
-        tasks: HashMap::new(),
+        tasks: TaskInterner::default(),
         references: Vec::new(),
     };
     let by_name = spec.parameters.iter().map(|parameter| (parameter.name.value, parameter));
@@ -71,8 +72,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
 
 struct Lowering {
     graph: Graph,
-    /// The index of each task, so that equal tasks share one entry.
-    tasks: HashMap<Task, TaskNo>,
+    tasks: TaskInterner,
     references: Vec<StepReferences>,
 }
 
@@ -140,7 +140,7 @@ impl Lowering {
     }
 
     fn task(&mut self, task: Task) -> TaskNo {
-        intern_task(&mut self.tasks, &mut self.graph.tasks, task)
+        self.tasks.intern(&mut self.graph.tasks, task)
     }
 
     /// Merges in a pipeline from another file, and returns the new number of its root. Its
@@ -151,7 +151,7 @@ impl Lowering {
                 self.graph.parameters.push(parameter);
             }
         }
-        self.graph.graft(graph, |tasks, task| intern_task(&mut self.tasks, tasks, task))
+        self.graph.graft(graph, |tasks, task| self.tasks.intern(tasks, task))
     }
 
     /// Composites are numbered in pre-order.
@@ -174,11 +174,25 @@ impl Lowering {
     }
 }
 
-fn intern_task(interned: &mut HashMap<Task, TaskNo>, tasks: &mut Vec<Task>, task: Task) -> TaskNo {
-    *interned.entry(task).or_insert_with_key(|task| {
-        tasks.push(task.clone());
-        TaskNo(tasks.len() as u32 - 1)
-    })
+/// Lets equal tasks share one entry. It keeps only their hashes, because a second copy of each task
+/// would be a third of the compiler's memory.
+#[derive(Default)]
+struct TaskInterner {
+    by_hash: HashMap<u64, Vec<TaskNo>>,
+}
+
+impl TaskInterner {
+    fn intern(&mut self, tasks: &mut Vec<Task>, task: Task) -> TaskNo {
+        let hash = self.by_hash.hasher().hash_one(&task);
+        let candidates = self.by_hash.entry(hash).or_default();
+        if let Some(known) = candidates.iter().find(|known| tasks[known.0 as usize] == task) {
+            return *known;
+        }
+        let number = TaskNo(tasks.len() as u32);
+        tasks.push(task);
+        candidates.push(number);
+        number
+    }
 }
 
 fn lower_condition(
