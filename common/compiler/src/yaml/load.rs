@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use dagmar_common::limits::{PIPELINE_DEPTH_MAX, PIPELINE_YAML_NODES_MAX};
+use dagmar_common::limits::{PIPELINE_DEPTH_MAX, PIPELINE_FILE_BYTES_MAX, PIPELINE_YAML_NODES_MAX};
 use serde_saphyr::granit_parser::{self, ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
 
 use super::{Content, Node, NodeId, Tree};
@@ -33,6 +33,7 @@ fn load_with_limit<'t>(text: &'t str, max_nodes: u64, report: &mut Report<'_>) -
         open: Vec::new(),
         anchors: HashMap::new(),
         expanded: 0,
+        expanded_bytes: 0,
         documents: 0,
         root: None,
     };
@@ -65,6 +66,8 @@ struct Loader<'l, 'r, 't> {
     anchors: HashMap<usize, Subtree>,
     /// The number of nodes with all aliases expanded.
     expanded: u64,
+    /// The text of all scalars with all aliases expanded.
+    expanded_bytes: usize,
     documents: u32,
     root: Option<NodeId>,
 }
@@ -78,6 +81,8 @@ struct OpenCollection {
     /// The number of nodes in it with aliases expanded.
     size: u64,
     height: usize,
+    /// [`Loader::expanded_bytes`] at its start.
+    bytes_before: usize,
 }
 
 /// A finished node with everything below it.
@@ -86,6 +91,8 @@ struct Subtree {
     id: NodeId,
     size: u64,
     height: usize,
+    /// The text of its scalars with aliases expanded.
+    bytes: usize,
 }
 
 impl<'t> Loader<'_, '_, 't> {
@@ -133,8 +140,10 @@ impl<'t> Loader<'_, '_, 't> {
     }
 
     fn leaf(&mut self, content: Content<'t>, span: SourceSpan, anchor: usize) -> bool {
+        let bytes = content.text().len();
+        self.expanded_bytes += bytes;
         let id = self.push(Node { span, has_anchor: anchor != 0, content });
-        self.attach(Subtree { id, size: 1, height: 1 }, 1, anchor, span)
+        self.attach(Subtree { id, size: 1, height: 1, bytes }, 1, anchor, span)
     }
 
     fn begin(&mut self, start: SourceSpan, anchor: usize, is_map: bool) -> bool {
@@ -145,6 +154,7 @@ impl<'t> Loader<'_, '_, 't> {
             items: Vec::new(),
             size: 1,
             height: 1,
+            bytes_before: self.expanded_bytes,
         });
         true
     }
@@ -156,7 +166,8 @@ impl<'t> Loader<'_, '_, 't> {
         let full_span = SourceSpan { start: open.start.start, end: span.end.max(open.start.end) };
         self.record_origin(full_span, &content);
         let id = self.push(Node { span: full_span, has_anchor: open.anchor != 0, content });
-        let subtree = Subtree { id, size: open.size, height: open.height };
+        let bytes = self.expanded_bytes - open.bytes_before;
+        let subtree = Subtree { id, size: open.size, height: open.height, bytes };
         self.attach(subtree, 1, open.anchor, full_span)
     }
 
@@ -176,6 +187,14 @@ impl<'t> Loader<'_, '_, 't> {
             self.report.error(DiagnosticCode::Alias, span, message);
             return self.leaf(Content::Invalid, span, 0);
         };
+        self.expanded_bytes += subtree.bytes;
+        if self.expanded_bytes > PIPELINE_FILE_BYTES_MAX {
+            let limit = PIPELINE_FILE_BYTES_MAX >> 20;
+            let message = format!("the file is larger than {limit} MiB after expanding aliases");
+            let help = "move the repeated text to a file that the steps read";
+            self.report.error(DiagnosticCode::TooLarge, span, message).help(help);
+            return false;
+        }
         self.attach(subtree, subtree.size, 0, span)
     }
 
@@ -421,6 +440,17 @@ mod tests {
         assert_rejected(
             &text,
             &["4:8 E0107 the file has more than 1000 YAML nodes after expanding aliases"],
+        );
+    }
+
+    #[test]
+    fn aliases_count_with_the_length_of_their_text() {
+        let eight = |name: &str| format!("*{name},").repeat(8);
+        let text = "x".repeat(1 << 20);
+        let text = format!("a: &a {text}\nb: &b [{}]\nc: [{}]\n", eight("a"), eight("b"));
+        assert_rejected(
+            &text,
+            &["3:23 E0107 the file is larger than 64 MiB after expanding aliases"],
         );
     }
 
