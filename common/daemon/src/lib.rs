@@ -8,6 +8,7 @@ pub mod panics;
 pub mod subprocess;
 pub mod systemd;
 pub mod terminal;
+pub mod turns;
 pub mod user;
 
 use dagmar_common::error::{Code, Error};
