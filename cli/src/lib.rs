@@ -28,7 +28,7 @@ use session::{Response, Session};
 pub fn main() -> ExitCode {
     dagmar_daemon::panics::abort_unless_isolated();
     // The supervisor has to start its process before any thread exists.
-    if let Some(exit) = dagmar_worker::reexec::dispatch() {
+    if let Some(exit) = dagmar_worker::reexec::dispatch().or_else(dagmar_evaluator::dispatch) {
         return exit;
     }
     commands::complete_if_requested();

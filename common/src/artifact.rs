@@ -13,7 +13,7 @@ use crate::cache_status::CacheStatus;
 use crate::data::{FileContent, FileLocation, TreeRef, is_plain_path};
 use crate::ids::{Digest, RunId};
 use crate::lease::{OutputSource, OutputValue};
-use crate::limits::PATH_PATTERN_BYTES_MAX;
+use crate::limits::{PATH_PATTERN_BYTES_MAX, WILDCARD_PATTERNS_MAX};
 use crate::output::OutputKind;
 use crate::step_path::format_step_reference;
 use crate::value::Value;
@@ -78,6 +78,11 @@ pub(crate) fn path_in_key(key: &str) -> Option<&str> {
 /// True for a pattern without wildcards.
 pub fn is_literal(pattern: &str) -> bool {
     !pattern.contains(WILDCARDS)
+}
+
+/// Whether a list of patterns is short enough to be compiled. A placeholder counts as a wildcard.
+pub fn can_compile_all(patterns: &[String]) -> bool {
+    patterns.iter().filter(|pattern| !is_literal(pattern)).count() <= WILDCARD_PATTERNS_MAX
 }
 
 /// The literal prefix of a pattern, up to its first wildcard.

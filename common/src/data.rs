@@ -13,12 +13,13 @@ use bincode::{Decode, Encode};
 use serde_json::{Value as Json, json};
 
 use crate::ids::Digest;
+use crate::json_scan::{self, Replacer};
 use crate::limits::TREE_PATH_BYTES_MAX;
 use crate::value::Value;
 
 /// The start of every reference. Inside a string its quotes would be escaped, so it cannot occur
 /// there.
-const REFERENCE_PREFIX: &str = "{\"dagmar_data\": \"";
+pub const REFERENCE_PREFIX: &str = "{\"dagmar_data\": \"";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataRef {
@@ -175,7 +176,7 @@ impl DataRef {
     /// The reference, if the whole value is one.
     pub fn from_value(value: &Value) -> Option<DataRef> {
         let is_candidate = value.raw_json().starts_with(REFERENCE_PREFIX);
-        is_candidate.then(|| DataRef::from_json(&value.to_json()))?
+        is_candidate.then(|| DataRef::from_json(&json_scan::parse_reference(value.raw_json())?))?
     }
 
     /// Validates a reference, which may come from anybody who can submit a run.
@@ -269,14 +270,13 @@ pub fn replace_references(
     value: &Value,
     mut replacement: impl FnMut(&DataRef) -> Option<Value>,
 ) -> Value {
-    let (json, mut replaced, mut copied) = (value.raw_json(), String::new(), 0);
-    for (range, reference) in find_references(json) {
+    let mut replacer = Replacer::new(value);
+    for (range, reference) in find_references(value.raw_json()) {
         if let Some(replacement) = replacement(&reference) {
-            replaced.extend([&json[copied..range.start], replacement.raw_json()]);
-            copied = range.end;
+            replacer.replace(range, &replacement);
         }
     }
-    if copied == 0 { value.clone() } else { Value::from_raw_json(replaced + &json[copied..]) }
+    replacer.finish()
 }
 
 /// A value for comparisons, in which references have names and contents, but no storage locations.
@@ -290,20 +290,8 @@ pub fn identity(value: &Value) -> Value {
 }
 
 fn find_references(json: &str) -> impl Iterator<Item = (Range<usize>, DataRef)> {
-    let mut from = 0;
-    std::iter::from_fn(move || {
-        loop {
-            let start = from + json[from..].find(REFERENCE_PREFIX)?;
-            let mut values = serde_json::Deserializer::from_str(&json[start..]).into_iter::<Json>();
-            // A user's object that only resembles a reference is skipped whole, which keeps the
-            // search linear.
-            let candidate = values.next()?.ok()?;
-            from = start + values.byte_offset();
-            if let Some(reference) = DataRef::from_json(&candidate) {
-                return Some((start..from, reference));
-            }
-        }
-    })
+    let candidates = json_scan::references(json, REFERENCE_PREFIX);
+    candidates.filter_map(|(range, object)| Some((range, DataRef::from_json(&object)?)))
 }
 
 #[cfg(test)]

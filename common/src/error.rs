@@ -3,8 +3,13 @@
 use std::fmt;
 use std::io::ErrorKind;
 
+use bincode::de::Decoder;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
+use bincode::{Decode, Encode};
+
 /// A request that could not be fulfilled.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Error {
     pub code: Code,
     /// One sentence that names what failed.
@@ -175,6 +180,20 @@ impl Code {
         Code::ALL.into_iter().find(|code| code.number() == number)
     }
 }
+
+impl Encode for Code {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        self.number().encode(encoder)
+    }
+}
+
+impl<C> Decode<C> for Code {
+    fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        Code::from_number(u16::decode(decoder)?).ok_or(DecodeError::Other("unknown error code"))
+    }
+}
+
+bincode::impl_borrow_decode!(Code);
 
 impl fmt::Display for Code {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

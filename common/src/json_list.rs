@@ -69,7 +69,7 @@ pub fn next(list: &str, cursor: u32) -> Option<(u32, u32, u32)> {
 }
 
 /// Finds the closing quote of the string that starts at `position`.
-fn string_end(bytes: &[u8], mut position: usize) -> usize {
+pub(crate) fn string_end(bytes: &[u8], mut position: usize) -> usize {
     position += 1;
     while let Some(&byte) = bytes.get(position) {
         match byte {

@@ -3,17 +3,19 @@
 //! Only the worker that runs a task, and the leader when it must inspect a value, read the text. So
 //! neither the log nor the state machine grows with the size of step outputs.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use crate::error::{Code, Error};
 use crate::ids::Digest;
+use crate::limits::RESOLVED_BYTES_MAX;
 use crate::output::OutputKind;
 use crate::scope::Scope;
 use crate::value::Value;
 
 /// The prefix of a reference. Inside a string its quotes would be escaped, so it cannot occur
 /// there.
-const REFERENCE_PREFIX: &str = "{\"dagmar_value\": \"";
+pub const REFERENCE_PREFIX: &str = "{\"dagmar_value\": \"";
 const HASH_LENGTH: usize = 64;
 
 /// The reference to a value's text in the catalog.
@@ -29,12 +31,44 @@ pub fn as_reference(value: &Value) -> Option<Digest> {
 
 /// The digests of all references in a value, such as the list of a map's results.
 pub fn references_in(value: &Value) -> Vec<Digest> {
-    let (mut rest, mut digests) = (value.raw_json(), Vec::new());
-    while let Some((_, end, digest)) = find_reference(rest) {
-        digests.push(digest);
+    let digests = parts(value).filter_map(|part| match part {
+        Part::Stored(digest) => Some(digest),
+        Part::Inline(_) => None,
+    });
+    digests.collect()
+}
+
+pub fn has_references(value: &Value) -> bool {
+    find_reference(value.raw_json()).is_some()
+}
+
+/// A part of the text of a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part<'a> {
+    Inline(&'a str),
+    /// A complete JSON value in the catalog.
+    Stored(Digest),
+}
+
+/// The parts whose texts, one after the other, are the value without references.
+pub fn parts(value: &Value) -> impl Iterator<Item = Part<'_>> {
+    let mut rest = value.raw_json();
+    let mut stored = None;
+    std::iter::from_fn(move || {
+        if let Some(digest) = stored.take() {
+            return Some(Part::Stored(digest));
+        }
+        if rest.is_empty() {
+            return None;
+        }
+        let Some((start, end, digest)) = find_reference(rest) else {
+            return Some(Part::Inline(std::mem::take(&mut rest)));
+        };
+        let inline = &rest[..start];
         rest = &rest[end..];
-    }
-    digests
+        stored = Some(digest);
+        Some(Part::Inline(inline))
+    })
 }
 
 /// The texts that a task needs from the catalog before it starts.
@@ -48,38 +82,53 @@ pub fn references_in_scope(scope: &Scope) -> Vec<Digest> {
     digests
 }
 
-/// Resolves all references in a value. A value without references is returned unchanged.
-pub fn resolve<E>(
-    value: &Value,
-    read: &mut dyn FnMut(Digest) -> Result<String, E>,
-) -> Result<Value, E> {
-    let (mut rest, mut out) = (value.raw_json(), String::new());
-    while let Some((start, end, digest)) = find_reference(rest) {
-        out.push_str(&rest[..start]);
-        out.push_str(&read(digest)?);
-        rest = &rest[end..];
-    }
-    if out.is_empty() {
-        return Ok(value.clone());
-    }
-    out.push_str(rest);
-    Ok(Value::from_raw_json(out))
+/// How much text may still be read for one step or one evaluation. A reference takes 100 bytes, and
+/// anybody can repeat it or forge its size, so what counts is the text that is actually read.
+#[derive(Debug)]
+pub struct ValueBudget {
+    max_bytes: usize,
+    used_bytes: Cell<usize>,
 }
 
-/// Resolves the references in each parameter that `is_selected` accepts.
-pub fn resolve_scope<E>(
-    scope: &Scope,
-    is_selected: impl Fn(&str) -> bool,
-    read: &mut dyn FnMut(Digest) -> Result<String, E>,
-) -> Result<Scope, E> {
-    let mut resolved = scope.clone();
-    for (name, value) in scope.flatten() {
-        if is_selected(&name) && find_reference(value.raw_json()).is_some() {
-            let overlay = resolved.overlay.with(&name, u32::MAX, resolve(&value, read)?);
-            resolved = Scope { overlay, base: resolved.base };
-        }
+impl Default for ValueBudget {
+    fn default() -> Self {
+        ValueBudget::new(RESOLVED_BYTES_MAX)
     }
-    Ok(resolved)
+}
+
+impl ValueBudget {
+    pub fn new(max_bytes: usize) -> Self {
+        ValueBudget { max_bytes, used_bytes: Cell::new(0) }
+    }
+
+    /// Reads the text of one large value.
+    pub fn read(&self, digest: Digest, read: ReadText<'_>) -> Result<String, Error> {
+        let text = read(digest)?;
+        self.used_bytes.set(self.used_bytes.get().saturating_add(text.len()));
+        if self.used_bytes.get() > self.max_bytes {
+            let limit = self.max_bytes >> 20;
+            let message = format!("the values that this step uses exceed the limit of {limit} MiB");
+            return Err(Error::new(Code::BadProject, message).with_help(
+                "return large data as files, or pass only the needed values with `with`",
+            ));
+        }
+        Ok(text)
+    }
+
+    /// Resolves all references in a value, in memory. A daemon goes through [`parts`] instead.
+    pub fn resolve(&self, value: &Value, read: ReadText<'_>) -> Result<Value, Error> {
+        if !has_references(value) {
+            return Ok(value.clone());
+        }
+        let mut text = String::new();
+        for part in parts(value) {
+            match part {
+                Part::Inline(inline) => text.push_str(inline),
+                Part::Stored(digest) => text.push_str(&self.read(digest, read)?),
+            }
+        }
+        Ok(Value::from_raw_json(text))
+    }
 }
 
 /// Start, end and digest of the next reference.
@@ -88,9 +137,8 @@ fn find_reference(json: &str) -> Option<(usize, usize, Digest)> {
     loop {
         let start = from + json[from..].find(REFERENCE_PREFIX)?;
         let hash = start + REFERENCE_PREFIX.len();
-        let digest = json.get(hash..hash + HASH_LENGTH).and_then(Digest::from_hex);
-        let end = json[hash..].find('}').map(|end| hash + end + 1);
-        if let (Some(digest), Some(end)) = (digest, end) {
+        if let Some(digest) = json.get(hash..hash + HASH_LENGTH).and_then(Digest::from_hex) {
+            let end = hash + json[hash..].find('}')? + 1;
             return Some((start, end, digest));
         }
         // A user's object that only resembles a reference.
@@ -99,6 +147,9 @@ fn find_reference(json: &str) -> Option<(usize, usize, Digest)> {
 }
 
 /// Reads a text from the catalog.
+pub type ReadText<'a> = &'a dyn Fn(Digest) -> Result<String, Error>;
+
+/// A [`ReadText`] that threads can share.
 pub type LargeValueReader = Arc<dyn Fn(Digest) -> Result<String, Error> + Send + Sync>;
 
 /// The reader where there is no catalog.
@@ -121,19 +172,32 @@ mod tests {
         let stored: Vec<(Digest, &str)> =
             texts.iter().map(|text| (Digest::of(text.as_bytes()), *text)).collect();
         let [one, two] = [0, 1].map(|index| reference(stored[index].0, texts[index].len()));
-        let mut read = |requested| {
+        let missing = Error::new(Code::NotFound, "missing blob");
+        let read = |requested| {
             let entry = stored.iter().find(|(text, _)| *text == requested);
-            entry.map(|(_, text)| (*text).to_owned()).ok_or("missing blob")
+            entry.map(|(_, text)| (*text).to_owned()).ok_or(missing.clone())
         };
+        let resolve = |value: &Value| ValueBudget::default().resolve(value, &read);
         assert_eq!(as_reference(&one), Some(stored[0].0));
-        assert_eq!(resolve(&one, &mut read).as_ref().map(Value::raw_json), Ok(texts[0]));
+        assert_eq!(resolve(&one).as_ref().map(Value::raw_json), Ok(texts[0]));
         let list = Value::from_raw_json(format!("[{}, 3, {}]", one.raw_json(), two.raw_json()));
         assert_eq!((as_reference(&list), references_in(&list).len()), (None, 2));
         let expected = "[[1, 2], 3, \"a } b\"]";
-        assert_eq!(resolve(&list, &mut read).as_ref().map(Value::raw_json), Ok(expected));
+        assert_eq!(resolve(&list).as_ref().map(Value::raw_json), Ok(expected));
         assert!(Value::parse(list.raw_json()).is_ok_and(|parsed| parsed == list));
         let dangling = reference(Digest::default(), 7);
-        assert_eq!(resolve(&dangling, &mut read), Err("missing blob"));
+        assert_eq!(resolve(&dangling), Err(missing.clone()));
+    }
+
+    #[test]
+    fn the_budget_counts_every_reference_at_its_real_size() {
+        let read = |_| Ok("1".repeat(1 << 20));
+        let understated = reference(Digest::default(), 1);
+        let budget = ValueBudget::new(2 << 20);
+        assert!(budget.resolve(&understated, &read).is_ok());
+        assert!(budget.resolve(&understated, &read).is_ok());
+        let error = budget.resolve(&understated, &read).unwrap_err();
+        assert_eq!(error.message, "the values that this step uses exceed the limit of 2 MiB");
     }
 
     #[test]
@@ -141,7 +205,7 @@ mod tests {
         for text in [r#"{"dagmar_value": "x"}"#, r#""{\"dagmar_value\": \"""#, "{}"] {
             let value = Value::parse(text).expect("valid JSON");
             assert!(references_in(&value).is_empty());
-            assert_eq!(resolve(&value, &mut |_| Err(())), Ok(value));
+            assert_eq!(ValueBudget::default().resolve(&value, &*no_catalog()), Ok(value));
         }
     }
 }

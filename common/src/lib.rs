@@ -13,6 +13,7 @@ pub mod graph;
 pub mod host_environment;
 pub mod ids;
 pub mod json_list;
+pub mod json_scan;
 pub mod large_value;
 pub mod lease;
 pub mod limits;

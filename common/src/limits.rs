@@ -2,7 +2,7 @@
 
 use crate::time::Span;
 
-/// Larger pipeline files are rejected before they are parsed.
+/// Larger pipeline files are rejected, and so are those that their aliases expand beyond it.
 pub const PIPELINE_FILE_BYTES_MAX: usize = 64 << 20;
 /// Pipelines with more YAML nodes are rejected; larger graphs can be submitted through the API.
 pub const PIPELINE_YAML_NODES_MAX: usize = 4_000_000;
@@ -30,6 +30,15 @@ pub const CONDITION_BYTES_MAX: usize = 4 << 10;
 pub const STEP_DESCRIPTION_BYTES_MAX: usize = 1 << 10;
 /// The `result` of a pipeline, as JSON; a larger one is rejected by the compiler.
 pub const RESULT_BYTES_MAX: usize = 1 << 20;
+/// The memory of one evaluation of untrusted text on a coordinator: compiling a pipeline or a
+/// section, a condition, the items of a map, or a diagram. Beyond it, the request or the step fails.
+pub const EVALUATION_MEMORY_BYTES_MAX: u64 = 448 << 20;
+/// The CPU time of one evaluation, with the same consequence.
+pub const EVALUATION_CPU_SECONDS_MAX: u64 = 60;
+/// The CPU time of one evaluation of a condition.
+pub const CONDITION_CPU_SECONDS_MAX: u64 = 10;
+/// The result of one evaluation, except for a section and the items of a map.
+pub const EVALUATION_RESULT_BYTES_MAX: usize = 32 << 20;
 /// Loops that may run more often are rejected.
 pub const LOOP_ITERATIONS_MAX: u32 = 100_000;
 /// A map whose matrix has more combinations fails before any item runs.
@@ -100,6 +109,9 @@ pub const TREE_PATH_BYTES_MAX: usize = 4_095;
 pub const TREE_NAMES_BYTES_MAX: usize = 256 << 20;
 /// Longer patterns in the `catalog` of a step are rejected by the compiler.
 pub const PATH_PATTERN_BYTES_MAX: usize = 4 << 10;
+/// The patterns with wildcards or placeholders in one list of a step, each of which is compiled to a
+/// regular expression. More are rejected by the compiler and by verify.
+pub const WILDCARD_PATTERNS_MAX: usize = 256;
 
 /// The most entries in the `show` of an approval, and the most files that it shows.
 pub const SHOWN_FILES_MAX: usize = 20;
@@ -166,6 +178,15 @@ pub const OUTCOME_BYTES_MAX: usize = 64 << 10;
 pub const LARGE_VALUE_BYTES: usize = 16 << 10;
 /// All values that one step writes.
 pub const VALUES_BYTES_MAX: usize = 64 << 20;
+/// The values that one `with` passes, each counted as often as it is named; more fails the step.
+pub const ARGUMENTS_BYTES_MAX: usize = VALUES_BYTES_MAX;
+/// The values that a `type: run` step passes to its child, without large ones; more fails the step.
+pub const CHILD_PARAMETERS_BYTES_MAX: usize = 2 << 20;
+/// The large values that one step or condition sees, each counted as often as it is referred to;
+/// more fails the step.
+pub const RESOLVED_BYTES_MAX: usize = 256 << 20;
+/// A reference to a file, a directory or a Python object, as JSON. A longer object is plain data.
+pub const REFERENCE_BYTES_MAX: usize = 64 << 10;
 /// One value in an environment variable; larger ones are in the parameters file only.
 pub const ENVIRONMENT_VALUE_BYTES_MAX: usize = 96 << 10;
 /// All variables that a script exports at its end; more fails the attempt.

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use bincode::{Decode, Encode};
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
@@ -69,7 +70,7 @@ pub enum ItemsError {
 }
 
 /// Everything on which the items of a map depend.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Encode, Decode)]
 pub struct ItemsRequest {
     items: MapItems,
     /// The parameters that the map reads.

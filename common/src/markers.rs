@@ -3,14 +3,19 @@
 //! Only the author of a value may have its markers replaced by references: a client for its user's
 //! own program, and a worker for a step, within that step's directories.
 
+use std::ops::Range;
+
 use serde_json::Value as Json;
 
 use crate::data::DataRef;
 use crate::graph::ParameterKind;
+use crate::json_scan::{self, Replacer};
 use crate::value::Value;
 
 /// Inside a string their quotes would be escaped, so they cannot occur there.
 const PREFIXES: [&str; 2] = ["{\"dagmar_path\": \"", "{\"dagmar_pickle\": \""];
+/// What both of them start with.
+const COMMON_PREFIX: &str = "{\"dagmar_p";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Marker {
@@ -24,7 +29,7 @@ impl Marker {
     /// The marker, if the whole value is one.
     pub fn from_value(value: &Value) -> Option<Marker> {
         let is_candidate = PREFIXES.iter().any(|prefix| value.raw_json().starts_with(prefix));
-        is_candidate.then(|| Marker::from_json(&value.to_json()))?
+        is_candidate.then(|| Marker::from_json(&json_scan::parse_reference(value.raw_json())?))?
     }
 
     fn from_json(json: &Json) -> Option<Marker> {
@@ -43,14 +48,7 @@ pub fn has_markers(value: &Value) -> bool {
 
 /// The markers in a value, in the order in which [`replace_markers`] visits them.
 pub fn markers_in(value: &Value) -> Vec<Marker> {
-    let mut markers = Vec::new();
-    if has_markers(value) {
-        let Ok(()) = visit(&mut value.to_json(), &mut |marker, _| {
-            markers.push(marker);
-            Ok::<_, std::convert::Infallible>(())
-        });
-    }
-    markers
+    find_markers(value).map(|(_, marker, _)| marker).collect()
 }
 
 /// Replaces each marker by the reference that `store` returns for it and its JSON.
@@ -58,27 +56,14 @@ pub fn replace_markers<E>(
     value: &Value,
     mut store: impl FnMut(Marker, &Json) -> Result<DataRef, E>,
 ) -> Result<Value, E> {
-    if !has_markers(value) {
-        return Ok(value.clone());
+    let mut replacer = Replacer::new(value);
+    for (range, marker, json) in find_markers(value) {
+        replacer.replace(range, &store(marker, &json)?.to_value());
     }
-    let mut json = value.to_json();
-    visit(&mut json, &mut |marker, json| {
-        *json = store(marker, json)?.to_value().to_json();
-        Ok(())
-    })?;
-    Ok(Value::from_json(&json))
+    Ok(replacer.finish())
 }
 
-fn visit<E>(
-    json: &mut Json,
-    on_marker: &mut dyn FnMut(Marker, &mut Json) -> Result<(), E>,
-) -> Result<(), E> {
-    if let Some(marker) = Marker::from_json(json) {
-        return on_marker(marker, json);
-    }
-    match json {
-        Json::Array(items) => items.iter_mut().try_for_each(|item| visit(item, on_marker)),
-        Json::Object(fields) => fields.values_mut().try_for_each(|field| visit(field, on_marker)),
-        _ => Ok(()),
-    }
+fn find_markers(value: &Value) -> impl Iterator<Item = (Range<usize>, Marker, Json)> {
+    let candidates = json_scan::references(value.raw_json(), COMMON_PREFIX);
+    candidates.filter_map(|(range, json)| Some((range, Marker::from_json(&json)?, json)))
 }

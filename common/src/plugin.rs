@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use bincode::{Decode, Encode};
 use serde_json::Value as Json;
 
 use crate::value::Value;
@@ -13,7 +14,7 @@ const CONFIG_BYTES_MAX: usize = 64 << 10;
 /// The program `dagmar-NAME` and its settings. The name is never a path.
 ///
 /// Its text form is `exec:NAME`, followed by the settings as a JSON object if there are any.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Plugin {
     name: String,
     config: Value,

@@ -62,7 +62,7 @@ impl<'a> MetricRecord<'a> {
         };
         let mut values = Vec::new();
         while let Some(name) = fields.next() {
-            let is_valid = |json: &&str| serde_json::from_str::<Json>(json).is_ok();
+            let is_valid = |json: &&str| Value::is_valid(json);
             let json = fields.next().filter(|json| is_name(name) && is_valid(json))?;
             values.push((name.into(), json.into()));
         }

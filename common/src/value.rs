@@ -1,9 +1,10 @@
 //! Values of parameters: JSON text in the format of Python's `json.dumps`.
 
-use std::fmt::Write as _;
+use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
 /// Whitespace as JSON allows it around values.
 const JSON_WHITESPACE: [char; 4] = [' ', '\t', '\n', '\r'];
@@ -18,15 +19,13 @@ pub struct Value(Arc<str>);
 impl Value {
     /// Parses JSON text.
     pub fn parse(json: &str) -> Result<Self, serde_json::Error> {
-        // Most long values are lists of numbers or names, which can be validated without building a
-        // tree.
-        let is_plain_list = json.starts_with('[')
-            && (serde_json::from_str::<Vec<i64>>(json).is_ok()
-                || serde_json::from_str::<Vec<&str>>(json).is_ok());
-        if !is_plain_list {
-            serde_json::from_str::<serde_json::Value>(json)?;
-        }
+        serde_json::from_str::<ValidJson>(json)?;
         Ok(Value(canonicalize(json).into()))
+    }
+
+    /// Whether [`Value::parse`] accepts a text.
+    pub fn is_valid(json: &str) -> bool {
+        serde_json::from_str::<ValidJson>(json).is_ok()
     }
 
     pub fn from_json(json: &serde_json::Value) -> Self {
@@ -70,6 +69,7 @@ impl Value {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
+    /// The tree can take 50 times as much memory as the text, so a daemon must bound that first.
     pub fn to_json(&self) -> serde_json::Value {
         serde_json::from_str(&self.0).unwrap_or(serde_json::Value::Null)
     }
@@ -85,6 +85,58 @@ impl Value {
             return None;
         }
         serde_json::from_str(&self.0).ok()
+    }
+}
+
+/// Accepts what [`serde_json::Value`] accepts, without building a tree. Serde's `IgnoredAny` would
+/// check neither the depth nor the escapes.
+struct ValidJson;
+
+impl<'de> Deserialize<'de> for ValidJson {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(ValidJson)
+    }
+}
+
+impl<'de> Visitor<'de> for ValidJson {
+    type Value = ValidJson;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("any valid JSON value")
+    }
+
+    fn visit_unit<E>(self) -> Result<Self, E> {
+        Ok(self)
+    }
+
+    fn visit_bool<E>(self, _: bool) -> Result<Self, E> {
+        Ok(self)
+    }
+
+    fn visit_i64<E>(self, _: i64) -> Result<Self, E> {
+        Ok(self)
+    }
+
+    fn visit_u64<E>(self, _: u64) -> Result<Self, E> {
+        Ok(self)
+    }
+
+    fn visit_f64<E>(self, _: f64) -> Result<Self, E> {
+        Ok(self)
+    }
+
+    fn visit_str<E>(self, _: &str) -> Result<Self, E> {
+        Ok(self)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self, A::Error> {
+        while items.next_element::<ValidJson>()?.is_some() {}
+        Ok(self)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self, A::Error> {
+        while fields.next_entry::<ValidJson, ValidJson>()?.is_some() {}
+        Ok(self)
     }
 }
 
@@ -181,6 +233,16 @@ mod tests {
         }
         check(" 7 apples", "\" 7 apples\"");
         check("[1,", "\"[1,\"");
+    }
+
+    #[test]
+    fn exactly_the_texts_that_have_a_tree_are_valid() {
+        let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
+        let texts = [r#"["\ud800"]"#, r#"{"a": [1e999, -0, null]}"#, "{1: 2}", "[1] 2"];
+        for text in texts.map(str::to_owned).into_iter().chain([nested(127), nested(128)]) {
+            let has_tree = serde_json::from_str::<serde_json::Value>(&text).is_ok();
+            assert_eq!(Value::parse(&text).is_ok(), has_tree, "{text}");
+        }
     }
 
     /// A step that reads a text as a shell variable and writes it again must not change it.

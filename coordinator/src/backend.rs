@@ -15,6 +15,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::RunRecord;
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_common::time::WallTime;
+use dagmar_evaluator::Evaluator;
 use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
@@ -141,6 +142,10 @@ impl RunBackend for ClusterBackend {
         deployment: &RunDeployment,
     ) -> Result<Submission, Error> {
         template::latest_for(&self.live.scoped(), &self.blobs, record, deployment)
+    }
+
+    fn evaluator(&self) -> Evaluator {
+        Evaluator::for_request(&self.live.namespace)
     }
 
     fn workers(&self) -> Result<Option<Vec<v1::WorkerSummary>>, Error> {

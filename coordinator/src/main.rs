@@ -16,6 +16,9 @@ struct Arguments {
 
 fn main() -> ExitCode {
     dagmar_daemon::panics::abort_unless_isolated();
+    if let Some(exit) = dagmar_evaluator::dispatch() {
+        return exit;
+    }
     let arguments = config::parse::<Arguments>(std::env::args_os());
     match daemon::run(&arguments.unwrap_or_else(|error| error.exit()).coordinator) {
         Ok(()) => ExitCode::SUCCESS,

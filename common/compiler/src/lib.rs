@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use condition::{
-    CONDITION_THREAD_STACK_BYTES, ConditionBindings, ConditionEvaluator, check_conditions,
+    CONDITION_STACK_BYTES, ConditionBindings, ConditionEvaluator, UsedParameters, check_conditions,
 };
 pub use configuration::{
     ArgoSettings, Configuration, ExportTarget, StepFunctionsSettings, kubernetes_quantity,

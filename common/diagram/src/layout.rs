@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use bincode::{Decode, Encode};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
     Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind, StepKind, Wait,
@@ -54,7 +55,7 @@ const WEB_UI_SIZES: Sizes = Sizes {
 };
 
 /// A laid-out graph, in pixels.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
 pub struct Diagram {
     pub width: f64,
     pub height: f64,
@@ -63,7 +64,7 @@ pub struct Diagram {
     pub lines: Vec<Line>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
 pub struct Shape {
     /// The dot path, in which `*` stands for every item of a map.
     pub path: String,
@@ -80,7 +81,7 @@ pub struct Shape {
     pub height: f64,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub enum ShapeKind {
     #[default]
     Step,
@@ -92,7 +93,7 @@ pub enum ShapeKind {
     Branch,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Encode, Decode)]
 pub struct Line {
     /// The paths of the shapes that it connects.
     pub source: String,

@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use super::Task;
 use crate::error::sanitize;
-use crate::limits::SUBSTITUTED_BYTES_MAX;
+use crate::limits::{ARGUMENTS_BYTES_MAX, SUBSTITUTED_BYTES_MAX};
 use crate::scope::ValueView;
 use crate::template::{Template, TemplateError, ValueLookup};
 use crate::value::Value;
@@ -34,6 +34,11 @@ pub struct BoundTask {
 pub enum BindError {
     #[error("parameter `{from}` not found (needed for `{name}` in `with`)")]
     NoParameter { name: String, from: String },
+    #[error(
+        "the values in `with` exceed the limit of {} MiB; pass large data as files",
+        ARGUMENTS_BYTES_MAX >> 20
+    )]
+    TooLarge,
     #[error("cannot substitute `{template}` in `{key}`: {reason}")]
     Template { key: &'static str, template: String, reason: TemplateError },
 }
@@ -68,10 +73,19 @@ impl StepArgument {
         }
     }
 
+    /// The state shares a value that has several names, but every message and file repeats it.
     pub fn resolve_all(arguments: &[Self], scope: ValueLookup<'_>) -> Result<ValueView, BindError> {
-        arguments.iter().try_fold(ValueView::default(), |view, argument| {
-            Ok(view.with(&argument.name().into(), 0, argument.resolve(scope)?))
-        })
+        let mut view = ValueView::default();
+        let mut bytes = 0;
+        for argument in arguments {
+            let value = argument.resolve(scope)?;
+            bytes += value.raw_json().len();
+            if bytes > ARGUMENTS_BYTES_MAX {
+                return Err(BindError::TooLarge);
+            }
+            view = view.with(&argument.name().into(), 0, value);
+        }
+        Ok(view)
     }
 }
 
@@ -211,5 +225,18 @@ mod tests {
         let reason = TemplateError::NotPassed("large".to_owned());
         let expected = BindError::in_template("env", "${large}", reason);
         assert_eq!(bind(Some(("city", "city"))).unwrap_err(), expected);
+    }
+
+    #[test]
+    fn a_value_counts_once_for_each_of_its_names() {
+        let value = Value::from_raw_json("1".repeat(1 << 20));
+        let pass = |count: usize| {
+            let argument =
+                |number| StepArgument::Parameter { name: format!("x{number}"), from: "x".into() };
+            let arguments: Vec<_> = (0..count).map(argument).collect();
+            StepArgument::resolve_all(&arguments, &|_| Some(value.clone())).err()
+        };
+        assert_eq!(pass(64), None);
+        assert_eq!(pass(65), Some(BindError::TooLarge));
     }
 }

@@ -1,11 +1,13 @@
 //! The cache settings of a task.
 
+use bincode::{Decode, Encode};
+
 use super::Graph;
 use crate::limits::{IGNORED_VARIABLE_BYTES_MAX, IGNORED_VARIABLES_MAX, TIME_LIMIT_MAX};
 use crate::time::Span;
 
 /// `cache: true` is the default value.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct CachePolicy {
     /// Sorted. Environment variables that are left out of the key; `*` matches any text.
     pub ignored_variables: Vec<String>,
@@ -16,7 +18,7 @@ pub struct CachePolicy {
 }
 
 /// The values of `cache` and `trace` that tasks inherit from their pipeline.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct CacheDefaults {
     pub cache: Option<CachePolicy>,
     pub trace: bool,

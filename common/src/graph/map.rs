@@ -3,12 +3,14 @@
 use std::collections::HashSet;
 use std::fmt;
 
+use bincode::{Decode, Encode};
+
 use crate::artifact::PathPattern;
 use crate::value::Value;
 use crate::{json_list, parameter};
 
 /// How a map gets its items, and under which names its steps receive them.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MapItems {
     pub source: ItemSource,
     /// Selects among the files of directories.
@@ -19,7 +21,7 @@ pub struct MapItems {
     pub iterate_as: Option<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ItemSource {
     /// The parameter that holds a list or a directory.
     Parameter(String),
@@ -28,13 +30,13 @@ pub enum ItemSource {
 }
 
 /// One key of a matrix.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Dimension {
     pub key: String,
     pub values: DimensionValues,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum DimensionValues {
     /// The parameter that holds a list or a directory.
     Parameter(String),

@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use bincode::{Decode, Encode};
+
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo, WaitNo};
 use crate::scope::Rank;
 
@@ -26,7 +28,7 @@ impl NodeKind {
 }
 
 /// When an edge is taken, failed or skipped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[repr(u8)]
 pub enum EdgeKind {
     /// Taken when the source succeeds, or is skipped by its own condition.

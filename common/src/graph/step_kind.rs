@@ -1,10 +1,12 @@
 //! The kinds of steps, as users tell them apart.
 
+use bincode::{Decode, Encode};
+
 use super::{Function, Graph, NodeKind, TaskCommand, Wait};
 use crate::ids::{NodeNo, SectionNo};
 
 /// What a step does.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub enum StepKind {
     /// A script or a program.
     #[default]

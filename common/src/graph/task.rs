@@ -1,5 +1,7 @@
 //! Tasks: what a step runs, its environment, its artifacts, and its retry policy and limits.
 
+use bincode::{Decode, Encode};
+
 use super::{Backoff, CachePolicy, ParameterKind, Placement, SecretLocation, StepArgument};
 use crate::plugin::Plugin;
 use crate::time::Span;
@@ -162,7 +164,7 @@ impl Secrets {
 }
 
 /// Where secrets are looked up.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum SecretSource {
     /// In variables of the worker's environment, between `prefix` and `suffix`.
     Environment {
@@ -396,7 +398,7 @@ pub struct PythonFunction {
 }
 
 /// What a generated section inherits about the values of its Python steps.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ValueDefaults {
     pub conversion: ValueConversion,
     /// As in a [`PythonFunction`], for the scope around the section.
@@ -404,7 +406,7 @@ pub struct ValueDefaults {
 }
 
 /// Which arguments of a function are converted to the types of its annotations.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum ValueConversion {
     /// Those that were written as text, and not returned by Python code.
     #[default]

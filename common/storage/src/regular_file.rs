@@ -40,11 +40,11 @@ pub fn checked(file: File) -> io::Result<File> {
 
 /// Reads a file, or fails with `FileTooLarge` if it has more than `limit` bytes.
 pub fn read(file: File, limit: u64) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
+    let size = file.metadata()?.len();
+    // If `read_to_end` allocated, a limit on memory would look like a failure of the disk.
+    let mut bytes = Vec::with_capacity(if size <= limit { size as usize } else { 0 });
     // The size is checked twice, because the file may grow.
-    if file.metadata()?.len() > limit
-        || file.take(limit + 1).read_to_end(&mut bytes)? as u64 > limit
-    {
+    if size > limit || file.take(limit + 1).read_to_end(&mut bytes)? as u64 > limit {
         let message = format!("the file is larger than {limit} bytes");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }

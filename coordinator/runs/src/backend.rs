@@ -10,9 +10,11 @@ use dagmar_common::context::RunDeployment;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::decode_settings;
 use dagmar_common::ids::RunId;
+use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunRecord;
 use dagmar_common::record::{RunSummary, Submission};
 use dagmar_common::time::WallTime;
+use dagmar_evaluator::Evaluator;
 use dagmar_proto::v1;
 use dagmar_storage::BlobSource;
 use dagmar_storage::upload::{OnProgress, WriteBlobs};
@@ -96,6 +98,11 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
     ) -> Result<Submission, Error> {
         let message = format!("the versions of {} are kept by a coordinator", deployment.pipeline);
         Err(Error::new(Code::Usage, message).with_help("select its cluster with --on"))
+    }
+
+    /// Evaluates untrusted text for one request.
+    fn evaluator(&self) -> Evaluator {
+        Evaluator::for_request(&Namespace::DEFAULT)
     }
 
     /// The workers of a cluster.

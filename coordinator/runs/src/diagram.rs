@@ -1,14 +1,18 @@
 //! The layout of a run's graph with the states of its steps, for the web UI.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use dagmar_common::error::Error;
+use dagmar_common::graph;
 use dagmar_common::ids::Digest;
 use dagmar_common::step_path::{format_step_path, to_dot_path};
 use dagmar_diagram::{Diagram, Line, Shape, ShapeKind, ShapeState, StepStates};
+use dagmar_evaluator::Evaluator;
+use dagmar_evaluator::jobs::LayOutDiagram;
 use dagmar_proto::convert::{edge_kind_to_wire, node_status_to_wire, step_kind_to_wire, timestamp};
 use dagmar_proto::v1;
+use dagmar_storage::NoBlobs;
 
 use crate::steps::RunScan;
 
@@ -19,8 +23,10 @@ static LAYOUTS: Mutex<VecDeque<CachedLayout>> = Mutex::new(VecDeque::new());
 
 struct CachedLayout {
     graph: Digest,
-    folded: HashSet<String>,
-    diagram: Arc<Diagram>,
+    /// A digest, since a viewer chooses how long the list is.
+    folded: Digest,
+    /// A layout that exceeds a limit has taken the longest.
+    diagram: Result<Arc<Diagram>, Error>,
 }
 
 pub fn lay_out(
@@ -42,14 +48,24 @@ pub fn lay_out(
 fn cached_layout(run: &RunScan<'_>, folded: HashSet<String>) -> Result<Arc<Diagram>, Error> {
     let lock = || LAYOUTS.lock().unwrap_or_else(PoisonError::into_inner);
     let graph = run.record.graph;
-    if let Some(cached) = lock().iter().find(|it| it.graph == graph && it.folded == folded) {
-        return Ok(cached.diagram.clone());
+    let folded_digest = Digest::of(format!("{:?}", BTreeSet::from_iter(&folded)).as_bytes());
+    let is_wanted =
+        |cached: &&CachedLayout| cached.graph == graph && cached.folded == folded_digest;
+    if let Some(cached) = lock().iter().find(is_wanted) {
+        return cached.diagram.clone();
     }
-    let diagram = Arc::new(Diagram::for_web_ui(run.graph, &folded)?);
+
+    let evaluator = Evaluator::for_request(&run.record.context.namespace().unwrap_or_default());
+    let job = LayOutDiagram { graph: graph::encode(run.graph), folded };
+    let diagram = match evaluator.run(&job, &NoBlobs) {
+        Err(error) if error.code.is_transient() => return Err(error),
+        result => result.map(Arc::new),
+    };
+
     let mut layouts = lock();
-    layouts.push_front(CachedLayout { graph, folded, diagram: diagram.clone() });
+    layouts.push_front(CachedLayout { graph, folded: folded_digest, diagram: diagram.clone() });
     layouts.truncate(CACHED_LAYOUTS_MAX);
-    Ok(diagram)
+    diagram
 }
 
 fn node(shape: &Shape, state: &ShapeState) -> v1::DiagramNode {

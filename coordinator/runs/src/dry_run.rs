@@ -1,16 +1,17 @@
 //! `run --dry-run`: which steps of a submission would run, why, and on which workers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Condition, EdgeKind, Graph, NodeKind, Task};
 use dagmar_common::ids::RunId;
-use dagmar_common::large_value;
 use dagmar_common::record::Submission;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::step_path::{format_step_path, to_dot_path};
-use dagmar_compiler::{ConditionBindings, ConditionEvaluator};
+use dagmar_evaluator::Evaluator;
+use dagmar_evaluator::jobs::FindFalseConditions;
 use dagmar_proto::v1::{self, StepAction, WorkerStatus};
+use dagmar_storage::NoBlobs;
 
 use crate::retry::plan::{Listing, describe};
 use crate::{RunBackend, use_cached};
@@ -78,7 +79,8 @@ pub(crate) fn plan(
         Some(source) => describe(&use_cached::plan(backend, submission, source)?.1, Listing::All),
         None => plan_from_cache(backend, submission, &graph),
     };
-    let mut skipped = skipped_steps(submission, &graph);
+    let false_conditions = false_conditions(submission, &graph, &backend.evaluator())?;
+    let mut skipped = skipped_steps(&graph, &false_conditions);
     for step in plan.steps.iter_mut().filter(|step| step.reused_count == 0) {
         if let Some(reason) = skipped.remove(&to_dot_path(&step.path)) {
             step.set_action(StepAction::Skip);
@@ -122,29 +124,39 @@ pub fn initial_scope(submission: &Submission) -> Scope {
     Scope { overlay, base: None }
 }
 
+fn depends_on_states(condition: &Condition) -> bool {
+    condition.finalizer.is_some() || !condition.referenced_steps.is_empty()
+}
+
+/// The expressions that are false with the initial parameters.
+fn false_conditions(
+    submission: &Submission,
+    graph: &Graph,
+    evaluator: &Evaluator,
+) -> Result<BTreeSet<String>, Error> {
+    let decidable = graph.conditions.iter().filter(|condition| !depends_on_states(condition));
+    let expressions: BTreeSet<&String> =
+        decidable.filter_map(|condition| condition.when.as_ref()).collect();
+    if expressions.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+
+    let job = FindFalseConditions {
+        expressions: expressions.into_iter().cloned().collect(),
+        parameters: submission.parameters.clone(),
+    };
+    let are_false = evaluator.run(&job, &NoBlobs)?;
+    let results = job.expressions.into_iter().zip(are_false);
+    Ok(results.filter(|(_, is_false)| *is_false).map(|(when, _)| when).collect())
+}
+
 /// The steps that the pipeline and its parameters disable, by path, each with the reason.
-fn skipped_steps(submission: &Submission, graph: &Graph) -> BTreeMap<String, String> {
-    let (parameters, mut conditions) = (initial_scope(submission), ConditionEvaluator::default());
-    let mut is_false = |when: &str| {
-        // A condition on a large value stays undecided.
-        let resolved =
-            large_value::resolve_scope(&parameters, |name| when.contains(name), &mut |_| {
-                Err(String::new())
-            });
-        resolved.is_ok_and(|parameters| {
-            let bindings =
-                ConditionBindings { parameters: &parameters, states: &[], has_failure: false };
-            conditions.evaluate(when, &bindings) == Ok(false)
-        })
-    };
-    let depends_on_states = |condition: &Condition| {
-        condition.finalizer.is_some() || !condition.referenced_steps.is_empty()
-    };
+fn skipped_steps(graph: &Graph, false_conditions: &BTreeSet<String>) -> BTreeMap<String, String> {
     let mut pending = Vec::new();
     for condition in &graph.conditions {
         let reason = match &condition.when {
             None => "`enabled: false`",
-            Some(when) if !depends_on_states(condition) && is_false(when) => {
+            Some(when) if !depends_on_states(condition) && false_conditions.contains(when) => {
                 "`when` is false, unless an earlier step changes the parameters"
             }
             Some(_) => continue,

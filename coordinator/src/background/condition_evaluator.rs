@@ -1,178 +1,319 @@
-//! The evaluator: evaluates step conditions, compiles generated sections, computes the items of
-//! maps, and proposes the results.
+//! The leader's decisions: it has the evaluator compute conditions, generated sections and the items
+//! of maps, and proposes the results.
+//!
+//! A namespace has two threads. The first tries every request in the evaluator's quick lane, and
+//! conditions in batches. It passes whatever gets no result there to the second, which takes one
+//! request at a time and waits as long as necessary. In both, runs take turns.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::io;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_common::error::Error;
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunNo};
-use dagmar_common::large_value;
 use dagmar_common::lease::truncate_reason;
-use dagmar_common::limits::{DYNAMIC_SECTIONS_BYTES_MAX, PIPELINE_FILE_BYTES_MAX};
-use dagmar_common::map_items::ItemCatalog;
-use dagmar_common::value::Value;
-use dagmar_compiler::{
-    CONDITION_THREAD_STACK_BYTES, ConditionBindings, ConditionEvaluator, compile_section,
-};
+use dagmar_common::limits::MAP_FRAMES_OPEN_MIN;
 use dagmar_coordinator_core::command::{Command, NodeDecision, Payload, StagedPart};
 use dagmar_coordinator_core::effect::Refusal;
 use dagmar_coordinator_core::query::{DecisionKind, DecisionRequest};
-use dagmar_daemon::panics::isolate;
-use dagmar_storage::{BlobSource, StoredItems};
+use dagmar_evaluator::Evaluator;
+use dagmar_evaluator::jobs::{
+    CompileSection, Condition, EvaluateConditions, FindUsedParameters, ListItems,
+};
+use dagmar_storage::BlobSource;
 
 use crate::live_runs::{refusal_error, stage};
 use crate::raft::handle::{DriverStopped, NamespaceHandle};
 
-/// Queues of pending evaluations. Their threads start lazily, because few runs have any.
-pub struct Evaluator {
+/// The conditions of one run that share a job.
+const BATCH_CONDITIONS_MAX: usize = MAP_FRAMES_OPEN_MIN as usize;
+/// Results are collected for this long while there is more to do, so that they share a log entry.
+const COLLECTION_TIME: Duration = Duration::from_millis(100);
+/// How often a backlog is searched for requests that nobody needs any more.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+type Request = Box<DecisionRequest>;
+
+/// The queue of a namespace. Its threads start lazily, because few runs need a decision.
+pub struct Decisions {
     driver: NamespaceHandle,
     blobs: Arc<dyn BlobSource + Send + Sync>,
-    queue: Option<Sender<Box<DecisionRequest>>>,
-    /// A section can take seconds to compile, which must not delay the conditions of other runs.
-    section_queue: Option<Sender<Box<DecisionRequest>>>,
+    queue: Option<Sender<Request>>,
 }
 
-impl Evaluator {
+impl Decisions {
     pub fn new(driver: NamespaceHandle, blobs: Arc<dyn BlobSource + Send + Sync>) -> Self {
-        Evaluator { driver, blobs, queue: None, section_queue: None }
+        Decisions { driver, blobs, queue: None }
     }
 
-    pub fn enqueue(&mut self, request: Box<DecisionRequest>) -> io::Result<()> {
-        let queue = match request.kind {
-            DecisionKind::Section { .. } => &mut self.section_queue,
-            _ => &mut self.queue,
-        };
-        let sender = match queue {
-            Some(sender) => sender,
+    pub fn enqueue(&mut self, request: Request) -> io::Result<()> {
+        if matches!(request.kind, DecisionKind::Approval { .. }) {
+            return Ok(());
+        }
+        let queue = match &self.queue {
+            Some(queue) => queue,
             None => {
-                let (sender, requests) = unbounded();
-                let (driver, blobs) = (self.driver.clone(), self.blobs.clone());
-                let conditions = ConditionEvaluator::default();
-                let mut work = EvaluatorThread { driver, blobs, conditions };
-                let work = move || work.serve(&requests).unwrap_or_default();
-                let thread = std::thread::Builder::new().name("evaluator".to_owned());
-                thread.stack_size(CONDITION_THREAD_STACK_BYTES).spawn(work)?;
-                queue.insert(sender)
+                let slow_queue = self.start_thread(None)?;
+                let queue = self.start_thread(Some(slow_queue))?;
+                self.queue.insert(queue)
             }
         };
         // The thread ends only with the driver.
-        let _ = sender.send(request);
+        let _ = queue.send(request);
+        Ok(())
+    }
+
+    fn start_thread(&self, slow_queue: Option<Sender<Request>>) -> io::Result<Sender<Request>> {
+        let (sender, requests) = unbounded();
+        let mut thread = DecisionThread {
+            driver: self.driver.clone(),
+            blobs: self.blobs.clone(),
+            slow_queue,
+            backlog: Backlog::default(),
+            commands: Vec::new(),
+            sent: HashSet::new(),
+        };
+        let work = move || thread.serve(&requests).unwrap_or_default();
+        std::thread::Builder::new().name("decisions".to_owned()).spawn(work)?;
+        Ok(sender)
+    }
+}
+
+/// The requests that wait, by run.
+#[derive(Default)]
+struct Backlog {
+    by_run: BTreeMap<RunNo, VecDeque<Request>>,
+    /// The run that had the last turn.
+    last_run: Option<RunNo>,
+}
+
+impl Backlog {
+    fn push(&mut self, request: Request) {
+        self.by_run.entry(request.run).or_default().push_back(request);
+    }
+
+    /// From the run whose turn it is: up to `conditions_max` conditions, or one other request.
+    fn next_batch(&mut self, conditions_max: usize) -> Option<Vec<DecisionRequest>> {
+        let mut later = self.last_run.iter().flat_map(|last| self.by_run.range(last..));
+        let next = later.find(|(run, _)| Some(**run) != self.last_run);
+        let run = *next.or_else(|| self.by_run.first_key_value())?.0;
+        self.last_run = Some(run);
+
+        let mut queue = self.by_run.remove(&run)?;
+        let conditions = queue.iter().take(conditions_max).take_while(|next| is_condition(next));
+        let count = conditions.count().max(1);
+        let batch = queue.drain(..count).map(|request| *request).collect();
+        if !queue.is_empty() {
+            self.by_run.insert(run, queue);
+        }
+        Some(batch)
+    }
+
+    /// Drops the requests of steps that were cancelled, or that another leader has decided.
+    fn prune(&mut self, driver: &NamespaceHandle) -> Result<(), DriverStopped> {
+        let key = |request: &Request| (request.run, request.node, request.ticket);
+        let mut needed: BTreeSet<_> = self.by_run.values().flatten().map(key).collect();
+        let needed = driver.cluster().monotonic().read(move |state| {
+            needed.retain(|(run, node, ticket)| state.awaits_decision(*run, *node, *ticket));
+            needed
+        })?;
+        self.by_run.retain(|_, queue| {
+            // A new term asks again for what is still waiting here.
+            let mut seen = BTreeSet::new();
+            queue.retain(|request| needed.contains(&key(request)) && seen.insert(key(request)));
+            !queue.is_empty()
+        });
         Ok(())
     }
 }
 
-struct EvaluatorThread {
+struct DecisionThread {
     driver: NamespaceHandle,
     blobs: Arc<dyn BlobSource + Send + Sync>,
-    conditions: ConditionEvaluator,
+    /// The queue of the second thread; None in that thread itself.
+    slow_queue: Option<Sender<Request>>,
+    backlog: Backlog,
+    /// The results that are not proposed yet.
+    commands: Vec<Command>,
+    /// The lists and sections that are ahead of the next result in the log.
+    sent: HashSet<(RunNo, Digest)>,
 }
 
-impl EvaluatorThread {
-    /// Evaluates all pending requests as a batch, so that their results share a log entry.
-    fn serve(&mut self, requests: &Receiver<Box<DecisionRequest>>) -> Result<(), DriverStopped> {
+impl DecisionThread {
+    fn serve(&mut self, requests: &Receiver<Request>) -> Result<(), DriverStopped> {
         while let Ok(first) = requests.recv() {
-            let batch = std::iter::once(first).chain(requests.try_iter());
-            let (mut commands, mut sent) = (Vec::new(), HashSet::new());
-            for request in batch {
-                commands.extend(self.evaluate(&request, &mut sent)?);
+            self.backlog.push(first);
+            let mut pruned_at = Instant::now();
+            while !self.backlog.by_run.is_empty() {
+                for request in requests.try_iter() {
+                    self.backlog.push(request);
+                }
+                if pruned_at.elapsed() >= PRUNE_INTERVAL {
+                    self.backlog.prune(&self.driver)?;
+                    pruned_at = Instant::now();
+                }
+                self.decide_and_propose()?;
             }
-            self.driver.cluster().propose_all(commands)?;
         }
         Ok(())
     }
 
-    /// The command that records the result of a request, unless it was proposed already.
-    /// `sent` has the lists and sections that are ahead of it in the log.
-    fn evaluate(
-        &mut self,
-        request: &DecisionRequest,
-        sent: &mut HashSet<(RunNo, Digest)>,
-    ) -> Result<Option<Command>, DriverStopped> {
-        let DecisionRequest { run, node, ticket, .. } = *request;
-        let decided = |decision| Command::Decided { run, node, ticket, decision };
-        let content = match &request.kind {
-            DecisionKind::Items(items) => items.digest(),
-            DecisionKind::Section { value, .. } => Digest::of(value.raw_json().as_bytes()),
-            _ => return Ok(evaluate(request, &mut self.conditions, &*self.blobs)),
-        };
+    fn decide_and_propose(&mut self) -> Result<(), DriverStopped> {
+        let conditions_max = if self.slow_queue.is_some() { BATCH_CONDITIONS_MAX } else { 1 };
+        let started_at = Instant::now();
+        while started_at.elapsed() < COLLECTION_TIME
+            && let Some(batch) = self.backlog.next_batch(conditions_max)
+        {
+            self.decide(batch)?;
+        }
+        self.sent.clear();
+        if !self.commands.is_empty() {
+            self.driver.cluster().propose_all(std::mem::take(&mut self.commands))?;
+        }
+        Ok(())
+    }
+
+    fn decide(&mut self, batch: Vec<DecisionRequest>) -> Result<(), DriverStopped> {
+        let first = &batch[0];
         // The items of an outer map often ask for the same content. A node that does not find it
         // after all asks again.
-        if sent.contains(&(run, content)) {
-            return Ok(Some(decided(NodeDecision::True)));
+        let content = content_key(first);
+        if content.is_some_and(|content| self.sent.contains(&content)) {
+            self.commands.push(decided(first, NodeDecision::True));
+            return Ok(());
         }
-        let (part, bytes) = match evaluate(request, &mut self.conditions, &*self.blobs) {
-            Some(Command::Decided { decision, .. }) => match decision {
-                NodeDecision::Items(Payload::Inline(list)) => (StagedPart::List, list),
-                NodeDecision::Section(Payload::Inline(graph)) => (StagedPart::Graph, graph),
-                other => return Ok(Some(decided(other))),
-            },
-            other => return Ok(other),
+
+        let evaluator = match self.slow_queue {
+            Some(_) => Evaluator::quick_lane_only(self.driver.namespace()),
+            None => Evaluator::for_background(self.driver.namespace()),
+        };
+        match evaluate_batch(&batch, &evaluator, &*self.blobs) {
+            Ok(decisions) => {
+                for (request, decision) in batch.iter().zip(decisions) {
+                    self.record(request, decision, content)?;
+                }
+            }
+            Err(error) => {
+                drop(evaluator);
+                self.postpone(batch, &error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps requests that have no result, through no fault of their steps.
+    fn postpone(&mut self, batch: Vec<DecisionRequest>, error: &Error) {
+        let requests = batch.into_iter().map(Box::new);
+        if let Some(slow_queue) = &self.slow_queue {
+            for request in requests {
+                // That thread ends only with the driver.
+                let _ = slow_queue.send(request);
+            }
+            return;
+        }
+        let namespace = self.driver.namespace();
+        tracing::warn!(%namespace, "cannot decide about a step, will retry: {error}");
+        for request in requests {
+            self.backlog.push(request);
+        }
+        std::thread::sleep(RETRY_DELAY);
+    }
+
+    /// Stages the content of a decision, if it has any, and proposes the decision now or later.
+    fn record(
+        &mut self,
+        request: &DecisionRequest,
+        decision: NodeDecision,
+        content: Option<(RunNo, Digest)>,
+    ) -> Result<(), DriverStopped> {
+        let (part, bytes) = match decision {
+            NodeDecision::Items(Payload::Inline(list)) => (StagedPart::List, list),
+            NodeDecision::Section(Payload::Inline(graph)) => (StagedPart::Graph, graph),
+            other => {
+                self.commands.push(decided(request, other));
+                return Ok(());
+            }
         };
         let payload = match stage(&self.driver, part, &bytes)? {
             Ok(payload) => payload,
-            Err(Refusal::NotStaged) => return Ok(Some(decided(NodeDecision::True))),
+            Err(Refusal::NotStaged) => {
+                self.commands.push(decided(request, NodeDecision::True));
+                return Ok(());
+            }
             Err(refusal) => {
                 let reason = format!("cannot store it: {}", refusal_error(refusal).message);
-                return Ok(Some(decided(NodeDecision::Error(reason.into()))));
+                self.commands.push(decided(request, NodeDecision::Error(reason.into())));
+                return Ok(());
             }
         };
-        sent.insert((run, content));
+        self.sent.extend(content);
+
         let is_staged = matches!(payload, Payload::Staged(_));
-        let command = decided(match part {
+        let decision = match part {
             StagedPart::Graph => NodeDecision::Section(payload),
             _ => NodeDecision::Items(payload),
-        });
+        };
         if is_staged {
             // A staged payload is taken once, and another run may stage the same one next.
-            return self.driver.cluster().propose_with_retries(&command).map(|_| None);
+            self.driver.cluster().propose_with_retries(&decided(request, decision))?;
+        } else {
+            self.commands.push(decided(request, decision));
         }
-        Ok(Some(command))
+        Ok(())
     }
 }
 
-/// Evaluates a request; `None` if it needs a human or a run. Payloads are inlined, whatever their size. A
-/// panic fails the step: an unresolved request would go to the next leader and panic there too.
-pub fn evaluate(
-    request: &DecisionRequest,
-    conditions: &mut ConditionEvaluator,
-    blobs: &dyn BlobSource,
-) -> Option<Command> {
-    let DecisionRequest { run, node, ticket, kind, .. } = request;
-    let decision =
-        isolate(|| compute_decision(kind, conditions, blobs)).unwrap_or_else(|panicked| {
-            *conditions = ConditionEvaluator::default();
-            Some(NodeDecision::Error(panicked.to_string().into()))
-        })?;
-    Some(Command::Decided { run: *run, node: *node, ticket: *ticket, decision })
+fn is_condition(request: &DecisionRequest) -> bool {
+    matches!(request.kind, DecisionKind::Condition { .. })
 }
 
-fn compute_decision(
-    kind: &DecisionKind,
-    conditions: &mut ConditionEvaluator,
+/// Equal for the requests of a run that give the same list or section.
+fn content_key(request: &DecisionRequest) -> Option<(RunNo, Digest)> {
+    let digest = match &request.kind {
+        DecisionKind::Items(items) => items.digest(),
+        DecisionKind::Section { value, .. } => Digest::of(value.raw_json().as_bytes()),
+        _ => return None,
+    };
+    Some((request.run, digest))
+}
+
+fn decided(request: &DecisionRequest, decision: NodeDecision) -> Command {
+    let DecisionRequest { run, node, ticket, .. } = *request;
+    Command::Decided { run, node, ticket, decision }
+}
+
+/// Evaluates a request; `None` if it needs a human or a run. Payloads are inlined, whatever their
+/// size. Fails only if the request has to be tried again.
+pub fn evaluate(
+    request: &DecisionRequest,
+    evaluator: &Evaluator,
     blobs: &dyn BlobSource,
-) -> Option<NodeDecision> {
-    let catalog = StoredItems(blobs);
-    let read = &mut |text| catalog.large_value(text).map_err(|error| error.to_string());
-    let decision = match kind {
-        DecisionKind::Approval { .. } => return None,
-        DecisionKind::Child(_) => return None,
-        DecisionKind::Time(text) => graph::Wait::parse_time(text)
-            .map(NodeDecision::WaitUntil)
-            .map_err(|error| truncate_reason(&error.to_string()).to_owned()),
-        DecisionKind::Condition { when, parameters, states, has_failed } => {
-            // Load only the large values that the condition mentions.
-            let parameters =
-                large_value::resolve_scope(parameters, |name| when.contains(name), read);
-            parameters.and_then(|parameters| {
-                let bindings =
-                    ConditionBindings { parameters: &parameters, states, has_failure: *has_failed };
-                conditions
-                    .evaluate(when, &bindings)
-                    .map(|value| if value { NodeDecision::True } else { NodeDecision::False })
-            })
-        }
+) -> Result<Option<Command>, Error> {
+    let mut decisions = evaluate_batch(std::slice::from_ref(request), evaluator, blobs)?;
+    Ok(decisions.pop().map(|decision| decided(request, decision)))
+}
+
+/// The decisions for conditions, or for one other request. Fails if that says nothing about the
+/// steps: the error is transient, or any one of several conditions may have caused it.
+fn evaluate_batch(
+    batch: &[DecisionRequest],
+    evaluator: &Evaluator,
+    blobs: &dyn BlobSource,
+) -> Result<Vec<NodeDecision>, Error> {
+    let result = match &batch[0].kind {
+        DecisionKind::Approval { .. } | DecisionKind::Child(_) => Ok(Vec::new()),
+        DecisionKind::Time(text) => Ok(vec![match graph::Wait::parse_time(text) {
+            Ok(time) => NodeDecision::WaitUntil(time),
+            Err(error) => NodeDecision::Error(truncate_reason(&error.to_string()).into()),
+        }]),
+        DecisionKind::Condition { .. } => evaluate_conditions(batch, evaluator, blobs),
+        DecisionKind::Items(request) => evaluator
+            .run(&ListItems(request.clone()), blobs)
+            .map(|list| vec![NodeDecision::Items(Payload::Inline(list.into_bytes()))]),
         DecisionKind::Section {
             value,
             secrets,
@@ -180,97 +321,154 @@ fn compute_decision(
             executor,
             cache_defaults,
             value_defaults,
-        } => load_section(value, &catalog)
-            .and_then(|value| {
-                compile_section(
-                    &value,
-                    secrets.clone(),
-                    data_folder.clone(),
-                    executor.clone(),
-                    cache_defaults.clone(),
-                    value_defaults.clone(),
-                )
-            })
-            .and_then(|graph| section_decision(graph::encode(&graph)))
-            .map_err(|reason| truncate_reason(&reason).to_owned()),
-        DecisionKind::Items(request) => match request.compute(&catalog) {
-            Ok(list) => Ok(NodeDecision::Items(Payload::Inline(list.into_bytes()))),
-            Err(error) => Err(error.to_string()),
-        },
+        } => {
+            let job = CompileSection {
+                value: value.clone(),
+                secrets: secrets.clone(),
+                data_folder: data_folder.clone(),
+                executor: executor.clone(),
+                cache_defaults: cache_defaults.clone(),
+                value_defaults: value_defaults.clone(),
+            };
+            let graph = evaluator.run(&job, blobs);
+            graph.map(|graph| vec![NodeDecision::Section(Payload::Inline(graph))])
+        }
     };
-    Some(decision.unwrap_or_else(|reason| NodeDecision::Error(reason.into())))
-}
-
-/// Resolves the large values in a section, up to the size of a pipeline file.
-fn load_section(value: &Value, catalog: &impl ItemCatalog) -> Result<Value, String> {
-    let mut remaining = PIPELINE_FILE_BYTES_MAX;
-    large_value::resolve(value, &mut |blob| {
-        let text = catalog.large_value(blob).map_err(|error| error.to_string())?;
-        remaining = remaining.checked_sub(text.len()).ok_or_else(|| {
-            format!("the section is larger than {} MiB", PIPELINE_FILE_BYTES_MAX >> 20)
-        })?;
-        Ok(text)
-    })
-}
-
-fn section_decision(graph: Vec<u8>) -> Result<NodeDecision, String> {
-    if graph.len() > DYNAMIC_SECTIONS_BYTES_MAX {
-        let limit = DYNAMIC_SECTIONS_BYTES_MAX >> 20;
-        return Err(format!("the compiled section is larger than {limit} MiB"));
+    match result {
+        Err(error) if batch.len() == 1 => Ok(vec![failure(error)?]),
+        result => result,
     }
-    Ok(NodeDecision::Section(Payload::Inline(graph)))
+}
+
+fn evaluate_conditions(
+    batch: &[DecisionRequest],
+    evaluator: &Evaluator,
+    blobs: &dyn BlobSource,
+) -> Result<Vec<NodeDecision>, Error> {
+    let expressions = batch.iter().filter_map(|request| match &request.kind {
+        DecisionKind::Condition { when, .. } => Some(when),
+        _ => None,
+    });
+    let expressions: BTreeSet<&String> = expressions.collect();
+    let job = FindUsedParameters(expressions.iter().copied().cloned().collect());
+    let used: BTreeMap<_, _> = expressions.into_iter().zip(evaluator.run(&job, blobs)?).collect();
+
+    let mut conditions = Vec::new();
+    for request in batch {
+        if let DecisionKind::Condition { when, parameters, states, has_failed } = &request.kind {
+            conditions.push(Condition {
+                when: when.clone(),
+                parameters: used[when].select(parameters),
+                states: states.clone(),
+                has_failure: *has_failed,
+            });
+        }
+    }
+
+    let results = evaluator.run(&EvaluateConditions(conditions), blobs)?;
+    let decision = |result| match result {
+        Ok(true) => Ok(NodeDecision::True),
+        Ok(false) => Ok(NodeDecision::False),
+        Err(error) => failure(error),
+    };
+    results.into_iter().map(decision).collect()
+}
+
+/// The decision that fails a step, unless the error is transient. A request without a decision
+/// would go to the next leader, and cost as much there.
+fn failure(error: Error) -> Result<NodeDecision, Error> {
+    if error.code.is_transient() {
+        return Err(error);
+    }
+    let reason = match error.help.first() {
+        Some(help) => format!("{}; try: {help}", error.message),
+        None => error.message,
+    };
+    Ok(NodeDecision::Error(truncate_reason(&reason).into()))
 }
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::error::Error;
+    use dagmar_common::error::Code;
     use dagmar_common::graph::{MapItems, SecretSource};
+    use dagmar_common::large_value;
     use dagmar_common::map_items::ItemsRequest;
     use dagmar_common::scope::Scope;
+    use dagmar_common::value::Value;
 
     use super::*;
 
-    struct Buggy;
+    /// Fails to open any blob, in the way that the function does.
+    struct Broken(fn() -> Error);
 
-    impl BlobSource for Buggy {
+    impl BlobSource for Broken {
         fn open_blob(&self, _: Digest) -> Result<std::fs::File, Error> {
-            panic!("a bug")
+            Err(self.0())
         }
     }
 
-    #[test]
-    fn a_panic_fails_only_the_step_being_evaluated() {
-        let mut conditions = ConditionEvaluator::default();
-        let mut decision_of = |kind| {
-            let request = DecisionRequest { run: RunNo(1), node: 0, ticket: 1, kind };
-            match evaluate(&request, &mut conditions, &Buggy) {
-                Some(Command::Decided { decision, .. }) => decision,
-                other => panic!("{other:?}"),
-            }
-        };
-        let text = Digest::of(b"a large value");
-        let value = large_value::reference(text, 1 << 20);
+    fn large_value() -> Value {
+        large_value::reference(Digest::of(b"a large value"), 1 << 20)
+    }
+
+    fn request(run: u64, kind: DecisionKind) -> DecisionRequest {
+        DecisionRequest { run: RunNo(run), node: 0, ticket: 1, kind }
+    }
+
+    fn condition(when: &str) -> DecisionKind {
         let mut parameters = Scope::default();
-        parameters.overlay = parameters.overlay.with(&"large".into(), 0, value.clone());
-        let condition = |when: &str| DecisionKind::Condition {
-            when: when.to_owned(),
-            parameters: parameters.clone(),
-            states: Vec::new(),
-            has_failed: false,
-        };
-        let items =
-            ItemsRequest::new(&MapItems::of("large", "x"), |_| Some(value.clone())).unwrap();
+        parameters.overlay = parameters.overlay.with(&"large".into(), 0, large_value());
+        let when = when.to_owned();
+        DecisionKind::Condition { when, parameters, states: Vec::new(), has_failed: false }
+    }
+
+    fn kinds_that_read_a_blob() -> [DecisionKind; 3] {
+        let items = ItemsRequest::new(&MapItems::of("large", "x"), |_| Some(large_value()));
         let section = DecisionKind::Section {
-            value,
+            value: large_value(),
             secrets: SecretSource::default(),
             data_folder: None,
             executor: None,
             cache_defaults: Default::default(),
             value_defaults: Default::default(),
         };
-        for kind in [condition("params.large == 1"), section, DecisionKind::Items(items)] {
-            assert_eq!(decision_of(kind), NodeDecision::Error("internal error: a bug".into()));
-            assert_eq!(decision_of(condition("1 < 2")), NodeDecision::True);
+        [condition("params.large == 1"), section, DecisionKind::Items(items.unwrap())]
+    }
+
+    fn decide(kinds: Vec<DecisionKind>, blobs: &Broken) -> Result<Vec<NodeDecision>, Error> {
+        let batch: Vec<_> = kinds.into_iter().map(|kind| request(1, kind)).collect();
+        evaluate_batch(&batch, &Evaluator::unlimited_for_tests(), blobs)
+    }
+
+    #[test]
+    fn a_panic_fails_only_the_step_being_evaluated() {
+        let buggy = Broken(|| panic!("a bug"));
+        for kind in kinds_that_read_a_blob() {
+            let decisions = decide(vec![kind], &buggy).unwrap();
+            let [NodeDecision::Error(reason)] = &decisions[..] else { panic!("{decisions:?}") };
+            assert!(reason.starts_with("internal error: a bug"), "{reason}");
         }
+        assert!(decide(vec![condition("1 < 2"), condition("params.large == 1")], &buggy).is_err());
+        assert_eq!(decide(vec![condition("1 < 2")], &buggy), Ok(vec![NodeDecision::True]));
+    }
+
+    #[test]
+    fn an_outage_decides_nothing() {
+        let unreachable = Broken(|| Error::new(Code::Unreachable, "the store is down"));
+        for kind in kinds_that_read_a_blob() {
+            assert_eq!(decide(vec![kind], &unreachable).unwrap_err().code, Code::Unreachable);
+        }
+    }
+
+    #[test]
+    fn runs_take_turns_and_only_conditions_share_a_batch() {
+        let mut backlog = Backlog::default();
+        for run in [1, 1, 1, 1, 1, 2] {
+            backlog.push(Box::new(request(run, condition("true"))));
+        }
+        backlog.push(Box::new(request(2, DecisionKind::Time(String::new()))));
+        let batches = std::iter::from_fn(|| backlog.next_batch(2));
+        let batches: Vec<_> = batches.map(|batch| (batch[0].run.0, batch.len())).collect();
+        assert_eq!(batches, [(1, 2), (2, 1), (1, 2), (2, 1), (1, 1)]);
     }
 }

@@ -9,7 +9,7 @@ use dagmar_coordinator_core::query::{DecisionKind, DecisionRequest};
 use dagmar_storage::BlobSource;
 
 use super::child_runs::{ChildRuns, ChildStarter};
-use super::condition_evaluator::Evaluator;
+use super::condition_evaluator::Decisions;
 use super::run_sinks::RunSinks;
 use crate::history::ClusterHistory;
 use crate::history::archiver::Archiver;
@@ -39,7 +39,7 @@ pub trait TaskQueue: Send {
 
 /// The threads for the tasks of one namespace. They end when this is dropped.
 pub struct TaskThreads {
-    evaluator: Evaluator,
+    decisions: Decisions,
     child_runs: ChildRuns,
     /// None if the owner of the coordinator archives its runs.
     archiver: Option<Archiver>,
@@ -54,7 +54,7 @@ impl TaskThreads {
         child_starter: Option<Arc<dyn ChildStarter>>,
     ) -> Self {
         let child_runs = ChildRuns::new(driver.cluster().clone(), child_starter);
-        TaskThreads { evaluator: Evaluator::new(driver, blobs), child_runs, archiver: None }
+        TaskThreads { decisions: Decisions::new(driver, blobs), child_runs, archiver: None }
     }
 
     pub fn with_archiver(self, history: ClusterHistory, run_sinks: RunSinks) -> io::Result<Self> {
@@ -72,7 +72,7 @@ impl TaskQueue for TaskThreads {
             LeaderTask::Decide(request) if matches!(request.kind, DecisionKind::Child(_)) => {
                 self.child_runs.enqueue(&request)
             }
-            LeaderTask::Decide(request) => self.evaluator.enqueue(request),
+            LeaderTask::Decide(request) => self.decisions.enqueue(request),
         }
     }
 }

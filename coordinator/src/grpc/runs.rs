@@ -18,6 +18,7 @@ use dagmar_common::record::watch::{LogQuery, WatchDetail};
 use dagmar_common::record::{RunLogEntry, Submission};
 use dagmar_common::step_path::{format_step_path, parse_step_path};
 use dagmar_daemon::panics::isolated;
+use dagmar_evaluator::Evaluator;
 use dagmar_proto::convert::{list_query, request_id, submission, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_server::DiagramServiceServer;
@@ -129,6 +130,7 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::SubmitRunRequest>,
     ) -> Result<Response<v1::SubmitRunResponse>, Status> {
+        let evaluator = evaluator_for(&request);
         let submitter = Caller::of(request.extensions()).submitter();
         let mut request = request.into_inner();
         let transferred = request.transferred.take().map(TransferredSteps::try_from);
@@ -136,7 +138,7 @@ impl run_service_server::RunService for RunGrpc {
             transferred.transpose().map_err(malformed_status)?.map(ResultReuse::Transferred);
         let reuse = cache_source(&request)?.map(ResultReuse::ValidResults).or(transferred);
         let submit = move |runs: &dyn RunService| {
-            let submission = validate_submission(request, submitter)?;
+            let submission = validate_submission(request, submitter, &evaluator)?;
             let StartedRun { run, plan, warnings, .. } =
                 runs.submit(SubmitRequest { submission, reuse, mode: StartMode::Detached })?;
             Ok(v1::SubmitRunResponse { run_id: run.to_string(), warnings, plan })
@@ -382,6 +384,7 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::RetryRunRequest>,
     ) -> Result<Response<v1::RetryRunResponse>, Status> {
+        let evaluator = evaluator_for(&request);
         let submitter = Caller::of(request.extensions()).submitter();
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed_status)?;
@@ -391,7 +394,11 @@ impl run_service_server::RunService for RunGrpc {
             let source = match current {
                 Some(current) => {
                     let current = v1::SubmitRunRequest { request_id, ..current };
-                    RetrySource::Current(Box::new(validate_submission(current, submitter.clone())?))
+                    RetrySource::Current(Box::new(validate_submission(
+                        current,
+                        submitter.clone(),
+                        &evaluator,
+                    )?))
                 }
                 None if request.latest => RetrySource::Latest(None),
                 None if request.original => RetrySource::Original,
@@ -426,13 +433,15 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::PlanRunRequest>,
     ) -> Result<Response<v1::PlanRunResponse>, Status> {
+        let evaluator = evaluator_for(&request);
         let submitter = Caller::of(request.extensions()).submitter();
         let request = request.into_inner().submission.unwrap_or_default();
         let use_cached = cache_source(&request)?;
         self.analyze(move |runs| {
             // Nothing is stored, so the caller need not send a request id.
             let request = v1::SubmitRunRequest { request_id: vec![0; 16], ..request };
-            let plan = runs.plan_run(validate_submission(request, submitter)?, use_cached)?;
+            let plan =
+                runs.plan_run(validate_submission(request, submitter, &evaluator)?, use_cached)?;
             Ok(v1::PlanRunResponse { plan: Some(plan) })
         })
         .await
@@ -442,6 +451,7 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::ReproduceRunRequest>,
     ) -> Result<Response<v1::ReproduceRunResponse>, Status> {
+        let evaluator = evaluator_for(&request);
         let submitter = Caller::of(request.extensions()).submitter();
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed_status)?;
@@ -453,7 +463,8 @@ impl run_service_server::RunService for RunGrpc {
             let code = match changes {
                 Some(changes) => {
                     let changes = v1::SubmitRunRequest { request_id, ..changes };
-                    let submission = Box::new(validate_submission(changes, submitter.clone())?);
+                    let submission =
+                        Box::new(validate_submission(changes, submitter.clone(), &evaluator)?);
                     ReproducedCode::Changed { submission, recorded_inputs }
                 }
                 None => {
@@ -508,12 +519,18 @@ impl run_service_server::RunService for RunGrpc {
     }
 }
 
+/// The requests of a local run or a local web UI have no namespace.
+fn evaluator_for<T>(request: &Request<T>) -> Evaluator {
+    Evaluator::for_request(&request.extensions().get::<Namespace>().cloned().unwrap_or_default())
+}
+
 /// Validates a submission, and compiles its pipeline if it has one.
 fn validate_submission(
     request: v1::SubmitRunRequest,
     submitter: Submitter,
+    evaluator: &Evaluator,
 ) -> Result<Submission, Error> {
-    let request = submit_yaml::compile_request(request, submitter)?;
+    let request = submit_yaml::compile_request(request, submitter, evaluator)?;
     let mut submission = submission(request).map_err(malformed_error)?;
     submit_yaml::bind_logical_time(&mut submission, dagmar_daemon::clock::wall())?;
     Ok(submission)

@@ -1,39 +1,46 @@
-//! Submissions with a pipeline as YAML: compiled here, before anything is proposed.
+//! Submissions with a pipeline as YAML: compiled by the evaluator, before anything is proposed.
+
+use std::collections::BTreeSet;
 
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{self, Graph, ParameterKind, encode};
+use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::Digest;
 use dagmar_common::logical_time;
 use dagmar_common::record::Submission;
 use dagmar_common::time::WallTime;
-use dagmar_common::value::Value;
-use dagmar_compiler::{
-    Diagnostics, ParameterSources, Severity, check_conditions, compile, initial_values,
-};
+use dagmar_evaluator::Evaluator;
+use dagmar_evaluator::jobs::{CheckConditions, CompilePipeline};
 use dagmar_proto::convert::submission;
 use dagmar_proto::convert::{named_value, submitted_context};
 use dagmar_proto::v1;
+use dagmar_storage::NoBlobs;
 
 use super::handlers::malformed_error;
 use prost::Message as _;
 
-/// The source name in diagnostics, since the text has no file here.
-const SOURCE_NAME: &str = "pipeline.yaml";
+/// What a submission is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Run,
+    Template,
+}
 
 /// Validates the context and records the submitter in it, and replaces a pipeline by its graph and
 /// its merged parameters.
 pub fn compile_request(
     request: v1::SubmitRunRequest,
     submitter: Submitter,
+    evaluator: &Evaluator,
 ) -> Result<v1::SubmitRunRequest, Error> {
-    compile_with(request, submitter, ParameterSources::default())
+    compile_with(request, submitter, Purpose::Run, evaluator)
 }
 
 fn compile_with(
     mut request: v1::SubmitRunRequest,
     submitter: Submitter,
-    sources: ParameterSources<'_>,
+    purpose: Purpose,
+    evaluator: &Evaluator,
 ) -> Result<v1::SubmitRunRequest, Error> {
     let mut context = submitted_context(&request.context)?;
     (context.submitter, context.first_submitter, context.deployment) =
@@ -49,36 +56,27 @@ fn compile_with(
             Err(Error::new(Code::Usage, "the request has neither a pipeline nor a graph")
                 .with_help("set `pipeline` to the YAML text of a pipeline"))
         } else {
-            check_graph(&request.graph)?;
+            check_graph(&request.graph, evaluator)?;
             request.context = context.to_bytes();
             Ok(request)
         };
     }
-    let text = std::mem::take(&mut request.pipeline);
-    let compiled = compile(SOURCE_NAME, &text);
-    let declared = compiled.declarations.as_ref().map_or(&[][..], |it| &it.parameters);
-    let overrides = request.parameters.iter().map(|v1::NamedValue { name, json, .. }| {
-        // The quotes of a JSON string would become part of a text.
-        let is_text = declared.iter().any(|it| it.name == *name && it.kind == ParameterKind::Text);
-        let text = Value::parse(json).ok().filter(|_| is_text).and_then(|value| value.as_text());
-        format!("{name}={}", text.as_ref().unwrap_or(json))
-    });
-    let overrides = ParameterSources { arguments: &overrides.collect::<Vec<_>>(), ..sources };
-    let initial = compiled.declarations.map(|declared| initial_values(&declared, &overrides));
-    let (values, value_diagnostics) =
-        initial.map(|initial| (initial.values, initial.diagnostics)).unwrap_or_default();
-    let diagnostics = compiled.diagnostics.merge(value_diagnostics);
-    let (Some(graph), Some(values), false) = (compiled.graph, values, diagnostics.has_errors())
-    else {
-        return Err(rejection_error(&diagnostics));
+
+    let given = std::mem::take(&mut request.parameters).into_iter();
+    let job = CompilePipeline {
+        text: std::mem::take(&mut request.pipeline),
+        parameters: given.map(|parameter| (parameter.name, parameter.json)).collect(),
+        allows_missing_parameters: purpose == Purpose::Template,
     };
+    let compiled = evaluator.run(&job, &NoBlobs)?;
+
     if context.pipeline().is_empty() {
-        context.pipeline_file.clone_from(&graph.name);
+        context.pipeline_file = compiled.name;
     }
     request.context = context.to_bytes();
-    request.graph = encode(&graph).into();
+    request.graph = compiled.graph.into();
     request.parameters =
-        values.into_iter().map(|(name, value)| named_value(&name, &value)).collect();
+        compiled.parameters.iter().map(|(name, value)| named_value(name, value)).collect();
     Ok(request)
 }
 
@@ -86,9 +84,9 @@ fn compile_with(
 pub fn compile_template(
     request: v1::SubmitRunRequest,
     author: Submitter,
+    evaluator: &Evaluator,
 ) -> Result<Submission, Error> {
-    let sources = ParameterSources { allows_missing: true, ..ParameterSources::default() };
-    let request = compile_with(request, author, sources)?;
+    let request = compile_with(request, author, Purpose::Template, evaluator)?;
     let mut template = submission(request).map_err(malformed_error)?;
     let context = &mut template.context;
     (context.partition, context.scheduled_time, context.reproduction) = (None, None, None);
@@ -124,32 +122,30 @@ struct GraphCondition {
 }
 
 /// Checks the part of a graph that `apply` cannot check, because it runs no third-party code.
-fn check_graph(graph: &[u8]) -> Result<(), Error> {
+fn check_graph(graph: &[u8], evaluator: &Evaluator) -> Result<(), Error> {
     // `apply` rejects a malformed graph with a better message.
     let Ok(GraphConditions { conditions }) = GraphConditions::decode(graph) else { return Ok(()) };
-    check_conditions(conditions.iter().filter_map(|condition| condition.when.as_deref())).map_err(
-        |reason| {
-            Error::new(Code::BadGraph, "the graph has an invalid condition; nothing was submitted")
-                .with_detail(reason)
-        },
-    )
-}
-
-/// All errors at once, one line each.
-fn rejection_error(diagnostics: &Diagnostics) -> Error {
-    let error = Error::new(Code::BadPipeline, "the pipeline is invalid; nothing was submitted");
-    let errors = diagnostics.iter().filter(|diagnostic| diagnostic.severity == Severity::Error);
-    errors.fold(error, |error, diagnostic| {
-        let location = diagnostic.location.as_ref().map_or_else(String::new, |location| {
-            format!("{}:{}:{}: ", location.file, location.line, location.column)
-        });
-        error.with_detail(format!("{location}{}: {}", diagnostic.code, diagnostic.message))
-    })
+    let expressions: BTreeSet<String> =
+        conditions.into_iter().filter_map(|condition| condition.when).collect();
+    if expressions.is_empty() {
+        return Ok(());
+    }
+    evaluator.run(&CheckConditions(expressions.into_iter().collect()), &NoBlobs)
 }
 
 #[cfg(test)]
 mod tests {
+    use dagmar_common::graph::encode;
+    use dagmar_compiler::compile;
+
     use super::*;
+
+    fn compile_request(
+        request: v1::SubmitRunRequest,
+        submitter: Submitter,
+    ) -> Result<v1::SubmitRunRequest, Error> {
+        super::compile_request(request, submitter, &Evaluator::unlimited_for_tests())
+    }
 
     fn submit_pipeline(
         pipeline: &str,
@@ -212,7 +208,7 @@ mod tests {
     #[test]
     fn the_conditions_of_a_compiled_graph_are_checked() {
         let mut graph =
-            compile(SOURCE_NAME, "steps: {a: {type: stub, when: params.x}}").graph.unwrap();
+            compile("p.yaml", "steps: {a: {type: stub, when: params.x}}").graph.unwrap();
         let submit = |graph| {
             compile_request(
                 v1::SubmitRunRequest { graph, ..Default::default() },

@@ -16,6 +16,7 @@ use dagmar_coordinator_core::deployment::{
 };
 use dagmar_coordinator_core::query::NamespaceView;
 use dagmar_daemon::clock;
+use dagmar_evaluator::Evaluator;
 use dagmar_proto::convert::named_value;
 use dagmar_proto::v1;
 
@@ -33,8 +34,9 @@ impl Pipelines {
         request: v1::DeployPipelineRequest,
         author: Submitter,
     ) -> Result<v1::DeployPipelineResponse, Error> {
-        let mut new =
-            submit_yaml::compile_template(request.submission.unwrap_or_default(), author)?;
+        let evaluator = Evaluator::for_request(self.driver.namespace());
+        let submission = request.submission.unwrap_or_default();
+        let mut new = submit_yaml::compile_template(submission, author, &evaluator)?;
         let graph = new.decode_graph()?;
         graph.settings.validate()?;
         let name = pipeline_name(request.name, &graph)?;

@@ -8,6 +8,7 @@ use dagmar_common::context::{RunContext, RunDeployment, Submitter, TriggerKind};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RequestId, RunId, check_run_id};
+use dagmar_common::limits::CHILD_PARAMETERS_BYTES_MAX;
 use dagmar_common::partition::PartitionNo;
 use dagmar_common::record::Submission;
 use dagmar_common::value::Value;
@@ -140,6 +141,7 @@ impl ChildStarter for Pipelines {
     fn start_child(&self, request: ChildRequest) -> Result<RunId, Error> {
         let ChildRequest { pipeline, parameters, partition, parent, submitter, initiators } =
             request;
+        check_child_parameters(&parameters)?;
         let given = || parameters.iter().map(|(name, value)| (name.to_string(), value));
         let values = given().map(|(name, value)| (name, value.to_json())).collect();
         let deployment = RunDeployment {
@@ -157,6 +159,18 @@ impl ChildStarter for Pipelines {
         submission.context.other_initiators = initiators;
         Ok(self.runs.submit(submission.into())?.run)
     }
+}
+
+/// The values are parsed, and one of them may have many names.
+fn check_child_parameters(parameters: &[(Arc<str>, Value)]) -> Result<(), Error> {
+    let bytes: usize = parameters.iter().map(|(_, value)| value.raw_json().len()).sum();
+    if bytes <= CHILD_PARAMETERS_BYTES_MAX {
+        return Ok(());
+    }
+    let limit = CHILD_PARAMETERS_BYTES_MAX >> 20;
+    let message =
+        format!("the values in `with` exceed the limit of {limit} MiB; pass large data as files");
+    Err(Error::new(Code::BadPipeline, message))
 }
 
 fn describe(run: &RunId, context: &RunContext) -> v1::StartPipelineResponse {

@@ -7,6 +7,7 @@ pub mod configuration;
 pub mod deep_conditions;
 pub mod dialects;
 pub mod environment;
+pub mod evaluation_limits;
 pub mod generated_sections;
 pub mod maps;
 pub mod mutexes;

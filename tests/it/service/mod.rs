@@ -33,6 +33,7 @@ pub struct Target<'a> {
 /// Runs a test twice, each time in a new project with this `pipeline.yaml`.
 pub fn on_each_backend(pipeline: &str, test: impl Fn(&Target<'_>)) {
     println!("in a directory:");
+    dagmar_evaluator::use_program(env!("CARGO_BIN_EXE_test-dagmar").as_ref());
     let project = TestProject::with(pipeline);
     let service =
         StandaloneBackend::new(Project::at(project.path("")), Notices::default()).service();

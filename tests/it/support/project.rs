@@ -215,6 +215,10 @@ impl RunningCommand {
         RunningCommand { child, out: out.map(spawn_reader), err: err.map(spawn_reader) }
     }
 
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     pub fn signal(&self, kind: Signal) {
         signal(self.child.id(), kind);
     }

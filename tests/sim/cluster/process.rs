@@ -4,13 +4,13 @@
 use dagmar_common::ids::{ReplicaId, RunNo, WorkerNo};
 use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{BootTime, Now, Span};
-use dagmar_compiler::ConditionEvaluator;
 use dagmar_coordinator::background::condition_evaluator;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::Effect;
 use dagmar_coordinator_core::leader::Leader;
 use dagmar_coordinator_core::stored::{self, FrozenState};
+use dagmar_evaluator::Evaluator;
 use dagmar_member::{AppliedEntry, HaltReason, Member, MemberConfig, MemberOutput, RuleLevels};
 use dagmar_replica::{
     Membership, MembershipChange, MembershipChangeError, OutgoingMessage, PersistRequest,
@@ -306,10 +306,10 @@ impl ReplicaProcess {
                 // No simulated step writes large values or directories.
                 let response = condition_evaluator::evaluate(
                     &question,
-                    &mut ConditionEvaluator::default(),
+                    &Evaluator::unlimited_for_tests(),
                     &dagmar_storage::NoBlobs,
                 );
-                if let Some(response) = response {
+                if let Some(response) = response.expect("nothing is transient without a process") {
                     self.member.propose(response, None);
                 }
             }

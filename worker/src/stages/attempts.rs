@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, DirBuilder};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
@@ -11,10 +11,9 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use dagmar_common::data::{self, DataRef};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Function, Task, TaskCommand};
-use dagmar_common::ids::Fence;
+use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large_value;
 use dagmar_common::lease::StartTrial;
-use dagmar_common::limits::ENVIRONMENT_VALUE_BYTES_MAX;
 use dagmar_common::python_objects::has_views;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::step_path::format_step_reference;
@@ -33,7 +32,8 @@ use super::resident_files::ResidentFiles;
 use super::returned_paths::ReturnedPaths;
 use super::shared_inputs::InputGuard;
 use super::workspaces::Workspaces;
-use crate::task::parameters::{self, Parameters};
+use crate::task::parameters::{self, Parameters, WriteError};
+use crate::task::value_reader::ValueReader;
 use crate::task::variables::{DATA_SOCKET, DATA_TOKEN, SCRATCH};
 use crate::{executor, run_as};
 
@@ -248,13 +248,14 @@ impl Attempts {
     pub fn adopt(&self, start: &StartTrial) -> Arc<Attempt> {
         let (workspaces, attempt) = (&self.0, self.0.attempts.register(start));
         let values = if gets_paths(&start.task) { given(start) } else { start.scope.flatten() };
-        let resolve = |(name, value): (Arc<str>, Value)| {
-            let value = large_value::resolve(&value, &mut |it| workspaces.read_large_value(it));
-            Some((name, value.ok()?))
-        };
-        let values: Parameters = values.into_iter().filter_map(resolve).collect();
-        let references = values.values().flat_map(data::references_in);
-        references.filter_map(|it| workspaces.inputs.adopt(&it)).for_each(|it| attempt.hold(it));
+        let reader = workspaces.value_reader(start);
+        // The step has what it needs already, so a value that is lost by now does not matter.
+        for list in values.values().flat_map(|value| reader.data_lists(value)).flatten() {
+            let guards = list.references.iter().filter_map(|data| workspaces.inputs.adopt(data));
+            for guard in guards {
+                attempt.hold(guard);
+            }
+        }
         workspaces.substitute(&attempt, values);
         attempt
     }
@@ -284,12 +285,16 @@ impl Workspaces {
         if !may_need_inputs(start) {
             return Ok(());
         }
-        let (attempt, mut values) = (self.attempts.register(start), given(start));
-        for (name, value) in &mut values {
-            *value = self.resolve_large_values(value)?;
-            self.check_fits_variable(&start.task, name, value)?;
-            for reference in data::references_in(value) {
-                self.provide_input(&attempt, &reference)?;
+        let attempt = self.attempts.register(start);
+        let values = given(start);
+        let reader = self.value_reader(start);
+        for (name, value) in &values {
+            self.prefetch(&large_value::references_in(value))?;
+            self.check_fits_variable(start, name, value)?;
+            for list in reader.data_lists(value) {
+                for reference in &list?.references {
+                    self.provide_input(&attempt, reference)?;
+                }
             }
         }
         if start.task.environment.executor.is_some() {
@@ -303,36 +308,56 @@ impl Workspaces {
     }
 
     fn provide_objects(&self, attempt: &Attempt, values: &Parameters) -> Result<(), Error> {
-        let mut objects = values.clone();
-        objects.retain(|_, value| has_views(value));
+        let reader = self.value_reader(&attempt.start);
+        let mut objects = Parameters::new();
+        for (name, value) in values {
+            if reader.any_part(value, has_views)? {
+                objects.insert(name.clone(), value.clone());
+            }
+        }
         if objects.is_empty() {
             return Ok(());
         }
+
         let scratch = self.attempts.scratch_dir(attempt.start.fence);
-        let file = scratch.join(OBJECTS_FILE);
-        let write = || {
-            fs::create_dir_all(file.parent().unwrap_or(&scratch))?;
-            fs::write(&file, parameters::file_text(&objects))
-        };
-        let written = self.attempts.create_scratch(&scratch);
-        written
-            .and_then(|()| run_as::impersonate(write))
-            .map_err(|error| Error::storage("write to", &scratch, &error))
+        let to_error = |error| Error::storage("write to", &scratch, &error);
+        let path = scratch.join(OBJECTS_FILE);
+        self.attempts.create_scratch(&scratch).map_err(to_error)?;
+        let file = run_as::impersonate(|| {
+            fs::create_dir_all(path.parent().unwrap_or(&scratch))?;
+            fs::File::create(&path)
+        });
+        let reader = self.value_reader(&attempt.start);
+        let written =
+            parameters::write_file(&objects, &reader, &Value::clone, file.map_err(to_error)?);
+        written.map_err(|error| match error {
+            WriteError::Value { error, .. } => error,
+            WriteError::Io(error) => to_error(error),
+        })
     }
 
     /// Refuses a script that would take a list of files for an empty variable.
-    fn check_fits_variable(&self, task: &Task, name: &str, value: &Value) -> Result<(), Error> {
-        let Function::Process(TaskCommand::Script { text, .. }) = &task.function else {
+    fn check_fits_variable(
+        &self,
+        start: &StartTrial,
+        name: &str,
+        value: &Value,
+    ) -> Result<(), Error> {
+        let Function::Process(TaskCommand::Script { text, .. }) = &start.task.function else {
             return Ok(());
         };
         let is_name = |c: char| c.is_alphanumeric() || c == '_';
         let mut after_dollars = text.split('$').skip(1).map(|it| it.trim_start_matches(['{', '#']));
         let is_expanded = after_dollars
             .any(|it| it.strip_prefix(name).is_some_and(|it| !it.starts_with(is_name)));
-        let files = if is_expanded { data::references_in(value).count() } else { 0 };
-        if files == 0
-            || self.inputs.with_paths(value).raw_json().len() <= ENVIRONMENT_VALUE_BYTES_MAX
-        {
+        if !is_expanded || self.short_with_paths(&self.value_reader(start), value)?.is_some() {
+            return Ok(());
+        }
+        let mut files = 0;
+        for list in self.value_reader(start).data_lists(value) {
+            files += list?.references.len();
+        }
+        if files == 0 {
             return Ok(());
         }
         let message = format!("the {files} paths in `${name}` are too long for a variable");
@@ -347,20 +372,28 @@ impl Workspaces {
         let objects = scratch.join(OBJECTS_SUBDIR);
         self.attempts.create_scratch(&scratch).map_err(to_error)?;
         run_as::impersonate(|| fs::create_dir_all(&objects)).map_err(to_error)?;
-        let mut provided = Vec::new();
-        for reference in values.values().flat_map(data::references_in) {
-            let path = self.inputs.path_of(&reference);
-            let path = path.unwrap_or_else(|| objects.join(reference.hash().to_string()));
-            if let DataRef::Object { blob, .. } = reference {
-                let mut blob = self.open_blob(blob)?;
-                let copy = run_as::impersonate(|| fs::File::create(&path));
-                copy.and_then(|mut copy| io::copy(&mut blob, &mut copy)).map_err(to_error)?;
+        let file = run_as::impersonate(|| fs::File::create(scratch.join(PROVIDED_FILE)));
+        let mut provided = io::BufWriter::new(file.map_err(to_error)?);
+        let mut separator = "";
+        write!(provided, "[").map_err(to_error)?;
+
+        let reader = self.value_reader(&attempt.start);
+        for list in values.values().flat_map(|value| reader.data_lists(value)) {
+            for reference in &list?.references {
+                let path = self.inputs.path_of(reference);
+                let path = path.unwrap_or_else(|| objects.join(reference.hash().to_string()));
+                if let DataRef::Object { blob, .. } = reference {
+                    let mut blob = self.open_blob(*blob)?;
+                    let copy = run_as::impersonate(|| fs::File::create(&path));
+                    copy.and_then(|mut copy| io::copy(&mut blob, &mut copy)).map_err(to_error)?;
+                }
+                let reference = reference.to_value().to_json();
+                let entry = json!({ "reference": reference, "path": path.as_os_str().as_bytes() });
+                write!(provided, "{separator}{entry}").map_err(to_error)?;
+                separator = ",";
             }
-            let reference = reference.to_value().to_json();
-            provided.push(json!({ "reference": reference, "path": path.as_os_str().as_bytes() }));
         }
-        let write = || fs::write(scratch.join(PROVIDED_FILE), json!(provided).to_string());
-        run_as::impersonate(write).map_err(to_error)
+        write!(provided, "]").and_then(|()| provided.flush()).map_err(to_error)
     }
 
     /// Returns the path of a file or directory, which stays there until the attempt ends. Returns
@@ -376,16 +409,35 @@ impl Workspaces {
         Ok(Some(path))
     }
 
-    pub(super) fn resolve_large_values(&self, value: &Value) -> Result<Value, Error> {
-        self.prefetch(&large_value::references_in(value))?;
-        large_value::resolve(value, &mut |text| self.read_large_value(text))
+    /// Reads large values from the local store, into which the caller must have fetched them.
+    pub(super) fn value_reader(&self, start: &StartTrial) -> ValueReader<'_> {
+        ValueReader::new(start, |digest| self.read_large_value(digest))
     }
 
-    fn substitute(&self, attempt: &Attempt, values: Parameters) {
-        if gets_paths(&attempt.start.task) {
-            let with_paths = |(name, value)| (name, self.inputs.with_paths(&value));
-            attempt.substituted.get_or_init(|| values.into_iter().map(with_paths).collect());
+    /// A value with paths, if it is short enough for a variable.
+    fn short_with_paths(
+        &self,
+        reader: &ValueReader<'_>,
+        value: &Value,
+    ) -> Result<Option<Value>, Error> {
+        reader.read_short(&self.inputs.with_paths(value), &|text| self.inputs.with_paths(text))
+    }
+
+    /// Records the texts of the step's variables, by which its exports are known to be unchanged. A
+    /// reference to each is enough for that.
+    fn substitute(&self, attempt: &Attempt, mut values: Parameters) {
+        if !gets_paths(&attempt.start.task) {
+            return;
         }
+        let reader = self.value_reader(&attempt.start);
+        for value in values.values_mut() {
+            // Any other value has no variable.
+            if let Ok(Some(short)) = self.short_with_paths(&reader, value) {
+                let text = short.raw_json();
+                *value = large_value::reference(Digest::of(text.as_bytes()), text.len());
+            }
+        }
+        attempt.substituted.get_or_init(|| values);
     }
 }
 
@@ -417,7 +469,7 @@ fn may_hold_data(start: &StartTrial, value: &Value) -> bool {
     value.raw_json().starts_with(['{', '['])
         && (data::references_in(value).any(|it| it.name().is_some() || has_plugin)
             || gets_paths(&start.task) && has_views(value)
-            || !large_value::references_in(value).is_empty())
+            || large_value::has_references(value))
 }
 
 /// The parameters of a trial that may refer to files and directories.

@@ -18,9 +18,10 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use dagmar_common::artifact::{PathPattern, is_literal};
-use dagmar_common::data::{self, DataRef};
+use dagmar_common::data::DataRef;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::large_value;
 use dagmar_storage::BlobSource;
 use dagmar_storage::files::{self, AtomicFile, Durability};
 use dagmar_storage::tree::{self, ContentReader};
@@ -201,30 +202,38 @@ struct Session<'a> {
 impl Session<'_> {
     /// Sends each reference in a parameter: with a path, or with the open blob of an object.
     fn send_parameter(&self, name: &str) -> Result<(), Failure> {
-        let Session { workspaces, attempt, stream } = self;
+        let Session { workspaces, attempt, .. } = self;
         let Some(value) = attempt.start.scope.get(name) else { return Ok(()) };
         if attempt.start.task.is_traced() {
             lock(&attempt.requests).parameters.insert(name.to_owned());
         }
-        let value = self.retry(|| workspaces.resolve_large_values(value))?;
-        let objects = data::references_in(&value).filter(|it| it.name().is_none());
-        let objects: Vec<Digest> = objects.map(|it| it.hash()).collect();
-        self.retry(|| workspaces.prefetch(&objects))?;
-        for reference in data::references_in(&value) {
-            let path = self.retry(|| workspaces.provide_input(attempt, &reference))?;
-            let blob = match reference {
-                DataRef::Object { blob, .. } => Some(self.retry(|| workspaces.open_blob(blob))?),
-                DataRef::File { .. } | DataRef::Dir { .. } => None,
-            };
-            let path = path.as_ref().map(|path| path.as_os_str().as_bytes());
-            let message = json!({ "reference": reference.to_value().to_json(), "path": path });
-            reply(stream, &message, blob.as_ref()).map_err(Failure::Connection)?;
+        self.retry(|| workspaces.prefetch(&large_value::references_in(value)))?;
+        for list in workspaces.value_reader(&attempt.start).data_lists(value) {
+            self.send_references(&list.map_err(Failure::Data)?.references)?;
         }
         // A process loads these before the other arguments of its first step.
         if let Some(resident) = attempt.resident()
             && process_arguments(&attempt.start.task, &attempt.start.scope).contains_key(name)
         {
             resident.hold(attempt.inputs());
+        }
+        Ok(())
+    }
+
+    fn send_references(&self, references: &[DataRef]) -> Result<(), Failure> {
+        let Session { workspaces, attempt, stream } = self;
+        let objects = references.iter().filter(|reference| reference.name().is_none());
+        let objects: Vec<Digest> = objects.map(DataRef::hash).collect();
+        self.retry(|| workspaces.prefetch(&objects))?;
+        for reference in references {
+            let path = self.retry(|| workspaces.provide_input(attempt, reference))?;
+            let blob = match reference {
+                DataRef::Object { blob, .. } => Some(self.retry(|| workspaces.open_blob(*blob))?),
+                DataRef::File { .. } | DataRef::Dir { .. } => None,
+            };
+            let path = path.as_ref().map(|path| path.as_os_str().as_bytes());
+            let message = json!({ "reference": reference.to_value().to_json(), "path": path });
+            reply(stream, &message, blob.as_ref()).map_err(Failure::Connection)?;
         }
         Ok(())
     }

@@ -22,9 +22,7 @@ pub fn offload(writer: &mut OutputWriter<'_>, outputs: &mut [OutputValue]) -> Re
         }
         // A value grows when references replace its paths, and readers refuse a larger one.
         if bytes > VALUES_BYTES_MAX {
-            let (key, limit) = (&output.key, VALUES_BYTES_MAX >> 20);
-            return Err(Error::new(Code::BadProject, format!("`{key}` exceeds {limit} MiB"))
-                .with_help("returning a file or a directory instead"));
+            return Err(too_large(&output.key));
         }
         let digest = Digest::of(output.value.raw_json().as_bytes());
         let reference = reference(digest, bytes);
@@ -36,6 +34,11 @@ pub fn offload(writer: &mut OutputWriter<'_>, outputs: &mut [OutputValue]) -> Re
         output.value = reference;
     }
     Ok(())
+}
+
+pub fn too_large(name: &str) -> Error {
+    Error::new(Code::BadProject, format!("`{name}` exceeds {} MiB", VALUES_BYTES_MAX >> 20))
+        .with_help("returning a file or a directory instead")
 }
 
 #[cfg(test)]

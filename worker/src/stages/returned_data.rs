@@ -11,7 +11,9 @@ use dagmar_common::graph::{
     Function, ParameterKind, ParameterKinds, ReturnKind, Task, TaskCommand, ValueConversion,
 };
 use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::json_scan::{Replacer, listed_strings};
 use dagmar_common::lease::OutputValue;
+use dagmar_common::limits::VALUES_BYTES_MAX;
 use dagmar_common::markers::{Marker, has_markers, replace_markers};
 use dagmar_common::output::OutputKind;
 use dagmar_common::value::Value;
@@ -21,6 +23,7 @@ use serde_json::Value as Json;
 
 use super::attempts::OBJECTS_SUBDIR;
 use super::catalog_put::{OutputWriter, PutSource};
+use super::large_values;
 use super::matches::Match;
 use super::returned_paths::PathOrigin;
 use super::shared_inputs::InputGuard;
@@ -54,30 +57,22 @@ pub fn restore_references(
     if inputs.is_empty() || is_exact {
         return;
     }
-    let by_path = inputs.iter().filter_map(|it| Some((it.path.to_str()?, &it.reference))).collect();
+    let by_path: HashMap<&str, &DataRef> =
+        inputs.iter().filter_map(|input| Some((input.path.to_str()?, &input.reference))).collect();
     for OutputValue { key, value, .. } in outputs {
         let name = OutputKind::Parameter.name_in(key);
         if name.is_some_and(|name| declared_kind(task, kinds, name) == ParameterKind::Any)
             && value.raw_json().starts_with(['"', '['])
         {
-            let mut json = value.to_json();
-            if replace_paths(&mut json, &by_path) {
-                *value = Value::from_json(&json);
+            let mut replacer = Replacer::new(value);
+            for (range, path) in listed_strings(value.raw_json()) {
+                if let Some(reference) = by_path.get(path.as_str()) {
+                    replacer.replace(range, &reference.to_value());
+                }
             }
+            *value = replacer.finish();
         }
     }
-}
-
-/// Replaces a path, or the paths in a list. Returns whether there were any.
-fn replace_paths(json: &mut Json, inputs: &HashMap<&str, &DataRef>) -> bool {
-    if let Json::Array(items) = json {
-        return items.iter_mut().map(|it| replace_paths(it, inputs)).filter(|it| *it).count() > 0;
-    }
-    let Some(reference) = json.as_str().and_then(|path| inputs.get(path).copied()) else {
-        return false;
-    };
-    *json = reference.to_value().to_json();
-    true
 }
 
 /// The type of an output in `returns`, or else that of the parameter with its name.
@@ -111,18 +106,33 @@ impl Returner<'_> {
         for OutputValue { key, value, .. } in outputs {
             let Some(name) = OutputKind::Parameter.name_in(key) else { continue };
             if has_markers(value) {
-                *value =
-                    replace_markers(value, |it, json| self.store_marker(writer, name, it, json))?;
+                *value = self.store_markers(writer, name, value)?;
                 continue;
             }
             let kind = declared_kind(self.task, self.kinds, name);
             if kind.is_data() && value.raw_json().starts_with(['"', '[']) {
-                let mut json = value.to_json();
-                self.store_paths(writer, name, kind, &mut json)?;
-                *value = Value::from_json(&json);
+                *value = self.store_paths(writer, name, kind, value)?;
             }
         }
         Ok(())
+    }
+
+    fn store_markers(
+        &self,
+        writer: &mut OutputWriter<'_>,
+        name: &str,
+        value: &Value,
+    ) -> Result<Value, Error> {
+        // A reference is many times longer than a short marker.
+        let mut bytes = 0;
+        replace_markers(value, |marker, json| {
+            let reference = self.store_marker(writer, name, marker, json)?;
+            bytes += reference.to_value().raw_json().len();
+            if bytes > VALUES_BYTES_MAX {
+                return Err(large_values::too_large(name));
+            }
+            Ok(reference)
+        })
     }
 
     fn store_marker(
@@ -170,24 +180,26 @@ impl Returner<'_> {
         writer: &mut OutputWriter<'_>,
         name: &str,
         kind: ParameterKind,
-        json: &mut Json,
-    ) -> Result<(), Error> {
+        value: &Value,
+    ) -> Result<Value, Error> {
         // A reducer declares the types of its items, but may reduce them to any text.
         let is_reducer = matches!(
             &self.task.function,
             Function::Process(TaskCommand::Python(function)) if function.is_reducer
         );
         let exists = |path: &str| run_as::impersonate(|| self.step.directory.join(path).exists());
-        match json {
-            Json::String(path) if !is_reducer || exists(path) => {
-                *json = self.store_path(writer, name, kind, Path::new(path))?.to_value().to_json();
+        let mut replacer = Replacer::new(value);
+        for (range, path) in listed_strings(value.raw_json()) {
+            if !is_reducer || exists(&path) {
+                let reference = self.store_path(writer, name, kind, Path::new(&path))?;
+                replacer.replace(range, &reference.to_value());
             }
-            Json::Array(items) => {
-                items.iter_mut().try_for_each(|item| self.store_paths(writer, name, kind, item))?;
+            // A reference is many times longer than a short path.
+            if replacer.written_bytes() > VALUES_BYTES_MAX {
+                return Err(large_values::too_large(name));
             }
-            _ => {}
         }
-        Ok(())
+        Ok(replacer.finish())
     }
 
     fn store_path(

@@ -3,37 +3,40 @@
 //! The variables that trials of one scope share are built once and sent to the supervisor once,
 //! under an id. A spawn request then holds only the variables of its own trial.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
 use std::fs;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_common::error::Code;
-use dagmar_common::graph::{Function, Task, TaskCommand, ValueConversion};
-use dagmar_common::ids::{Digest, Fence, RunId, RunNo};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{BindError, Function, Task, TaskCommand, ValueConversion};
+use dagmar_common::ids::{Digest, Fence, RunNo};
 use dagmar_common::lease::{PrecedingResults, StartTrial};
 use dagmar_common::limits::{ENVIRONMENT_BYTES_MAX, INLINE_ARGUMENTS_BYTES_MAX};
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::step_path::{format_step_path, format_step_reference};
+use dagmar_common::template::TemplateError;
 use dagmar_common::value::Value;
 use dagmar_common::{large_value, trace_ids};
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{Request, RequestBatch};
 
-use super::parameters::Parameters;
+use super::parameters::{Parameters, WriteError};
 use super::python::STARTUP_DIR;
 use super::thread_counts::ThreadCounts;
+use super::value_reader::ValueReader;
 use super::variables::{ARGUMENTS, METRICS, ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
 use super::{exported_variables, outputs, parameters};
 use crate::remove_dir::remove_all;
 use crate::run_as;
-use crate::stages::{Attempts, gets_paths, has_placeholders};
+use crate::stages::{Attempts, error_text, gets_paths, has_placeholders};
 
 /// The number of shared environments above which unused ones are dropped, all at once. The next
 /// trial of such a scope builds its environment again.
@@ -95,7 +98,7 @@ struct SharedEnvironment {
     file: PathBuf,
     file_stamp: FileStamp,
     /// For a map, the parameters that all of its items see. Else those of the latest environment,
-    /// until the next one takes them.
+    /// until the next one takes them. Large values are still references.
     values: BTreeMap<Arc<str>, Value>,
     /// The bytes still available for parameter variables.
     budget: usize,
@@ -206,19 +209,29 @@ impl Environments {
         batch: &mut RequestBatch,
     ) -> io::Result<TrialEnvironment> {
         let task = &start.task;
-        if task.arguments.is_some() && !gets_variables(task) && !has_placeholders(task) {
-            let mut values = start.scope.flatten();
-            self.resolve_large_values(&start.name.run_id, &mut values)?;
-            let text = parameters::file_text(&values);
-            if text.len() <= INLINE_ARGUMENTS_BYTES_MAX {
-                let without_values = StartTrial { scope: Scope::default(), ..start.clone() };
-                let key = self.share(&without_values, extra_variables, batch)?;
-                let mut environment = self.for_trial(start, key, false)?;
-                environment.additions.push_entry(ARGUMENTS, text.as_bytes());
-                return Ok(environment);
-            }
+        if task.arguments.is_some()
+            && !gets_variables(task)
+            && !has_placeholders(task)
+            && let Some(text) = self.inline_arguments(start)?
+        {
+            let without_values = StartTrial { scope: Scope::default(), ..start.clone() };
+            let key = self.share(&without_values, extra_variables, batch)?;
+            let mut environment = self.for_trial(start, key, false)?;
+            environment.additions.push_entry(ARGUMENTS, &text);
+            return Ok(environment);
         }
         self.prepare(start, false, extra_variables, batch)
+    }
+
+    /// The text of the parameters file, if it is short enough for a variable.
+    fn inline_arguments(&self, start: &StartTrial) -> io::Result<Option<Vec<u8>>> {
+        let mut text = LimitedText(Vec::new());
+        let values = start.scope.flatten();
+        match parameters::write_file(&values, &self.reader(start), &Value::clone, &mut text) {
+            Ok(()) => Ok(Some(text.0)),
+            Err(WriteError::Io(_)) => Ok(None),
+            Err(WriteError::Value { name, error }) => Err(value_error(start, &name, &error)),
+        }
     }
 
     /// Defines the environment that a trial shares with others, unless the supervisor has it.
@@ -327,7 +340,6 @@ impl Environments {
             (None, Some((base_id, values, own_values))) => (Some(base_id), values, own_values),
             (None, None) => (None, BTreeMap::new(), start.scope.flatten()),
         };
-        self.resolve_large_values(&start.name.run_id, &mut own_values)?;
         self.insert_paths(start, &mut own_values);
         // A variable cannot be removed again, so a step that sees another value of a parameter does
         // not extend the environment with the first one.
@@ -337,28 +349,17 @@ impl Environments {
             (base_id.is_some(), base_id.unwrap_or(from_scratch));
         if is_extended {
             // Which variables are dropped must not depend on earlier steps, except for items.
-            let fit = add_parameter_variables(start, &own_values, &mut budget, &mut entries);
+            let fit =
+                self.add_parameter_variables(start, &own_values, &mut budget, &mut entries)?;
             is_extended = fit || !is_plain;
         }
         values.extend(own_values);
         let mut fit = true;
         if !is_extended {
             (entries, (base_id, budget)) = (PackedStrings::new(), from_scratch);
-            fit = add_parameter_variables(start, &values, &mut budget, &mut entries);
+            fit = self.add_parameter_variables(start, &values, &mut budget, &mut entries)?;
         }
-        // The parameters of a function still have their references.
-        let delivered = |name: &str| {
-            let value = values.get(name)?;
-            Some(self.attempts.as_ref().map_or_else(|| value.clone(), |it| it.with_paths(value)))
-        };
-        for (name, value) in &start.task.environment.env {
-            let value = parameters::substitute(value, &start.scope, &delivered)?;
-            if name == PYTHON_PATH {
-                entries.push_entry(name, &with_library(value.as_bytes(), &self.library));
-                continue;
-            }
-            entries.push_entry(name, value.as_bytes());
-        }
+        self.add_declared_variables(start, &values, &mut entries)?;
         for (name, value) in extra_variables {
             entries.push_entry(name, value);
         }
@@ -434,15 +435,13 @@ impl Environments {
             return Ok(key);
         }
         let references = self.by_key.remove(&key).map_or(0, |damaged| damaged.references);
-        let mut lists = parameters::lists(scope, &start.name.maps);
+        let lists = parameters::lists(scope, &start.name.maps);
         let mut values = scope.flatten();
         values.retain(|name, value| !lists.get(name).is_some_and(|list| list.ptr_eq(value)));
-        self.resolve_large_values(&start.name.run_id, &mut lists)?;
-        self.resolve_large_values(&start.name.run_id, &mut values)?;
         self.insert_paths(start, &mut values);
-        let (file, file_stamp) = self.write_parameters(start, ParameterFile::Lists, &lists)?;
         let (mut entries, mut budget) = (PackedStrings::new(), ENVIRONMENT_BYTES_MAX);
-        add_parameter_variables(start, &values, &mut budget, &mut entries);
+        self.add_parameter_variables(start, &values, &mut budget, &mut entries)?;
+        let (file, file_stamp) = self.write_parameters(start, ParameterFile::Lists, &lists)?;
         let id = self.define(BASE_ID, &entries, batch);
         let _keep_alive = (map_scope, None);
         let (map, preceding) = (None, None);
@@ -461,34 +460,90 @@ impl Environments {
         Ok(key)
     }
 
-    /// Replaces references with the large values that they refer to. Fails with `InvalidData` if
-    /// one is permanently lost.
-    fn resolve_large_values(
-        &self,
-        run: &RunId,
-        values: &mut BTreeMap<Arc<str>, Value>,
-    ) -> io::Result<()> {
-        for (name, value) in values {
-            let resolved = large_value::resolve(value, &mut |text| (self.read_large_value)(text));
-            *value = resolved.map_err(|error| match error.code {
-                Code::Damaged | Code::NotFound => {
-                    let help = format!("dagmar retry {run} --step NAME");
-                    let message = format!(
-                        "the value of parameter `{name}` is lost: {error}; try: {help}    where \
-                         NAME is the step that produced it"
-                    );
-                    io::Error::new(io::ErrorKind::InvalidData, message)
-                }
-                _ => io::Error::other(error.to_string()),
-            })?;
-        }
-        Ok(())
+    fn reader(&self, start: &StartTrial) -> ValueReader<'_> {
+        ValueReader::new(start, |digest| (self.read_large_value)(digest))
     }
 
+    /// A value as a step finds it in its parameters.
+    fn as_parameter(&self, start: &StartTrial, value: &Value) -> Value {
+        if gets_paths(&start.task) { self.with_paths(value) } else { value.clone() }
+    }
+
+    fn with_paths(&self, value: &Value) -> Value {
+        self.attempts.as_ref().map_or_else(|| value.clone(), |attempts| attempts.with_paths(value))
+    }
+
+    /// The texts of large values get their paths when they are read.
     fn insert_paths(&self, start: &StartTrial, values: &mut Parameters) {
-        if let Some(attempts) = self.attempts.as_ref().filter(|_| gets_paths(&start.task)) {
-            values.values_mut().for_each(|value| *value = attempts.with_paths(value));
+        for value in values.values_mut() {
+            *value = self.as_parameter(start, value);
         }
+    }
+
+    /// Returns false if the budget ran out.
+    fn add_parameter_variables(
+        &self,
+        start: &StartTrial,
+        values: &Parameters,
+        budget: &mut usize,
+        entries: &mut PackedStrings,
+    ) -> io::Result<bool> {
+        if !gets_variables(&start.task) {
+            return Ok(true);
+        }
+        let reader = self.reader(start);
+        let mut fit = true;
+        for (name, value) in values {
+            let short = reader.read_short(value, &|text| self.as_parameter(start, text));
+            if let Some(value) = short.map_err(|error| value_error(start, name, &error))? {
+                fit &= parameters::add_variables(name, &value, budget, entries);
+            }
+        }
+        Ok(fit)
+    }
+
+    /// Adds the `env` of a step. Fails with `InvalidData` if a placeholder has no usable value.
+    fn add_declared_variables(
+        &self,
+        start: &StartTrial,
+        values: &Parameters,
+        entries: &mut PackedStrings,
+    ) -> io::Result<()> {
+        let reader = self.reader(start);
+        let mut total_bytes = 0;
+        for (name, template) in &start.task.environment.env {
+            let failure = OnceCell::new();
+            let delivered = |name: &str| {
+                // The parameters of a function still have their references.
+                let value = self.with_paths(values.get(name)?);
+                let error = match reader.read_short(&value, &|text| self.with_paths(text)) {
+                    Ok(Some(value)) => return Some(value),
+                    Ok(None) => invalid_data(BindError::in_template(
+                        "env",
+                        template,
+                        TemplateError::TooLong,
+                    )),
+                    Err(error) => value_error(start, name, &error),
+                };
+                failure.get_or_init(|| error);
+                None
+            };
+            let value = parameters::substitute(template, &start.scope, &delivered);
+            let value = value.map_err(|error| failure.into_inner().unwrap_or(error))?;
+
+            total_bytes += value.len();
+            if total_bytes > ENVIRONMENT_BYTES_MAX {
+                let limit = ENVIRONMENT_BYTES_MAX >> 20;
+                let message = format!("the variables in `env` exceed the limit of {limit} MiB");
+                return Err(invalid_data(message));
+            }
+            if name == PYTHON_PATH {
+                entries.push_entry(name, &with_library(value.as_bytes(), &self.library));
+            } else {
+                entries.push_entry(name, value.as_bytes());
+            }
+        }
+        Ok(())
     }
 
     fn define(&mut self, base_id: u32, entries: &PackedStrings, batch: &mut RequestBatch) -> u32 {
@@ -512,12 +567,23 @@ impl Environments {
         let directory = self.directory(start.name.run);
         let path =
             directory.join(PARAMETERS_DIR).join(format!("{}.{}", start.fence, kind.extension()));
-        let text = parameters::file_text(values);
-        if write_once(&path, &text).is_err() {
+        let file = create_shared(&path).or_else(|_| {
             // The first file of its run: its directory does not exist yet.
             fs::create_dir_all(directory.join(OUTPUTS_DIR))?;
             fs::create_dir_all(directory.join(PARAMETERS_DIR))?;
-            write_once(&path, &text)?;
+            create_shared(&path)
+        })?;
+
+        let convert = |text: &Value| match kind {
+            ParameterFile::Parameters => self.as_parameter(start, text),
+            ParameterFile::Lists => text.clone(),
+        };
+        if let Err(error) = parameters::write_file(values, &self.reader(start), &convert, file) {
+            fs::remove_file(&path)?;
+            return Err(match error {
+                WriteError::Value { name, error } => value_error(start, &name, &error),
+                WriteError::Io(error) => error,
+            });
         }
         let file_stamp = FileStamp::of(&path)?;
         Ok((path, file_stamp))
@@ -620,14 +686,37 @@ pub fn gets_variables(task: &Task) -> bool {
     task.cache.is_none() && function.conversion != ValueConversion::None
 }
 
-/// Returns false if the budget ran out.
-fn add_parameter_variables(
-    start: &StartTrial,
-    values: &Parameters,
-    budget: &mut usize,
-    entries: &mut PackedStrings,
-) -> bool {
-    !gets_variables(&start.task) || parameters::add_variables(values, budget, entries)
+/// Why a large value cannot be read. `InvalidData` means that this is permanent.
+fn value_error(start: &StartTrial, name: &str, error: &Error) -> io::Error {
+    match error.code {
+        Code::Damaged | Code::NotFound => invalid_data(format!(
+            "the value of parameter `{name}` is lost: {error}; try: dagmar retry {} --step NAME    \
+             where NAME is the step that produced it",
+            start.name.run_id
+        )),
+        Code::BadProject => invalid_data(error_text(&format!("parameter `{name}`"), error)),
+        _ => io::Error::other(error.to_string()),
+    }
+}
+
+fn invalid_data(reason: impl ToString) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
+}
+
+/// The arguments of a call. Writing fails if they are too long to be sent with it.
+struct LimitedText(Vec<u8>);
+
+impl io::Write for LimitedText {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.0.len() + bytes.len() > INLINE_ARGUMENTS_BYTES_MAX {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// A file with values that steps read.
@@ -727,17 +816,16 @@ impl FileStamp {
     }
 }
 
-/// Writes a file that steps share, and that none of them may change.
-fn write_once(path: &Path, text: &str) -> io::Result<()> {
+/// Creates a file that steps share, and that none of them may change.
+fn create_shared(path: &Path) -> io::Result<fs::File> {
     let create = || fs::OpenOptions::new().write(true).create_new(true).mode(0o444).open(path);
-    let mut file = match create() {
+    match create() {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             fs::remove_file(path)?;
             create()
         }
         created => created,
-    }?;
-    file.write_all(text.as_bytes())
+    }
 }
 
 #[cfg(test)]

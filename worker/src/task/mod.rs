@@ -13,5 +13,6 @@ pub mod secret_grants;
 pub mod secrets;
 mod shell_words;
 pub mod thread_counts;
+pub mod value_reader;
 pub mod variables;
 pub mod warm_start;

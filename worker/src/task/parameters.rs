@@ -2,10 +2,11 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Write};
 use std::sync::Arc;
 
 use dagmar_common::data;
+use dagmar_common::error::Error;
 use dagmar_common::graph::BindError;
 use dagmar_common::lease::{MapNames, StartTrial};
 use dagmar_common::limits::ENVIRONMENT_VALUE_BYTES_MAX;
@@ -18,6 +19,7 @@ use dagmar_common::value::Value;
 use dagmar_supervisor::packed::{PackedStrings, is_valid_name};
 
 use super::exported_variables;
+use super::value_reader::{Convert, ValueReader};
 
 /// Parameters by name.
 pub type Parameters = BTreeMap<Arc<str>, Value>;
@@ -35,6 +37,47 @@ pub fn file_text(values: &Parameters) -> String {
     }
     text.push_str("}\n");
     text
+}
+
+#[derive(Debug)]
+pub enum WriteError {
+    /// The parameter with this name cannot be read.
+    Value {
+        name: Arc<str>,
+        error: Error,
+    },
+    Io(io::Error),
+}
+
+impl From<io::Error> for WriteError {
+    fn from(error: io::Error) -> Self {
+        WriteError::Io(error)
+    }
+}
+
+/// Writes [`file_text`] with the texts of large values in place of their references.
+pub fn write_file(
+    values: &Parameters,
+    reader: &ValueReader<'_>,
+    convert: Convert<'_>,
+    out: impl Write,
+) -> Result<(), WriteError> {
+    let mut out = io::BufWriter::new(out);
+    let mut separator = "";
+    out.write_all(b"{")?;
+    for (name, value) in values {
+        write!(out, "{separator}{}: ", Value::text(name).raw_json())?;
+        let mut written = Ok(());
+        let read = reader.for_each_part(value, convert, &mut |text| {
+            written = out.write_all(text.as_bytes());
+            written.is_ok()
+        });
+        read.map_err(|error| WriteError::Value { name: name.clone(), error })?;
+        written?;
+        separator = ", ";
+    }
+    out.write_all(b"}\n")?;
+    Ok(out.flush()?)
 }
 
 /// A value of `env` with the placeholders that the coordinator has left, such as the paths of
@@ -139,31 +182,32 @@ fn items_object(scope: &Scope, maps: &[MapNames], convert: fn(&Value) -> Value) 
     (!items.is_empty()).then(|| format!("{{{}}}", items.join(", ")))
 }
 
-/// Adds the prefixed and plain variables of parameters, sorted by name, and deducts their size from
-/// `budget`. An oversized parameter gets no variable at all, only its entry in the file, so that
-/// its forms never disagree. Returns false if the budget ran out.
-pub fn add_variables(values: &Parameters, budget: &mut usize, entries: &mut PackedStrings) -> bool {
-    let mut fit = true;
-    for (name, value) in values {
-        let bare = is_plain_name(name).then(|| value.unquoted());
-        let size = variables_size(name, value.raw_json(), bare.as_deref());
-        if value.raw_json().len() > ENVIRONMENT_VALUE_BYTES_MAX || !is_valid_name(name) {
-            continue;
-        }
-        if size > *budget {
-            fit = false;
-            continue;
-        }
-        *budget -= size;
-        for prefix in PREFIXES {
-            entries.push_entry(&format!("{prefix}{name}"), value.raw_json().as_bytes());
-        }
-        if let Some(bare) = bare {
-            // A text with a NUL is refused here, since no variable can hold it; the file has it.
-            entries.push_entry(name, bare.as_bytes());
-        }
+/// Adds the prefixed and plain variables of a parameter, and deducts their size from `budget`. An
+/// oversized parameter gets no variable at all, only its entry in the file, so that its forms never
+/// disagree. Returns false if the budget ran out.
+pub fn add_variables(
+    name: &str,
+    value: &Value,
+    budget: &mut usize,
+    entries: &mut PackedStrings,
+) -> bool {
+    if value.raw_json().len() > ENVIRONMENT_VALUE_BYTES_MAX || !is_valid_name(name) {
+        return true;
     }
-    fit
+    let bare = is_plain_name(name).then(|| value.unquoted());
+    let size = variables_size(name, value.raw_json(), bare.as_deref());
+    if size > *budget {
+        return false;
+    }
+    *budget -= size;
+    for prefix in PREFIXES {
+        entries.push_entry(&format!("{prefix}{name}"), value.raw_json().as_bytes());
+    }
+    if let Some(bare) = bare {
+        // A text with a NUL is refused here, since no variable can hold it; the file has it.
+        entries.push_entry(name, bare.as_bytes());
+    }
+    true
 }
 
 fn variables_size(name: &str, json: &str, bare: Option<&str>) -> usize {
@@ -197,7 +241,10 @@ mod tests {
 
     fn variables(entries: &[(&str, Value)]) -> PackedStrings {
         let mut packed = PackedStrings::new();
-        add_variables(&values(entries), &mut ENVIRONMENT_BYTES_MAX.clone(), &mut packed);
+        let mut budget = ENVIRONMENT_BYTES_MAX;
+        for (name, value) in &values(entries) {
+            add_variables(name, value, &mut budget, &mut packed);
+        }
         packed
     }
 

@@ -14,8 +14,8 @@ pub(super) const DEPTH_MAX: u16 = 100;
 /// Three times what the worst-case input needs in a debug build. Only touched pages cost memory.
 const STACK_BYTES: usize = 64 << 20;
 
-/// A thread with a stack of this size evaluates conditions without allocating a second stack.
-pub const CONDITION_THREAD_STACK_BYTES: usize = 2 * STACK_BYTES;
+/// On a stack of this size, conditions are evaluated without allocating a second stack.
+pub const CONDITION_STACK_BYTES: usize = STACK_BYTES + (8 << 20);
 
 /// Runs `work` with enough stack for any expression, regardless of the calling thread.
 pub(super) fn with_stack<T>(work: impl FnOnce() -> T) -> T {

@@ -3,11 +3,13 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use bincode::{Decode, Encode};
 use cel::objects::Key;
 use cel::{Context, Env, ExecutionError, Value};
 use dagmar_common::python_objects::with_views;
 use dagmar_common::record::NodeStatus;
 use dagmar_common::scope::Scope;
+use dagmar_common::value::Value as JsonValue;
 
 use super::{PARAMETERS, Parsed, STEPS, depth, operators, parse};
 
@@ -22,6 +24,31 @@ pub struct ConditionBindings<'a> {
     pub states: &'a [(String, NodeStatus)],
     /// The value of `failure()`.
     pub has_failure: bool,
+}
+
+/// The parameters that an expression reads.
+#[derive(Clone, Debug, Encode, Decode)]
+pub enum UsedParameters {
+    Named(Vec<String>),
+    All,
+}
+
+impl UsedParameters {
+    /// The part of a scope that gives the expression the same result, or the same error.
+    pub fn select(&self, scope: &Scope) -> Vec<(Arc<str>, JsonValue)> {
+        let UsedParameters::Named(names) = self else {
+            return scope.flatten().into_iter().collect();
+        };
+        let find = |name: &String| Some((name.as_str().into(), scope.get(name)?.clone()));
+        let mut selected: Vec<_> = names.iter().filter_map(find).collect();
+        if selected.len() < names.len() {
+            // The message about an unknown parameter lists the names of others.
+            let listed = scope.flatten().into_keys().take(LISTED_NAMES_MAX + 1);
+            let unused = listed.filter(|name| !names.iter().any(|used| *used == **name));
+            selected.extend(unused.map(|name| (name, JsonValue::from_raw_json("null"))));
+        }
+        selected
+    }
 }
 
 /// Evaluates expressions, and caches the parsed programs.
@@ -44,13 +71,30 @@ impl ConditionEvaluator {
         when: &str,
         bindings: &ConditionBindings<'_>,
     ) -> Result<bool, String> {
+        let functions = self.functions.clone();
+        let program = self.program(when)?;
+        depth::with_stack(|| evaluate(program, bindings, &functions))
+    }
+
+    /// An invalid expression reads no parameters.
+    pub fn used_parameters(&mut self, when: &str) -> UsedParameters {
+        match self.program(when).map(|program| &program.references) {
+            Ok(references) if references.uses_all_parameters => UsedParameters::All,
+            Ok(references) => {
+                UsedParameters::Named(references.parameters.iter().cloned().collect())
+            }
+            Err(_) => UsedParameters::Named(Vec::new()),
+        }
+    }
+
+    fn program(&mut self, when: &str) -> Result<&Parsed, String> {
         if !self.programs.contains_key(when) {
             if self.programs.len() == PROGRAM_CACHE_SIZE {
                 self.programs.clear();
             }
             self.programs.insert(when.to_owned(), parse(when)?);
         }
-        depth::with_stack(|| evaluate(&self.programs[when], bindings, &self.functions))
+        Ok(&self.programs[when])
     }
 }
 
@@ -61,7 +105,7 @@ fn evaluate(
 ) -> Result<bool, String> {
     let references = &parsed.references;
     let mut parameters: HashMap<Key, Value> = HashMap::new();
-    let mut add = |name: &str, value: &dagmar_common::value::Value| {
+    let mut add = |name: &str, value: &JsonValue| {
         let value = to_cel_value(&with_views(value).to_json());
         parameters.insert(Key::from(name.to_owned()), value);
     };
@@ -86,8 +130,13 @@ fn evaluate(
     let added = context.add_function("failure", move || has_failure);
     let added = added.and_then(|()| context.add_function("always", || true));
     let added = added.and_then(|()| operators::add_functions(&mut context));
-    added.map_err(|error| error.to_string())?;
-    match context.resolve(&parsed.expression) {
+    let meter = added.map_err(|error| error.to_string())?;
+
+    let result = context.resolve(&parsed.expression);
+    if let Some(limit) = meter.exceeded_limit() {
+        return Err(limit.to_string());
+    }
+    match result {
         Ok(Value::Bool(value)) => Ok(value),
         Ok(other) => Err(format!("expected true or false, found {}", other.type_of())),
         Err(ExecutionError::NoSuchKey(name)) if references.parameters.contains(&**name) => {
@@ -185,6 +234,7 @@ mod tests {
         check("params.city == 'Oslo' && params['a b'] == 1", Ok(true));
         check("steps['load data'].state == 'failed'", Ok(true));
         check("failure() && !always()", Ok(false));
+        check("params.city.matches('^O.+o$') && !matches(params.city, 'x')", Ok(true));
         check("params.rows.exists(row, row.k == 2)", Ok(true));
         check("has(params.nope) || params.n in [1, 4]", Ok(true));
     }
@@ -242,6 +292,48 @@ mod tests {
             assert_eq!(evaluate(&bomb), Err(expected), "{bomb}");
         }
         assert_eq!(evaluate("params.xs.all(x, type(x) in [int, double])"), Ok(true));
+    }
+
+    #[test]
+    fn no_operator_absorbs_a_limit() {
+        let text = JsonValue::text(&"x".repeat(1 << 20));
+        let parameters = scope(&[("text", text.raw_json())]);
+        let bindings =
+            ConditionBindings { parameters: &parameters, states: &[], has_failure: false };
+        let copies = format!("size([params.text]{}) > 0", ".map(x, [x, x])".repeat(8));
+        for (costly, limit) in [
+            ("size(params.text + 'x') > 0", "the limit of 1000000 operations"),
+            (&copies, "more than 64 MiB of values"),
+            ("'x'.matches('(x{1000}){1000}')", "the limit of 10 MiB"),
+        ] {
+            for form in ["@ || true", "@ && false", "[0, 1].exists(n, n == 1 || @)"] {
+                let when = form.replace('@', costly);
+                let error = ConditionEvaluator::default().evaluate(&when, &bindings).unwrap_err();
+                assert!(error.contains(limit), "{when}: {error}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_used_parameters_give_the_same_result_as_all() {
+        let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k"];
+        let all = scope(&names.map(|name| (name, "1")));
+        let mut conditions = ConditionEvaluator::default();
+        for (when, count) in [
+            ("params.k == params['\\x61']", 2),
+            ("params.b == params.nope", 9),
+            ("size(params) == 11", 11),
+        ] {
+            let selected = conditions.used_parameters(when).select(&all);
+            assert_eq!(selected.len(), count, "{when}");
+            let selected: Vec<_> =
+                selected.iter().map(|(name, value)| (&**name, value.raw_json())).collect();
+            let [found, expected] = [&scope(&selected), &all].map(|parameters| {
+                let bindings = ConditionBindings { parameters, states: &[], has_failure: false };
+                conditions.evaluate(when, &bindings)
+            });
+            assert_eq!(found, expected, "{when}");
+        }
     }
 
     #[test]

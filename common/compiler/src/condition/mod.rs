@@ -12,8 +12,8 @@ use cel::common::ast::{EntryExpr, Expr, IdedExpr, LiteralValue};
 use cel::parser::{ParseErrors, Parser};
 use dagmar_common::error::sanitize;
 use dagmar_common::limits::CONDITION_BYTES_MAX;
-pub use depth::CONDITION_THREAD_STACK_BYTES;
-pub use evaluate::{ConditionBindings, ConditionEvaluator};
+pub use depth::CONDITION_STACK_BYTES;
+pub use evaluate::{ConditionBindings, ConditionEvaluator, UsedParameters};
 
 /// The root variables of an expression.
 const PARAMETERS: &str = "params";

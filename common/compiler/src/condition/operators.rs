@@ -1,15 +1,17 @@
 //! Replacements for CEL's operators and loops. They allow arithmetic on mixed integers and floats,
 //! which CEL rejects: a parameter that is `2` today can be `2.5` tomorrow. They also meter each
-//! evaluation to bound its time and memory.
+//! evaluation, so that the usual ways to make one expensive fail early, and alike on every host.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use cel::common::ast::operators::{ADD, DIVIDE, MULTIPLY, SUBSTRACT};
 use cel::common::ast::{CallExpr, EntryExpr, Expr, IdedExpr};
 use cel::common::types::{CelBytes, CelList, CelMap, CelOptional, CelString};
 use cel::common::value::{CowVal, Val};
 use cel::{Context, DeclarationError, ExecutionError, FunctionContext, Value};
+use regex::RegexBuilder;
 
 type Function = fn(Value, Value) -> Result<Value, ExecutionError>;
 /// A function on CEL's internal values. A [`Value`] would be a copy, and cannot represent types.
@@ -31,7 +33,7 @@ const OPERATORS: [(&str, &str, Function); 4] = [
 const EACH: &str = "@each";
 /// The budget of one evaluation: items visited by loops, plus the lengths of concatenated lists and
 /// strings.
-const STEPS_MAX: u64 = 1_000_000;
+const STEPS_MAX: usize = 1_000_000;
 /// The function that wraps each value copied into a list or a map. Without it, each `.map(x, [x,
 /// x])` would double the memory of an evaluation at the cost of one step.
 const COPY: &str = "@copy";
@@ -39,45 +41,113 @@ const COPY: &str = "@copy";
 const COPIED_BYTES_MAX: usize = 64 << 20;
 /// The approximate memory overhead of a value.
 const VALUE_BYTES: usize = 32;
+/// The function that replaces `matches`.
+const MATCHES: &str = "@matches";
+/// One compiled regular expression.
+const REGEX_BYTES_MAX: usize = 10 << 20;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Limit {
+    Operations,
+    Copies,
+    Regex,
+}
+
+impl fmt::Display for Limit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Limit::Operations => {
+                write!(f, "the expression exceeds the limit of {STEPS_MAX} operations")
+            }
+            Limit::Copies => {
+                let limit = COPIED_BYTES_MAX >> 20;
+                write!(f, "the expression would copy more than {limit} MiB of values")
+            }
+            Limit::Regex => {
+                let limit = REGEX_BYTES_MAX >> 20;
+                write!(f, "a compiled regular expression exceeds the limit of {limit} MiB")
+            }
+        }
+    }
+}
+
+/// What one evaluation has used. `||`, `&&` and macros absorb errors, so the result of an
+/// expression does not show whether it has reached a limit.
+#[derive(Default)]
+pub(super) struct Meter {
+    operations: AtomicUsize,
+    copied_bytes: AtomicUsize,
+    exceeded: OnceLock<Limit>,
+}
+
+impl Meter {
+    pub(super) fn exceeded_limit(&self) -> Option<Limit> {
+        self.exceeded.get().copied()
+    }
+
+    fn count_operations(&self, count: usize) -> Result<(), ExecutionError> {
+        if self.operations.fetch_add(count, Ordering::Relaxed) + count > STEPS_MAX {
+            return Err(self.exceed(Limit::Operations));
+        }
+        Ok(())
+    }
+
+    fn count_copy(&self, bytes: usize) -> Result<(), ExecutionError> {
+        if self.copied_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > COPIED_BYTES_MAX {
+            return Err(self.exceed(Limit::Copies));
+        }
+        Ok(())
+    }
+
+    fn exceed(&self, limit: Limit) -> ExecutionError {
+        ExecutionError::function_error(EACH, self.exceeded.get_or_init(|| limit))
+    }
+}
 
 /// Registers, for one evaluation, the functions that [`rewrite`] inserts.
-pub(super) fn add_functions(context: &mut Context<'_, '_>) -> Result<(), DeclarationError> {
-    let used = Arc::new(AtomicU64::new(0));
-    let charge = move |items: usize| {
-        let before = used.fetch_add(items as u64, Ordering::Relaxed);
-        let is_over = before.saturating_add(items as u64) > STEPS_MAX;
-        let reason = || format!("the expression exceeds the limit of {STEPS_MAX} operations");
-        if is_over { Err(ExecutionError::function_error(EACH, reason())) } else { Ok(()) }
-    };
-    OPERATORS.into_iter().try_for_each(|(_, name, function)| {
-        let charge = charge.clone();
+pub(super) fn add_functions(context: &mut Context<'_, '_>) -> Result<Arc<Meter>, DeclarationError> {
+    let meter = Arc::new(Meter::default());
+    for (_, name, function) in OPERATORS {
+        let meter = meter.clone();
         context.add_function(name, move |left: Value, right: Value| match (left, right) {
             (Value::Int(left), Value::Float(right)) => function((left as f64).into(), right.into()),
             (Value::Float(left), Value::Int(right)) => function(left.into(), (right as f64).into()),
             (left, right) => {
-                charge(length(&left) + length(&right))?;
+                meter.count_operations(length(&left) + length(&right))?;
                 function(left, right)
             }
-        })
+        })?;
+    }
+
+    let loop_meter = meter.clone();
+    context.add_function(EACH, move |items: Value| {
+        loop_meter.count_operations(length(&items)).map(|()| items)
     })?;
-    context.add_function(EACH, move |items: Value| charge(length(&items)).map(|()| items))?;
-    context.add_function(COPY, count_copies())
+    context.add_function(COPY, count_copies(meter.clone()))?;
+    let regex_meter = meter.clone();
+    context.add_function(MATCHES, move |text: Value, pattern: Value| {
+        matches(&text, &pattern, &regex_meter)
+    })?;
+    Ok(meter)
 }
 
-fn count_copies() -> RawFunction {
-    let copied = AtomicUsize::new(0);
+fn count_copies(meter: Arc<Meter>) -> RawFunction {
     Box::new(move |call| {
         let value = call.args.pop().ok_or(ExecutionError::invalid_argument_count(1, 0))?;
-        let bytes = size(value.as_ref());
-        if copied.fetch_add(bytes, Ordering::Relaxed) + bytes > COPIED_BYTES_MAX {
-            let reason = format!(
-                "the expression would copy more than {} MiB of values",
-                COPIED_BYTES_MAX >> 20
-            );
-            return Err(ExecutionError::function_error(COPY, reason));
-        }
+        meter.count_copy(size(value.as_ref()))?;
         Ok(value)
     })
+}
+
+fn matches(text: &Value, pattern: &Value, meter: &Meter) -> Result<Value, ExecutionError> {
+    let (Value::String(text), Value::String(pattern)) = (text, pattern) else {
+        return Err(ExecutionError::function_error(MATCHES, "`matches` needs two strings"));
+    };
+    match RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).build() {
+        Ok(regex) => Ok(Value::Bool(regex.is_match(text))),
+        Err(regex::Error::CompiledTooBig(_)) => Err(meter.exceed(Limit::Regex)),
+        Err(error) => Err(ExecutionError::function_error(MATCHES, error)),
+    }
 }
 
 fn size(value: &dyn Val) -> usize {
@@ -123,6 +193,13 @@ fn replace(expression: &mut IdedExpr) {
                 OPERATORS.iter().find(is_operator).filter(|_| !appends_to_accumulator(call))
             {
                 call.func_name = (*name).to_owned();
+            }
+            let operand_count = call.args.len() + usize::from(call.target.is_some());
+            if call.func_name.trim_start_matches('.') == "matches" && operand_count == 2 {
+                call.func_name = MATCHES.to_owned();
+                if let Some(target) = call.target.take() {
+                    call.args.insert(0, *target);
+                }
             }
             call.target.iter_mut().for_each(|target| replace(target));
             call.args.iter_mut().for_each(replace);

@@ -1,7 +1,8 @@
 //! The `catalog` key of a task: the artifacts that it gets and puts.
 
-use dagmar_common::artifact::PathPattern;
+use dagmar_common::artifact::{self, PathPattern};
 use dagmar_common::graph::Catalog;
+use dagmar_common::limits::WILDCARD_PATTERNS_MAX;
 use dagmar_common::template::Template;
 
 use super::field_reader::{Field, Fields};
@@ -54,7 +55,15 @@ fn read_patterns(field: Field<'_>, base_dir: Option<&str>, report: &mut Report<'
     }
     let Some(list) = field.list(report) else { return Vec::new() };
     let items = list.iter().map(|value| Field { key: field.key, value });
-    items.filter_map(|item| read_pattern(item, base_dir, report)).collect()
+    let patterns: Vec<_> = items.filter_map(|item| read_pattern(item, base_dir, report)).collect();
+    if !artifact::can_compile_all(&patterns) {
+        let key = field.key.value;
+        let message =
+            format!("`{key}` has more than {WILDCARD_PATTERNS_MAX} patterns with wildcards");
+        let help = "name the directory that contains the files";
+        report.error(DiagnosticCode::TooLarge, field.span(), message).help(help);
+    }
+    patterns
 }
 
 pub(super) fn read_pattern(

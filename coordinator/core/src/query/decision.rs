@@ -59,6 +59,13 @@ pub enum DecisionKind {
 }
 
 impl State {
+    /// Whether a decision with this ticket is still needed.
+    pub fn awaits_decision(&self, run: RunNo, node: u32, ticket: u64) -> bool {
+        let Some(slot) = self.runs.slot(run) else { return false };
+        let row = self.runs.get(slot);
+        row.deciding.contains(&node) && row.nodes.get(node).at == ticket
+    }
+
     /// The decision request of the node at this row; None if it is no longer pending.
     pub fn decision_request(&self, run: RunNo, node: u32) -> Option<DecisionRequest> {
         let row = self.runs.get(self.runs.slot(run)?);

@@ -1,7 +1,7 @@
 //! A short description of why a step ended.
 
 use dagmar_common::error::sanitize;
-use dagmar_common::graph::{CompositeMode, NodeKind, StepArgument};
+use dagmar_common::graph::{BindError, CompositeMode, NodeKind, StepArgument};
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::large_value;
 use dagmar_common::limits::LARGE_VALUE_BYTES;
@@ -49,6 +49,7 @@ impl RunRow {
             EndReason::NotReached => "not reached".into(),
             EndReason::CrashLimit => "crash limit".into(),
             EndReason::NoParameter => self.describe_missing_parameter(rows.kind(no)),
+            EndReason::ArgumentsTooLarge => BindError::TooLarge.to_string(),
             EndReason::NotAList => match self.parameter_of(rows.kind(no)) {
                 Some(name) => format!("parameter `{name}` is not a list"),
                 None => String::new(),

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::{Branch, Composite, CompositeMode, NodeKind, StepArgument};
+use dagmar_common::graph::{BindError, Branch, Composite, CompositeMode, NodeKind, StepArgument};
 use dagmar_common::ids::{CompositeNo, Digest, SectionNo};
 use dagmar_common::lease::OutputSource;
 use dagmar_common::map_items::ItemsRequest;
@@ -387,7 +387,10 @@ fn resolve_arguments(
     with: &[StepArgument],
 ) -> Result<ValueView, EndReason> {
     let inputs = StepArgument::resolve_all(with, &|name| scope::find(run, row, name));
-    inputs.map_err(|_| EndReason::NoParameter)
+    inputs.map_err(|error| match error {
+        BindError::TooLarge => EndReason::ArgumentsTooLarge,
+        _ => EndReason::NoParameter,
+    })
 }
 
 /// The branch whose name is the value in JSON or Python notation; otherwise the default.

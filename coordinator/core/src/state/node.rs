@@ -113,6 +113,8 @@ pub(crate) enum EndReason {
     ItemsError,
     /// A map has succeeded although some of its items failed.
     FailuresAllowed,
+    /// The values in the `with` of a section are too large together.
+    ArgumentsTooLarge,
 }
 
 impl EndReason {

@@ -94,6 +94,7 @@ numbered!(EndReason {
     ItemsError = 21,
     FailuresAllowed = 22,
     BindError = 23,
+    ArgumentsTooLarge = 26,
 });
 
 encoded!(MemberTable, MemberRefusal);

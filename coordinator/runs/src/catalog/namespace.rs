@@ -14,17 +14,20 @@ use dagmar_common::data::{self, DataRef};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Graph, NodeKind, is_inside};
 use dagmar_common::ids::Digest;
+use dagmar_common::json_scan::{self, Token};
 use dagmar_common::large_value;
+use dagmar_common::limits::{PIPELINE_DEPTH_MAX, TREE_PATH_BYTES_MAX};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::{NodeRecord, RunLogEntry, ShownFile};
 use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{Layer, LayerContent};
-use serde_json::Value as Json;
 
-/// The most text of large values with references that one parameter may expand to.
-const EXPANDED_BYTES_MAX: usize = 64 << 20;
+/// The text of large values with references, and the places of those, that one query may go through.
+const EXPANDED_BYTES_MAX: usize = 128 << 20;
+/// The nesting of lists and objects that [`Value::parse`] accepts.
+const NESTING_MAX: usize = 128;
 
 #[derive(Default)]
 pub(super) struct Namespace {
@@ -256,11 +259,12 @@ pub(super) struct DataFinder<'a> {
     source: &'a dyn BlobSource,
     /// Large values that hold no references.
     plain: HashSet<Digest>,
+    expanded_bytes: usize,
 }
 
 impl<'a> DataFinder<'a> {
     pub fn new(source: &'a dyn BlobSource) -> Self {
-        DataFinder { source, plain: HashSet::new() }
+        DataFinder { source, plain: HashSet::new(), expanded_bytes: 0 }
     }
 
     /// Visits each reference with its place, which starts with that of the value.
@@ -270,28 +274,45 @@ impl<'a> DataFinder<'a> {
         value: &Value,
         visit: &mut dyn FnMut(PathBuf, DataRef),
     ) -> Result<(), Error> {
-        let (mut pending, mut expanded) = (vec![(place, value.to_json())], 0);
-        while let Some((place, json)) = pending.pop() {
-            if !data::is_plain_path(&place) {
-                continue;
+        self.visit_nested(place, value, 0, visit)
+    }
+
+    /// `depth` is the number of large values around this one.
+    fn visit_nested(
+        &mut self,
+        place: PathBuf,
+        value: &Value,
+        depth: usize,
+        visit: &mut dyn FnMut(PathBuf, DataRef),
+    ) -> Result<(), Error> {
+        for_each_reference(&place, value.raw_json(), &mut |own_place, object| {
+            self.count(own_place.as_os_str().len(), &place)?;
+            let object = Value::from_raw_json(object);
+            if let Some(reference) = DataRef::from_value(&object) {
+                visit(own_place, reference);
+            } else if depth < PIPELINE_DEPTH_MAX
+                && let Some(blob) = large_value::as_reference(&object)
+                && let Some(stored) = self.read_large_value(blob)?
+            {
+                self.count(stored.raw_json().len(), &place)?;
+                self.visit_nested(own_place, &stored, depth + 1, visit)?;
             }
-            if let Some(reference) = DataRef::from_json(&json) {
-                visit(place, reference);
-            } else if let Some(blob) = json["dagmar_value"].as_str().and_then(Digest::from_hex) {
-                let Some(value) = self.read_large_value(blob)? else { continue };
-                expanded += value.raw_json().len();
-                if expanded > EXPANDED_BYTES_MAX {
-                    let message = format!("`{}` has too many files", data::display_path(&place));
-                    return Err(Error::new(Code::BadProject, message)
-                        .with_help("return a directory instead of a list of files"));
-                }
-                pending.extend(serde_json::from_str(value.raw_json()).ok().map(|it| (place, it)));
-            } else {
-                let nested = children(json).into_iter().rev();
-                pending.extend(nested.map(|(key, json)| (place.join(directory_name(&key)), json)));
-            }
+            Ok(())
+        })
+    }
+
+    fn count(&mut self, bytes: usize, place: &Path) -> Result<(), Error> {
+        self.expanded_bytes += bytes;
+        if self.expanded_bytes <= EXPANDED_BYTES_MAX {
+            return Ok(());
         }
-        Ok(())
+        let message = format!(
+            "the lists of files up to `{}` exceed the limit of {} MiB",
+            data::display_path(place),
+            EXPANDED_BYTES_MAX >> 20
+        );
+        Err(Error::new(Code::BadProject, message)
+            .with_help("return a directory instead of a list of files"))
     }
 
     /// None if the value holds no references, has been deleted, or is forged.
@@ -312,17 +333,71 @@ impl<'a> DataFinder<'a> {
     }
 }
 
-/// The lists and objects directly inside a value, by index or key.
-fn children(json: Json) -> Vec<(String, Json)> {
-    let is_nested = |json: &Json| json.is_array() || json.is_object();
-    match json {
-        Json::Array(items) => {
-            let nested = items.into_iter().enumerate().filter(|(_, item)| is_nested(item));
-            nested.map(|(index, item)| (index.to_string(), item)).collect()
+/// Where a scan is in one list or object.
+enum Position<'a> {
+    Index(usize),
+    /// The JSON of the key; None before it.
+    Key(Option<&'a str>),
+}
+
+/// Visits the text of each object that starts like a reference to data or to a large value, with its
+/// place below `root`. It builds no tree of the value, which would be many times larger.
+fn for_each_reference(
+    root: &Path,
+    json: &str,
+    visit: &mut dyn FnMut(PathBuf, &str) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let mut positions = Vec::new();
+    let mut visited_end = 0;
+    for (token, range) in json_scan::tokens(json) {
+        if range.start < visited_end {
+            continue;
         }
-        Json::Object(fields) => fields.into_iter().filter(|(_, it)| is_nested(it)).collect(),
-        _ => Vec::new(),
+        let rest = &json[range.start..];
+        let prefixes = [data::REFERENCE_PREFIX, large_value::REFERENCE_PREFIX];
+        match (token, positions.last_mut()) {
+            (Token::ObjectStart, _) if prefixes.iter().any(|prefix| rest.starts_with(prefix)) => {
+                let Some(length) = json_scan::collection_length(rest) else { break };
+                visited_end = range.start + length;
+                if let Some(place) = place_of(root, &positions) {
+                    visit(place, &rest[..length])?;
+                }
+            }
+            (Token::ObjectStart, _) => positions.push(Position::Key(None)),
+            (Token::ListStart, _) => positions.push(Position::Index(0)),
+            (Token::End, _) => positions.truncate(positions.len().saturating_sub(1)),
+            (Token::Comma, Some(Position::Index(index))) => *index += 1,
+            (Token::Comma, Some(Position::Key(key))) => *key = None,
+            (Token::Text, Some(Position::Key(key @ None))) => *key = Some(&json[range]),
+            (Token::Comma | Token::Text, _) => {}
+        }
+        // Only a forged value is this deep.
+        if positions.len() > NESTING_MAX {
+            break;
+        }
     }
+    Ok(())
+}
+
+/// None if the place is not a valid path.
+fn place_of(root: &Path, positions: &[Position<'_>]) -> Option<PathBuf> {
+    // A byte takes up to six as an escape.
+    const KEY_BYTES_MAX: usize = 6 * TREE_PATH_BYTES_MAX;
+
+    let mut place = root.to_owned();
+    for position in positions {
+        match position {
+            Position::Index(index) => place.push(index.to_string()),
+            Position::Key(key) => {
+                let key = key.filter(|key| key.len() <= KEY_BYTES_MAX)?;
+                place.push(directory_name(&serde_json::from_str::<String>(key).ok()?));
+            }
+        }
+        if place.as_os_str().len() > TREE_PATH_BYTES_MAX {
+            return None;
+        }
+    }
+    data::is_plain_path(&place).then_some(place)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! What an attempt was given, for the row of its metrics: its `with`, and the items around it.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
 
 use dagmar_common::graph::{Graph, MapItems, StepArgument, Task, is_inside};
@@ -12,6 +13,8 @@ use dagmar_common::record::{AttemptRecord, FrameRecord, RunRecord};
 use dagmar_common::value::Value;
 use serde_json::Value as Json;
 
+/// The text that is parsed to display one value.
+const PARSED_BYTES_MAX: usize = 1 << 20;
 /// The key of a value that is stored as a blob.
 const LARGE_VALUE_KEY: &str = "dagmar_value";
 
@@ -98,10 +101,18 @@ pub(super) fn for_display(value: &Value) -> String {
 }
 
 fn display(value: &Value, lookup: Lookup<'_>) -> String {
-    let json = if value.raw_json().contains("\"dagmar_") {
-        view(with_names(value).to_json(), lookup).to_string()
+    let text = value.raw_json();
+    // An expression can name one parameter any number of times.
+    let parsed_bytes = Cell::new(text.len());
+    let lookup = |name: &str| {
+        let value = lookup(name)?;
+        parsed_bytes.set(parsed_bytes.get() + value.raw_json().len());
+        (parsed_bytes.get() <= PARSED_BYTES_MAX).then_some(value)
+    };
+    let json = if text.len() <= PARSED_BYTES_MAX && text.contains("\"dagmar_") {
+        view(with_names(value).to_json(), &lookup).to_string()
     } else {
-        value.raw_json().to_owned()
+        text.to_owned()
     };
     if json.len() <= REPEATED_VALUE_BYTES_MAX { json } else { size(json.len() as u64).to_string() }
 }

@@ -3,6 +3,7 @@
 //! A step with a trace is judged by it. For any other step nothing is guessed: only its definition
 //! and its values count, and the project files that have changed are listed for the user.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::path::Path;
@@ -16,7 +17,6 @@ use dagmar_common::data::{self, display_path};
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, MapItems, Task};
 use dagmar_common::ids::Digest;
-use dagmar_common::json_list;
 use dagmar_common::map_items::ItemsRequest;
 use dagmar_common::record::compare::{Difference, wildcard_path};
 use dagmar_common::record::{NodeRecord, NodeStatus, RunRecord, Submission, SuccessMark};
@@ -25,11 +25,12 @@ use dagmar_coordinator_core::retry::{
     ExternalChanges, FileChange, GraphChanges, ListEdit, OutputNames, PlanReason, UsedValues,
 };
 use dagmar_daemon::clock;
+use dagmar_evaluator::jobs::HashItems;
+use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{
     Change, Doubt, FileState, FileView, KeyPart, LiveFiles, Trace, TracedPath,
 };
 use dagmar_storage::tree::Tree;
-use dagmar_storage::{BlobSource, StoredItems};
 
 use super::trace_check::{CurrentFiles, TraceCheck, TracedAttempt};
 use super::written_files::{
@@ -137,15 +138,25 @@ pub(crate) fn find(
 
     let parameters: [BTreeMap<_, _>; 2] = [&record.initial_parameters, &submission.parameters]
         .map(|values| values.iter().cloned().collect());
+    let outage = OnceCell::new();
     let external = ExternalChanges {
         parameters: changed_parameters(&parameters),
-        item_edit: &|items| item_edit(items, &parameters, backend),
+        item_edit: &|items| {
+            item_edit(items, &parameters, backend).unwrap_or_else(|error| {
+                outage.get_or_init(|| error);
+                None
+            })
+        },
         used_values: &used_values,
         changed_inputs: &changed_inputs,
         has_stand_ins: scope == InvalidationScope::NewRun,
         output_names: &|| written_values(archive),
     };
-    Ok((GraphChanges::between(recorded, graph, &external), Findings { written, ..findings }))
+    let changes = GraphChanges::between(recorded, graph, &external);
+    if let Some(error) = outage.get() {
+        return Err(error.clone());
+    }
+    Ok((changes, Findings { written, ..findings }))
 }
 
 struct Snapshots<'a> {
@@ -399,19 +410,23 @@ pub(super) fn changed_parameters(
 }
 
 /// Compares the items that a map has with the parameters of two runs. If they cannot be computed,
-/// no item keeps its result.
+/// no item keeps its result. Fails only with a transient error, which must not cost those results.
 fn item_edit(
     items: &MapItems,
     [old, new]: &[BTreeMap<Arc<str>, Value>; 2],
-    blobs: &dyn BlobSource,
-) -> Option<ListEdit> {
-    let hashes = |values: &BTreeMap<Arc<str>, Value>| -> Option<Vec<Digest>> {
-        let request = ItemsRequest::new(items, |name| values.get(name).cloned())?;
-        let list = request.compute(&StoredItems(blobs)).ok()?;
-        let items = json_list::items(&list).map(|it| data::identity(&Value::from_raw_json(it)));
-        Some(items.map(|item| Digest::of(item.raw_json().as_bytes())).collect())
+    backend: &impl RunBackend,
+) -> Result<Option<ListEdit>, Error> {
+    let hashes = |values: &BTreeMap<Arc<str>, Value>| {
+        let Some(request) = ItemsRequest::new(items, |name| values.get(name).cloned()) else {
+            return Ok(None);
+        };
+        match backend.evaluator().run(&HashItems(request), backend) {
+            Err(error) if error.code.is_transient() => Err(error),
+            result => Ok(result.ok()),
+        }
     };
-    Some(ListEdit::between(&hashes(old)?, &hashes(new)?))
+    let Some(old) = hashes(old)? else { return Ok(None) };
+    Ok(hashes(new)?.map(|new| ListEdit::between(&old, &new)))
 }
 
 fn written_values(archive: &Archive) -> OutputNames {

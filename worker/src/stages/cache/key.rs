@@ -15,16 +15,18 @@ use dagmar_common::graph::{
     Function, Notebook, ParameterKind, PythonFunction, Shell, Task, TaskCommand, ValueConversion,
 };
 use dagmar_common::ids::Digest;
+use dagmar_common::large_value;
 use dagmar_common::lease::{OutputValue, StartTrial};
 use dagmar_common::output::OutputKind;
 use dagmar_common::template::Template;
 use dagmar_common::value::Value;
-use dagmar_storage::Selector;
 use dagmar_storage::trace::{KeyPart, Salt, StepKey};
 use dagmar_storage::tree;
+use dagmar_storage::{BlobSource, Selector};
 use dagmar_supervisor::sync::lock;
 use dagmar_tracer::Observed;
 use serde_json::{Value as Json, json};
+use sha2::{Digest as _, Sha256};
 
 use super::memo::{Fresh, RunMemo, StepMemo};
 use crate::container::local_image_id;
@@ -304,14 +306,20 @@ impl<'a> Trial<'a> {
         {
             return Ok(*hash);
         }
-        let identity = data::identity(&self.workspaces.resolve_large_values(value)?);
         // A function converts the same value only if it was written as text.
         let is_from_python = matches!(
             &self.start.task.function,
             Function::Process(TaskCommand::Python(it)) if it.python_values.iter().any(|it| it == name)
         );
         let origin = if is_from_python { "python " } else { "" };
-        let hash = Digest::of([origin, identity.raw_json()].concat().as_bytes());
+        let mut hasher = Sha256::new_with_prefix(origin);
+        self.workspaces.prefetch(&large_value::references_in(value))?;
+        let reader = self.workspaces.value_reader(self.start);
+        reader.for_each_part(&data::identity(value), &data::identity, &mut |text| {
+            hasher.update(text);
+            true
+        })?;
+        let hash = Digest(hasher.finalize().into());
         lock(&self.step.values).insert(name.into(), (value.clone(), hash));
         Ok(hash)
     }

@@ -9,14 +9,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_common::cache_status::CacheStatus;
-use dagmar_common::data::{self, FileContent};
+use dagmar_common::data::FileContent;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
+use dagmar_common::large_value;
 use dagmar_common::lease::{Outcome, OutputValue, Reuse, StartTrial, TrialStatus};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_daemon::clock;
+use dagmar_storage::BlobSource;
 use dagmar_storage::references::{BlobUse, References};
 use dagmar_storage::trace::{
     Comparison, Conflict, FileView, Input, KeyPart, Observation, Restoration, SharedInputs,
@@ -388,8 +390,12 @@ impl Trial<'_> {
                 && let KeyPart::Value(name) = part
                 && let Some(value) = self.start.scope.get(name)
             {
-                let value = workspaces.resolve_large_values(value)?;
-                data::references_in(&value).try_for_each(|it| workspaces.check_allowed(&it))?;
+                workspaces.prefetch(&large_value::references_in(value))?;
+                for list in workspaces.value_reader(self.start).data_lists(value) {
+                    for reference in &list?.references {
+                        workspaces.check_allowed(reference)?;
+                    }
+                }
                 lock(&self.step.allowed_values).insert(*hash);
             }
         }

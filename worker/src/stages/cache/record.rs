@@ -9,10 +9,13 @@ use dagmar_common::cache_status::CacheStatus;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Function, TaskCommand};
 use dagmar_common::ids::Digest;
+use dagmar_common::large_value;
 use dagmar_common::lease::{Outcome, OutputValue, TrialStatus};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::step_path::format_step_path;
+use dagmar_common::value::Value;
+use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{
     Doubt, EntryPoints, FileState, FileView, Input, Observation, SharedInputs, Trace, TracedCode,
     TracedPath, TracedResult, Write,
@@ -354,12 +357,15 @@ impl Recorder<'_> {
         // Steps are given these paths in the form in which the worker has them.
         let given = ["workspaces", "scratch", "inputs"];
         directories.extend(given.map(|name| workspaces.directory.with_file_name(name)));
+        let names_directory = |value: &Value| {
+            let mut names = directories.iter().filter_map(|directory| directory.to_str());
+            names.any(|name| value.raw_json().contains(name))
+        };
+        let reader = workspaces.value_reader(self.trial.start);
         for OutputValue { key, value, .. } in outputs {
             let Some(name) = OutputKind::Parameter.name_in(key) else { continue };
-            let value = workspaces.resolve_large_values(value)?;
-            let is_named =
-                |dir: &Path| dir.to_str().is_some_and(|it| value.raw_json().contains(it));
-            if directories.iter().any(|dir| is_named(dir)) {
+            workspaces.prefetch(&large_value::references_in(value))?;
+            if reader.any_part(value, names_directory)? {
                 return Ok(Some(format!(
                     "`{name}` holds a path that exists only during this run; return it with \
                      `type: file` or `type: dir`"

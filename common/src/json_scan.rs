@@ -1,0 +1,156 @@
+//! Finds small parts of a JSON text of any size. A tree of the whole text could take 50 times as
+//! much memory.
+
+use std::ops::Range;
+
+use serde_json::Value as Json;
+
+use crate::json_list::string_end;
+use crate::limits::REFERENCE_BYTES_MAX;
+use crate::value::Value;
+
+/// What gives a JSON text its structure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Token {
+    ListStart,
+    ObjectStart,
+    /// The end of a list or an object.
+    End,
+    Comma,
+    /// A string, which may be a key.
+    Text,
+}
+
+/// The tokens of a text, with their ranges. The text need not be valid.
+pub fn tokens(json: &str) -> impl Iterator<Item = (Token, Range<usize>)> {
+    let bytes = json.as_bytes();
+    let mut position = 0;
+    std::iter::from_fn(move || {
+        loop {
+            let start = position;
+            position += 1;
+            let token = match bytes.get(start)? {
+                b'[' => Token::ListStart,
+                b'{' => Token::ObjectStart,
+                b']' | b'}' => Token::End,
+                b',' => Token::Comma,
+                b'"' => {
+                    position = bytes.len().min(string_end(bytes, start) + 1);
+                    Token::Text
+                }
+                _ => continue,
+            };
+            return Some((token, start..position));
+        }
+    })
+}
+
+/// The length of the list or object at the start of a text; None if it does not end.
+pub fn collection_length(json: &str) -> Option<usize> {
+    let mut depth = 0_usize;
+    for (token, range) in tokens(json) {
+        match token {
+            Token::ListStart | Token::ObjectStart => depth += 1,
+            Token::End if depth <= 1 => return Some(range.end),
+            Token::End => depth -= 1,
+            Token::Comma | Token::Text => {}
+        }
+    }
+    None
+}
+
+/// Parses an object, unless it is too long for a reference.
+pub fn parse_reference(object: &str) -> Option<Json> {
+    if object.len() > REFERENCE_BYTES_MAX {
+        return None;
+    }
+    serde_json::from_str(object).ok()
+}
+
+/// The objects that start with `prefix` and are short enough for a reference, with their ranges.
+/// Nothing is searched inside an object with that prefix, which keeps the search linear.
+pub fn references<'a>(
+    json: &'a str,
+    prefix: &'a str,
+) -> impl Iterator<Item = (Range<usize>, Json)> + 'a {
+    let mut end = 0;
+    std::iter::from_fn(move || {
+        loop {
+            let start = end + json[end..].find(prefix)?;
+            end = start + collection_length(&json[start..])?;
+            if let Some(object) = parse_reference(&json[start..end]) {
+                return Some((start..end, object));
+            }
+        }
+    })
+}
+
+/// The strings that are the whole value, or in its lists at any depth, with their ranges.
+pub fn listed_strings(json: &str) -> impl Iterator<Item = (Range<usize>, String)> {
+    let mut depth_in_object = 0_usize;
+    tokens(json).filter_map(move |(token, range)| {
+        match token {
+            Token::Text if depth_in_object == 0 => {
+                let text = serde_json::from_str(&json[range.clone()]).ok()?;
+                return Some((range, text));
+            }
+            Token::ObjectStart => depth_in_object += 1,
+            Token::ListStart if depth_in_object > 0 => depth_in_object += 1,
+            Token::End => depth_in_object = depth_in_object.saturating_sub(1),
+            _ => {}
+        }
+        None
+    })
+}
+
+/// Builds a copy of a value in which parts are replaced, from left to right.
+pub struct Replacer<'a> {
+    original: &'a Value,
+    text: String,
+    /// How much of the original `text` covers.
+    copied: usize,
+}
+
+impl<'a> Replacer<'a> {
+    pub fn new(original: &'a Value) -> Self {
+        Replacer { original, text: String::new(), copied: 0 }
+    }
+
+    pub fn replace(&mut self, range: Range<usize>, replacement: &Value) {
+        self.text.push_str(&self.original.raw_json()[self.copied..range.start]);
+        self.text.push_str(replacement.raw_json());
+        self.copied = range.end;
+    }
+
+    /// The length of the result so far.
+    pub fn written_bytes(&self) -> usize {
+        self.text.len()
+    }
+
+    pub fn finish(self) -> Value {
+        if self.copied == 0 {
+            return self.original.clone();
+        }
+        Value::from_raw_json(self.text + &self.original.raw_json()[self.copied..])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn strings_in_objects_are_not_listed() {
+        let json = r#"["a]", [1, "b\""], {"key": ["c", {"d": "e"}], "f": "g"}, "h"]"#;
+        let strings: Vec<String> = listed_strings(json).map(|(_, text)| text).collect();
+        assert_eq!(strings, ["a]", "b\"", "h"]);
+    }
+
+    #[test]
+    fn an_object_that_is_too_long_for_a_reference_is_not_parsed() {
+        let padding = "0, ".repeat(REFERENCE_BYTES_MAX);
+        let json = format!(r#"[{{"k": 1}}, {{"k": [{padding}0]}}, {{"k": "}}"}}, {{"k": "#);
+        let found: Vec<&str> = references(&json, "{\"k\"").map(|(range, _)| &json[range]).collect();
+        assert_eq!(found, [r#"{"k": 1}"#, r#"{"k": "}"}"#]);
+    }
+}

@@ -1,0 +1,368 @@
+//! All work whose cost a submitter, a viewer or a step controls, and that accounting cannot bound.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use bincode::{Decode, Encode};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{self, CacheDefaults, ParameterKind, SecretSource, ValueDefaults};
+use dagmar_common::ids::Digest;
+use dagmar_common::large_value::{self, ReadText, ValueBudget};
+use dagmar_common::lease::truncate_reason;
+use dagmar_common::limits::{
+    CONDITION_CPU_SECONDS_MAX, DYNAMIC_SECTIONS_BYTES_MAX, EVALUATION_CPU_SECONDS_MAX,
+    EVALUATION_RESULT_BYTES_MAX, MAP_ITEMS_BYTES_MAX, PIPELINE_FILE_BYTES_MAX,
+};
+use dagmar_common::map_items::{ItemCatalog, ItemsError, ItemsRequest};
+use dagmar_common::plugin::Plugin;
+use dagmar_common::record::NodeStatus;
+use dagmar_common::scope::Scope;
+use dagmar_common::value::Value;
+use dagmar_common::{data, json_list};
+use dagmar_compiler::{
+    ConditionBindings, ConditionEvaluator, Diagnostics, ParameterSources, Severity, UsedParameters,
+    check_conditions, compile, compile_section, initial_values,
+};
+use dagmar_diagram::Diagram;
+use dagmar_storage::{BlobSource, StoredItems};
+
+/// Work without side effects, since it may run twice.
+pub trait Job: Encode + Decode<()> {
+    type Output: Encode + Decode<()>;
+
+    const KIND: JobKind;
+    /// What exceeds a limit, in the error.
+    const SUBJECT: &'static str;
+    /// What to do about that.
+    const HELP: &'static str;
+    const CPU_SECONDS_MAX: u64 = EVALUATION_CPU_SECONDS_MAX;
+    const RESULT_BYTES_MAX: usize = EVALUATION_RESULT_BYTES_MAX;
+    /// Whether the daemon goes on to decode, copy or replicate the result. While an
+    /// [`Evaluator`](crate::Evaluator) has run such a job, its thread must not run one with another.
+    const HAS_LARGE_RESULT: bool = false;
+
+    fn run(&self, context: &mut Context, blobs: &dyn BlobSource) -> Result<Self::Output, Error>;
+}
+
+#[derive(Clone, Copy, Encode, Decode)]
+pub enum JobKind {
+    CompilePipeline,
+    CompileSection,
+    CheckConditions,
+    FindUsedParameters,
+    EvaluateConditions,
+    FindFalseConditions,
+    ListItems,
+    HashItems,
+    LayOutDiagram,
+}
+
+/// What a process keeps from one job to the next.
+#[derive(Default)]
+pub struct Context {
+    conditions: Option<ConditionEvaluator>,
+}
+
+impl Context {
+    fn conditions(&mut self) -> &mut ConditionEvaluator {
+        self.conditions.get_or_insert_default()
+    }
+}
+
+/// Compiles the YAML of a request, and merges its parameters.
+#[derive(Encode, Decode)]
+pub struct CompilePipeline {
+    pub text: String,
+    /// The names and the JSON of the given parameters.
+    pub parameters: Vec<(String, String)>,
+    pub allows_missing_parameters: bool,
+}
+
+#[derive(Encode, Decode)]
+pub struct EncodedPipeline {
+    pub name: String,
+    pub graph: Vec<u8>,
+    pub parameters: Vec<(Arc<str>, Value)>,
+}
+
+impl Job for CompilePipeline {
+    type Output = EncodedPipeline;
+
+    const KIND: JobKind = JobKind::CompilePipeline;
+    const SUBJECT: &'static str = "compiling the pipeline";
+    const HELP: &'static str = "submit it with `dagmar run`, which compiles it on the client";
+    const HAS_LARGE_RESULT: bool = true;
+
+    fn run(&self, _: &mut Context, _: &dyn BlobSource) -> Result<EncodedPipeline, Error> {
+        // The text has no file here.
+        let compiled = compile("pipeline.yaml", &self.text);
+        let Some(declarations) = &compiled.declarations else {
+            return Err(rejection_error(&compiled.diagnostics));
+        };
+
+        let declared = declarations.parameters.iter();
+        let texts = declared.filter(|parameter| parameter.kind == ParameterKind::Text);
+        let texts: HashSet<&str> = texts.map(|parameter| parameter.name.as_str()).collect();
+        let mut arguments = Vec::new();
+        for (name, json) in &self.parameters {
+            // The quotes of a JSON string would become part of a text.
+            let unquoted = match Value::parse(json) {
+                Ok(value) if texts.contains(name.as_str()) => value.as_text(),
+                _ => None,
+            };
+            arguments.push(format!("{name}={}", unquoted.as_ref().unwrap_or(json)));
+        }
+        let sources = ParameterSources {
+            arguments: &arguments,
+            allows_missing: self.allows_missing_parameters,
+            ..ParameterSources::default()
+        };
+        let initial = initial_values(declarations, &sources);
+
+        let diagnostics = compiled.diagnostics.merge(initial.diagnostics);
+        match (compiled.graph, initial.values) {
+            (Some(graph), Some(parameters)) if !diagnostics.has_errors() => {
+                Ok(EncodedPipeline { graph: graph::encode(&graph), name: graph.name, parameters })
+            }
+            _ => Err(rejection_error(&diagnostics)),
+        }
+    }
+}
+
+/// All errors at once, one line each.
+fn rejection_error(diagnostics: &Diagnostics) -> Error {
+    let error = Error::new(Code::BadPipeline, "the pipeline is invalid; nothing was submitted");
+    let errors = diagnostics.iter().filter(|diagnostic| diagnostic.severity == Severity::Error);
+    errors.fold(error, |error, diagnostic| {
+        let location = diagnostic.location.as_ref().map_or_else(String::new, |location| {
+            format!("{}:{}:{}: ", location.file, location.line, location.column)
+        });
+        let message = truncate_reason(&diagnostic.message);
+        error.with_detail(format!("{location}{}: {message}", diagnostic.code))
+    })
+}
+
+/// Compiles a section that a step has generated to an encoded graph. See [`compile_section`].
+#[derive(Encode, Decode)]
+pub struct CompileSection {
+    pub value: Value,
+    pub secrets: SecretSource,
+    pub data_folder: Option<String>,
+    pub executor: Option<Plugin>,
+    pub cache_defaults: CacheDefaults,
+    pub value_defaults: ValueDefaults,
+}
+
+impl Job for CompileSection {
+    type Output = Vec<u8>;
+
+    const KIND: JobKind = JobKind::CompileSection;
+    const SUBJECT: &'static str = "compiling the section";
+    const HELP: &'static str = "generate fewer steps, or use a map";
+    const RESULT_BYTES_MAX: usize = DYNAMIC_SECTIONS_BYTES_MAX;
+    const HAS_LARGE_RESULT: bool = true;
+
+    fn run(&self, _: &mut Context, blobs: &dyn BlobSource) -> Result<Vec<u8>, Error> {
+        let read = |digest| StoredItems(blobs).large_value(digest);
+        let value = ValueBudget::new(PIPELINE_FILE_BYTES_MAX).resolve(&self.value, &read)?;
+        let graph = compile_section(
+            &value,
+            self.secrets.clone(),
+            self.data_folder.clone(),
+            self.executor.clone(),
+            self.cache_defaults.clone(),
+            self.value_defaults.clone(),
+        );
+        Ok(graph::encode(&graph.map_err(|reason| invalid(&reason))?))
+    }
+}
+
+/// Parses the conditions of a graph that was compiled elsewhere.
+#[derive(Encode, Decode)]
+pub struct CheckConditions(pub Vec<String>);
+
+impl Job for CheckConditions {
+    type Output = ();
+
+    const KIND: JobKind = JobKind::CheckConditions;
+    const SUBJECT: &'static str = "parsing the conditions";
+    const HELP: &'static str = "use fewer distinct conditions";
+
+    fn run(&self, _: &mut Context, _: &dyn BlobSource) -> Result<(), Error> {
+        check_conditions(self.0.iter().map(String::as_str)).map_err(|reason| {
+            Error::new(Code::BadGraph, "the graph has an invalid condition; nothing was submitted")
+                .with_detail(reason)
+        })
+    }
+}
+
+/// Finds what each expression reads, so that the daemon need not send whole scopes.
+#[derive(Encode, Decode)]
+pub struct FindUsedParameters(pub Vec<String>);
+
+impl Job for FindUsedParameters {
+    type Output = Vec<UsedParameters>;
+
+    const KIND: JobKind = JobKind::FindUsedParameters;
+    const SUBJECT: &'static str = EvaluateConditions::SUBJECT;
+    const HELP: &'static str = EvaluateConditions::HELP;
+    const CPU_SECONDS_MAX: u64 = CONDITION_CPU_SECONDS_MAX;
+
+    fn run(&self, context: &mut Context, _: &dyn BlobSource) -> Result<Self::Output, Error> {
+        Ok(self.0.iter().map(|when| context.conditions().used_parameters(when)).collect())
+    }
+}
+
+/// Evaluates conditions. Several share the limits of one job, which saves round trips; so only a
+/// condition that is alone in its job has exceeded a limit itself.
+#[derive(Encode, Decode)]
+pub struct EvaluateConditions(pub Vec<Condition>);
+
+#[derive(Encode, Decode)]
+pub struct Condition {
+    pub when: String,
+    /// See [`UsedParameters::select`].
+    pub parameters: Vec<(Arc<str>, Value)>,
+    pub states: Vec<(String, NodeStatus)>,
+    pub has_failure: bool,
+}
+
+impl Job for EvaluateConditions {
+    type Output = Vec<Result<bool, Error>>;
+
+    const KIND: JobKind = JobKind::EvaluateConditions;
+    const SUBJECT: &'static str = "the condition";
+    const HELP: &'static str = "compute the value in an earlier step";
+    const CPU_SECONDS_MAX: u64 = CONDITION_CPU_SECONDS_MAX;
+
+    fn run(&self, context: &mut Context, blobs: &dyn BlobSource) -> Result<Self::Output, Error> {
+        let read = |digest| StoredItems(blobs).large_value(digest);
+        Ok(self.0.iter().map(|condition| condition.evaluate(context, &read)).collect())
+    }
+}
+
+impl Condition {
+    fn evaluate(&self, context: &mut Context, read: ReadText<'_>) -> Result<bool, Error> {
+        let budget = ValueBudget::default();
+        let mut parameters = Scope::default();
+        for (name, value) in &self.parameters {
+            parameters.overlay = parameters.overlay.with(name, 0, budget.resolve(value, read)?);
+        }
+        let bindings = ConditionBindings {
+            parameters: &parameters,
+            states: &self.states,
+            has_failure: self.has_failure,
+        };
+        context.conditions().evaluate(&self.when, &bindings).map_err(|reason| invalid(&reason))
+    }
+}
+
+/// For a dry run: whether each expression is false with the initial parameters. One that fails, or
+/// needs a large value, is not.
+#[derive(Encode, Decode)]
+pub struct FindFalseConditions {
+    pub expressions: Vec<String>,
+    pub parameters: Vec<(Arc<str>, Value)>,
+}
+
+impl Job for FindFalseConditions {
+    type Output = Vec<bool>;
+
+    const KIND: JobKind = JobKind::FindFalseConditions;
+    const SUBJECT: &'static str = "evaluating the conditions";
+    const HELP: &'static str = EvaluateConditions::HELP;
+
+    fn run(&self, context: &mut Context, _: &dyn BlobSource) -> Result<Vec<bool>, Error> {
+        let mut scope = Scope::default();
+        for (name, value) in &self.parameters {
+            scope.overlay = scope.overlay.with(name, 0, value.clone());
+        }
+        let no_catalog = large_value::no_catalog();
+        let is_false = |when: &String| {
+            let condition = Condition {
+                when: when.clone(),
+                parameters: context.conditions().used_parameters(when).select(&scope),
+                states: Vec::new(),
+                has_failure: false,
+            };
+            condition.evaluate(context, &*no_catalog) == Ok(false)
+        };
+        Ok(self.expressions.iter().map(is_false).collect())
+    }
+}
+
+/// Computes the items of a map, as a JSON list.
+#[derive(Encode, Decode)]
+pub struct ListItems(pub ItemsRequest);
+
+impl Job for ListItems {
+    type Output = String;
+
+    const KIND: JobKind = JobKind::ListItems;
+    const SUBJECT: &'static str = "computing the items";
+    const HELP: &'static str = "iterate over fewer items, or use a nested map";
+    /// [`ItemsRequest::compute`] has a better message for a list that is too long.
+    const RESULT_BYTES_MAX: usize = 2 * MAP_ITEMS_BYTES_MAX;
+    const HAS_LARGE_RESULT: bool = true;
+
+    fn run(&self, _: &mut Context, blobs: &dyn BlobSource) -> Result<String, Error> {
+        compute_items(&self.0, blobs)
+    }
+}
+
+/// For a retry: the hash of the identity of each item of a map.
+#[derive(Encode, Decode)]
+pub struct HashItems(pub ItemsRequest);
+
+impl Job for HashItems {
+    type Output = Vec<Digest>;
+
+    const KIND: JobKind = JobKind::HashItems;
+    const SUBJECT: &'static str = ListItems::SUBJECT;
+    const HELP: &'static str = ListItems::HELP;
+    const RESULT_BYTES_MAX: usize = MAP_ITEMS_BYTES_MAX;
+
+    fn run(&self, _: &mut Context, blobs: &dyn BlobSource) -> Result<Vec<Digest>, Error> {
+        let list = compute_items(&self.0, blobs)?;
+        let hash = |item: &str| {
+            let identity = data::identity(&Value::from_raw_json(item));
+            Digest::of(identity.raw_json().as_bytes())
+        };
+        Ok(json_list::items(&list).map(hash).collect())
+    }
+}
+
+fn compute_items(request: &ItemsRequest, blobs: &dyn BlobSource) -> Result<String, Error> {
+    request.compute(&StoredItems(blobs)).map_err(|error| match error {
+        ItemsError::Catalog(error) => error,
+        other => invalid(&other.to_string()),
+    })
+}
+
+/// Lays out an encoded graph for the web UI. The cost grows with the product of edges and layers.
+#[derive(Encode, Decode)]
+pub struct LayOutDiagram {
+    pub graph: Vec<u8>,
+    pub folded: HashSet<String>,
+}
+
+impl Job for LayOutDiagram {
+    type Output = Diagram;
+
+    const KIND: JobKind = JobKind::LayOutDiagram;
+    const SUBJECT: &'static str = "the layout of the diagram";
+    const HELP: &'static str = "fold composite steps, or use the timeline";
+    /// The daemon keeps several diagrams.
+    const RESULT_BYTES_MAX: usize = 8 << 20;
+
+    fn run(&self, _: &mut Context, _: &dyn BlobSource) -> Result<Diagram, Error> {
+        let graph = graph::decode(&self.graph);
+        let graph = graph.map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
+        Diagram::for_web_ui(&graph, &self.folded)
+    }
+}
+
+/// A reason can quote a value of any size.
+fn invalid(reason: &str) -> Error {
+    Error::new(Code::BadPipeline, truncate_reason(reason))
+}

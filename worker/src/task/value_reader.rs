@@ -1,0 +1,175 @@
+//! Reads the large values of a step, one stored text at a time.
+//!
+//! A value with its references resolved can be any multiple of its own size, so it is never in
+//! memory as a whole, and no part of it stays there.
+
+use dagmar_common::data::{self, DataRef};
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+use dagmar_common::large_value::{self, Part, ValueBudget};
+use dagmar_common::lease::StartTrial;
+use dagmar_common::limits::ENVIRONMENT_VALUE_BYTES_MAX;
+use dagmar_common::namespace::Namespace;
+use dagmar_common::value::Value;
+use dagmar_daemon::turns::{Turn, Turns};
+
+/// The right to have a stored text in memory. Its holder waits for neither a step nor the network.
+static STORED_TEXT: Turns = Turns::new(1);
+/// The right to keep the references of a long text while their data is fetched. That can take any
+/// time, so a namespace waits only for itself.
+static LONG_LIST: Turns = Turns::new(usize::MAX);
+const SHORT_LIST_BYTES_MAX: usize = 256 << 10;
+
+/// Changes a stored text into what the step sees of it.
+pub type Convert<'a> = &'a dyn Fn(&Value) -> Value;
+
+/// One pass over the values of a step, which fails beyond the limit on their size.
+pub struct ValueReader<'a> {
+    namespace: Namespace,
+    /// Reads from the local store only.
+    read: Box<dyn Fn(Digest) -> Result<String, Error> + 'a>,
+    budget: ValueBudget,
+}
+
+/// The references to data in one part of a value.
+pub struct DataList {
+    pub references: Vec<DataRef>,
+    _turn: Option<Turn<'static>>,
+}
+
+impl<'a> ValueReader<'a> {
+    pub fn new(start: &StartTrial, read: impl Fn(Digest) -> Result<String, Error> + 'a) -> Self {
+        let namespace = start.name.namespace.clone();
+        ValueReader { namespace, read: Box::new(read), budget: ValueBudget::default() }
+    }
+
+    /// `visit` must not block, nor read another text.
+    fn with_text<T>(&self, digest: Digest, visit: impl FnOnce(&Value) -> T) -> Result<T, Error> {
+        let _turn = STORED_TEXT.wait(&self.namespace);
+        let text = Value::from_raw_json(self.budget.read(digest, &*self.read)?);
+        Ok(visit(&text))
+    }
+
+    /// Visits the text of a value in order, until `visit` returns false. Returns whether it never did.
+    pub fn for_each_part(
+        &self,
+        value: &Value,
+        convert: Convert<'_>,
+        visit: &mut dyn FnMut(&str) -> bool,
+    ) -> Result<bool, Error> {
+        for part in large_value::parts(value) {
+            let goes_on = match part {
+                Part::Inline(text) => visit(text),
+                Part::Stored(digest) => {
+                    self.with_text(digest, |text| visit(convert(text).raw_json()))?
+                }
+            };
+            if !goes_on {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// The whole value, if it is short enough for an environment variable.
+    pub fn read_short(&self, value: &Value, convert: Convert<'_>) -> Result<Option<Value>, Error> {
+        if !large_value::has_references(value) {
+            let is_short = value.raw_json().len() <= ENVIRONMENT_VALUE_BYTES_MAX;
+            return Ok(is_short.then(|| value.clone()));
+        }
+        let mut whole = String::new();
+        let is_short = self.for_each_part(value, convert, &mut |text| {
+            let fits = whole.len() + text.len() <= ENVIRONMENT_VALUE_BYTES_MAX;
+            if fits {
+                whole.push_str(text);
+            }
+            fits
+        })?;
+        Ok(is_short.then(|| Value::from_raw_json(whole)))
+    }
+
+    /// Whether `test` holds for the value itself, or for one of its stored texts.
+    pub fn any_part(&self, value: &Value, test: impl Fn(&Value) -> bool) -> Result<bool, Error> {
+        if test(value) {
+            return Ok(true);
+        }
+        for digest in large_value::references_in(value) {
+            if self.with_text(digest, &test)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The references to data in a value. Drop each list before taking the next.
+    pub fn data_lists(&self, value: &Value) -> impl Iterator<Item = Result<DataList, Error>> {
+        let inline = DataList { references: data::references_in(value).collect(), _turn: None };
+        let stored = large_value::references_in(value).into_iter();
+        std::iter::once(Ok(inline)).chain(stored.map(|digest| self.data_list(digest)))
+    }
+
+    fn data_list(&self, digest: Digest) -> Result<DataList, Error> {
+        let short_list = self.with_text(digest, |text| {
+            let mut references = data::references_in(text).peekable();
+            let is_short = text.raw_json().len() <= SHORT_LIST_BYTES_MAX;
+            (is_short || references.peek().is_none()).then(|| references.collect())
+        })?;
+        if let Some(references) = short_list {
+            return Ok(DataList { references, _turn: None });
+        }
+
+        let turn = LONG_LIST.wait(&self.namespace);
+        let _text_turn = STORED_TEXT.wait(&self.namespace);
+        // The budget has been charged for this text already.
+        let text = Value::from_raw_json((self.read)(digest)?);
+        Ok(DataList { references: data::references_in(&text).collect(), _turn: Some(turn) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Every large value is this text.
+    fn reader_of(text: &str, max_bytes: usize) -> ValueReader<'_> {
+        ValueReader {
+            namespace: Namespace::DEFAULT,
+            read: Box::new(move |_| Ok(text.to_owned())),
+            budget: ValueBudget::new(max_bytes),
+        }
+    }
+
+    fn list_of_references(count: usize) -> Value {
+        let reference = large_value::reference(Digest::default(), 1);
+        Value::from_raw_json(format!("[{}]", vec![reference.raw_json(); count].join(", ")))
+    }
+
+    #[test]
+    fn only_stored_texts_are_converted_and_the_limit_ends_the_pass() {
+        let reader = reader_of("12345", 10);
+        let converted = reader.read_short(&list_of_references(2), &|_| Value::text("x"));
+        assert_eq!(converted, Ok(Some(Value::infer(r#"["x", "x"]"#))));
+        assert!(reader.read_short(&list_of_references(1), &Value::clone).is_err());
+    }
+
+    #[test]
+    fn a_value_is_short_if_it_is_after_its_conversion() {
+        let text = "1".repeat(ENVIRONMENT_VALUE_BYTES_MAX);
+        let reader = reader_of(&text, usize::MAX);
+        assert_eq!(reader.read_short(&list_of_references(1), &Value::clone), Ok(None));
+        let converted = reader.read_short(&list_of_references(1), &|_| Value::text("x"));
+        assert_eq!(converted, Ok(Some(Value::infer(r#"["x"]"#))));
+    }
+
+    #[test]
+    fn short_and_long_lists_give_all_their_references() {
+        let object = DataRef::Object { type_name: "set".into(), blob: Digest::of(b"x"), size: 1 };
+        for count in [1, 3_000] {
+            let text = format!("[{}]", vec![object.to_value().raw_json(); count].join(", "));
+            let reader = reader_of(&text, 2 * text.len());
+            let value = list_of_references(2);
+            let lengths = reader.data_lists(&value).map(|list| list.unwrap().references.len());
+            assert_eq!(lengths.collect::<Vec<_>>(), [0, count, count]);
+        }
+    }
+}
