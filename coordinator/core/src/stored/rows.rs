@@ -95,6 +95,7 @@ numbered!(EndReason {
     ItemsError = 21,
     FailuresAllowed = 22,
     BindError = 23,
+    ArgumentsTooLarge = 26,
 });
 
 encoded!(MemberName, MemberTable, MemberRefusal);
