@@ -83,6 +83,7 @@ impl Exit {
             | Code::Interrupted
             | Code::RequestReused
             | Code::Busy
+            | Code::NamespaceFull
             | Code::NothingToRetry
             | Code::FilesMissing
             | Code::Damaged

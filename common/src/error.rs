@@ -125,6 +125,12 @@ codes! {
     fix: "Import the run again with its files, or recreate them with `dagmar retry RUN --step \
           NAME`. If a submission failed, submit it again.";
 
+    /// The namespace has reached a limit on its state, or on its queued or due runs. Nothing was
+    /// started.
+    NamespaceFull = 320 => "NAMESPACE_FULL",
+    fix: "Try again when runs of the namespace have ended, or cancel some. The message names the \
+          limit.";
+
     /// Permission is denied: the run or file belongs to another user, or your role does not allow
     /// the request.
     Forbidden = 401 => "FORBIDDEN",
@@ -172,7 +178,12 @@ impl Code {
     pub fn is_transient(self) -> bool {
         matches!(
             self,
-            Code::Busy | Code::Unreachable | Code::Storage | Code::Interrupted | Code::StillRunning
+            Code::Busy
+                | Code::NamespaceFull
+                | Code::Unreachable
+                | Code::Storage
+                | Code::Interrupted
+                | Code::StillRunning
         )
     }
 

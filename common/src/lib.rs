@@ -9,6 +9,7 @@ pub mod data;
 pub mod encoding;
 pub mod envelope;
 pub mod error;
+pub mod footprint;
 pub mod graph;
 pub mod host_environment;
 pub mod ids;

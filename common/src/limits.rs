@@ -137,8 +137,8 @@ pub const RUN_CONTEXT_BYTES_MAX: usize = 1 << 20;
 pub const RUN_CONTEXT_NAME_BYTES_MAX: usize = 4 << 10;
 /// One chunk of staged data, small enough to fit into an entry with its envelope.
 pub const STAGE_CHUNK_BYTES: usize = 96 << 10;
-/// All data staged at the same time; more is rejected.
-pub const STAGED_BYTES_MAX: usize = 512 << 20;
+/// Staged data that nobody has continued or used for this long (log time) is dropped.
+pub const STAGED_TTL: Span = Span::from_secs(600);
 /// How long the response to a request is retained (log time), so that a retry gets it again.
 pub const REQUEST_DEDUP_TTL: Span = Span::from_secs(24 * 3_600);
 /// The responses that are retained. Beyond this, the oldest are dropped early.
@@ -167,6 +167,26 @@ pub const PREFETCH_TRIAL_TIME_MAX: Span = Span::from_secs(1);
 pub const RESERVE_AFTER: Span = Span::from_secs(60);
 /// The minimum of concurrently open frames of one map; there are more if the workers can take more.
 pub const MAP_FRAMES_OPEN_MIN: u32 = 1_024;
+/// The steps in the open items of a run's maps, without the first item of each. Further items wait.
+pub const RUN_OPEN_STEPS_MAX: u32 = 100_000;
+/// The same for all runs of a namespace.
+pub const NAMESPACE_OPEN_STEPS_MAX: u32 = 400_000;
+/// The open steps that a run may have although its namespace has reached that limit.
+pub const RUN_OPEN_STEPS_MIN: u32 = 100;
+/// The default of `--state-limit`: the memory that the runs of a namespace take in a coordinator.
+/// Submissions are refused at three quarters of it, and a run that grows beyond it fails.
+pub const NAMESPACE_STATE_BYTES_DEFAULT: u64 = 400_000_000;
+/// The highest `--state-limit`.
+pub const NAMESPACE_STATE_BYTES_MAX: u64 = 16_000_000_000;
+/// The state limit of a local run, which shares its coordinator with nobody.
+pub const LOCAL_STATE_BYTES_MAX: u64 = 2_000_000_000;
+/// The runs of a namespace that wait for its quota or for `max_runs`. Further ones are refused.
+pub const NAMESPACE_QUEUED_RUNS_MAX: u32 = 10_000;
+/// The runs that triggers have called for in a namespace. Schedules, objects and backfills wait at
+/// half of it; at all of it, runs whose success would trigger more are refused.
+pub const NAMESPACE_DUE_RUNS_MAX: u32 = 20_000;
+/// The distinct requirements of the steps in a namespace's runs. A run with more is refused.
+pub const NAMESPACE_CLASSES_MAX: u32 = 10_000;
 
 /// Lines of a failed attempt that are stored in the run log itself.
 pub const LAST_LINES_MAX: usize = 20;

@@ -180,6 +180,18 @@ impl ValueView {
         self.0.as_ref().map_or(0, |node| 1 + node.left.count() + node.right.count())
     }
 
+    /// Calls `visit` with the names of the entries that no other view shares. While the views from
+    /// which this one was just made still exist, these are the entries that making it has allocated.
+    pub fn for_each_unshared(&self, visit: &mut impl FnMut(&str)) {
+        if let Some(node) = &self.0
+            && Arc::strong_count(node) == 1
+        {
+            visit(&node.name);
+            node.left.for_each_unshared(visit);
+            node.right.for_each_unshared(visit);
+        }
+    }
+
     /// The address of the root, with which snapshots find shared subtrees.
     pub fn identity(&self) -> Option<usize> {
         self.0.as_ref().map(|node| Arc::as_ptr(node) as usize)

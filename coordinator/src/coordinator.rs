@@ -45,6 +45,8 @@ pub struct CoordinatorConfig {
     pub local_worker: Option<WorkerHello>,
     /// How long a worker may be unreachable before its leases end; `None` means the default.
     pub lost_after: Option<Span>,
+    /// The memory that the runs of one namespace may take, in bytes.
+    pub state_limit: u64,
     pub tasks: Box<dyn TaskQueue>,
     /// Delivers alerts.
     pub run_sinks: RunSinks,
@@ -136,6 +138,7 @@ fn drive<L: WorkerTransport>(
         election_timeout,
         local_worker,
         lost_after,
+        state_limit,
         tasks,
         run_sinks,
     } = config;
@@ -163,6 +166,7 @@ fn drive<L: WorkerTransport>(
     let mut member = Member::new(config, recovered, state, now)
         .map_err(|error| DriverError::Disk(error.to_string()))?;
     member.set_alerts_operator(run_sinks.destinations().default_notifier().is_some());
+    member.set_state_limit(state_limit);
     let disk = DiskThread::start(log, handle.clone()).map_err(DriverError::Thread)?;
     let alerts = AlertDispatcher::new(handle.clone(), run_sinks);
     let peers = peers.map(|(roster, network, log)| {

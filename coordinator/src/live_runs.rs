@@ -25,6 +25,7 @@ use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, Payload, StagedPart};
 use dagmar_coordinator_core::effect::{Refusal, Reply};
+use dagmar_coordinator_core::limits::{LimitExceeded, NamespaceLimit};
 use dagmar_coordinator_core::query::{RunView, RunningTrials};
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
@@ -352,7 +353,8 @@ pub(crate) fn refusal_error(refusal: Refusal) -> Error {
         }
         Refusal::Member(refusal) => crate::auth::members::refusal_error(refusal),
         Refusal::NoSuchPool { name } => dagmar_common::pool::not_found(&name),
-        Refusal::NotStaged | Refusal::StagingFull | Refusal::StaleHistory => {
+        Refusal::Limit(exceeded) => limit_error(&exceeded),
+        Refusal::NotStaged | Refusal::StaleHistory => {
             Error::new(Code::Busy, "too many concurrent submissions; try again later")
         }
         Refusal::Namespace { namespace, reason } => {
@@ -367,6 +369,26 @@ pub(crate) fn refusal_error(refusal: Refusal) -> Error {
         Refusal::RequestReused => Error::new(
             Code::RequestReused,
             "this request id was already used for a different request",
+        ),
+    }
+}
+
+fn limit_error(exceeded: &LimitExceeded) -> Error {
+    const RAISE_LIMIT: &str = "an operator can raise `--state-limit` on the coordinators";
+    const WAIT: &str = "try again when runs have ended, or cancel some";
+
+    let full = Error::new(Code::NamespaceFull, exceeded.to_string());
+    match exceeded.limit {
+        NamespaceLimit::Size { .. } => Error { code: Code::BadPipeline, ..full }
+            .with_help("replace similar steps by a map, or split the run")
+            .with_help(RAISE_LIMIT),
+        NamespaceLimit::State { .. } => full.with_help(WAIT).with_help(RAISE_LIMIT),
+        NamespaceLimit::QueuedRuns(_) => full.with_help(WAIT),
+        NamespaceLimit::DueRuns(_) => full.with_help(
+            "dagmar pipeline ls    resume or remove the pipelines whose runs cannot start",
+        ),
+        NamespaceLimit::Requirements(_) => full.with_help(
+            "use fewer combinations of resources, labels, priority, pool, mutex and time_limit",
         ),
     }
 }

@@ -218,6 +218,7 @@ impl EmbeddedCluster {
             local_worker: Some(worker),
             election_timeout: None,
             lost_after: None,
+            state_limit: dagmar_common::limits::LOCAL_STATE_BYTES_MAX,
             tasks: Box::new(TaskThreads::new(handle.within(&Namespace::DEFAULT), blobs, None)),
             run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default())
                 .with_alerts(alert_mode),

@@ -80,6 +80,8 @@ def retry():
     at = graph.index(argv)
     length = bytes([graph[at - 1] - len(argv) + len(noop)])
     graph = graph[: at - 1] + length + noop + graph[at + len(argv) :]
+    # The retry imports a record for each of the finished items.
+    os.environ["DAGMAR_STATE_LIMIT"] = "2GB"
     dev("--detach")
     try:
         with open("cluster/cluster.json") as file:

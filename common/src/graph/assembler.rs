@@ -17,6 +17,7 @@ pub struct GraphAssembler {
 struct Verification {
     graph: Graph,
     digest: Digest,
+    footprint: u64,
     verifier: Verifier,
 }
 
@@ -24,6 +25,19 @@ impl GraphAssembler {
     /// Takes the next bytes, of any length.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
         self.reader.push(bytes)
+    }
+
+    /// Makes later pushes fail with [`DecodeError::TooLarge`] before the graph takes more memory.
+    pub fn limit_footprint(&mut self, limit: u64) {
+        self.reader.meter.limit = Some(limit);
+    }
+
+    /// The [footprint](crate::footprint) of the graph so far.
+    pub fn footprint(&self) -> u64 {
+        match &self.verification {
+            Some(verification) => verification.footprint,
+            None => self.reader.meter.footprint,
+        }
     }
 
     /// Rejects a graph that needs a higher rule level. Programs of that level reject it at the same
@@ -38,10 +52,12 @@ impl GraphAssembler {
         let verification = match &mut self.verification {
             Some(verification) => verification,
             None => {
+                let footprint = self.reader.meter.footprint;
                 let (graph, digest) = std::mem::take(&mut self.reader).finish()?;
                 self.verification.insert(Verification {
                     graph,
                     digest,
+                    footprint,
                     verifier: Verifier::default(),
                 })
             }
@@ -53,7 +69,7 @@ impl GraphAssembler {
     /// Completes the remaining checks and returns the graph with its hash.
     pub fn finish(mut self) -> Result<(Graph, Digest), DecodeError> {
         self.advance(u64::MAX)?;
-        let Some(Verification { mut graph, digest, verifier }) = self.verification else {
+        let Some(Verification { mut graph, digest, verifier, .. }) = self.verification else {
             return Err(DecodeError::Malformed("the input is empty".to_owned()));
         };
         for (section, derived) in graph.sections.iter_mut().zip(verifier.derived) {

@@ -40,6 +40,8 @@ pub enum DecodeError {
          then submit again"
     )]
     LevelTooLow { key: &'static str },
+    #[error("the graph takes at least {footprint} bytes of memory, which is too much")]
+    TooLarge { footprint: u64 },
     #[error("invalid graph: {0}")]
     Invalid(#[from] VerifyError),
 }

@@ -7,6 +7,7 @@ use sha2::Digest as _;
 
 use super::codec::{self, DecodeError, composite_from_wire, malformed, wire};
 use super::condition::condition_from_wire;
+use super::meter::Meter;
 use super::required_level::RequiredLevel;
 use super::{EdgeKind, Graph, NodeKind, Section, StepDescription};
 use crate::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo, WaitNo};
@@ -31,6 +32,7 @@ pub(super) struct StreamingDecoder {
     section: Option<OpenSection>,
     /// The highest level needed by what was read so far.
     pub required_level: RequiredLevel,
+    pub meter: Meter,
 }
 
 /// A section that is being read.
@@ -76,7 +78,7 @@ impl StreamingDecoder {
             let rest = &bytes[used..];
             let consumed = match &mut self.section {
                 Some(open) if open.column_remaining > 0 => open.read_column(rest)?,
-                Some(open) => open.begin_column(rest)?,
+                Some(open) => open.begin_column(rest, &mut self.meter)?,
                 None => self.begin_field(rest)?,
             };
             used += consumed;
@@ -114,10 +116,14 @@ impl StreamingDecoder {
             }
             1 => {}
             8 => self.graph.time_limit = Some(Span(value)),
-            7 => self.section = Some(OpenSection::new(value)),
+            7 => {
+                self.meter.add_section()?;
+                self.section = Some(OpenSection::new(value));
+            }
             _ => {
                 let length = usize::try_from(value).unwrap_or(usize::MAX);
                 let Some(body) = bytes[used..].get(..length) else { return Ok(0) };
+                self.meter.add_row(field, body)?;
                 self.read_table_row(field, body)?;
                 used += length;
             }
@@ -181,7 +187,7 @@ impl OpenSection {
         }
     }
 
-    fn begin_column(&mut self, bytes: &[u8]) -> Result<usize, DecodeError> {
+    fn begin_column(&mut self, bytes: &[u8], meter: &mut Meter) -> Result<usize, DecodeError> {
         let Some((tag, used)) = read_varint(bytes)? else { return Ok(0) };
         let Some((length, length_bytes)) = read_varint(&bytes[used..])? else { return Ok(0) };
         let (field, used) = (tag >> 3, used + length_bytes);
@@ -196,6 +202,7 @@ impl OpenSection {
             Some(remaining) if tag & 7 == LENGTH => self.remaining = remaining,
             _ => return Err(malformed("a column is longer than its section")),
         }
+        meter.add_column(field, length)?;
         self.field = field;
         self.column_remaining = length as usize;
         self.reserve();

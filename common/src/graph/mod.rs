@@ -14,6 +14,7 @@ mod duplicate_names;
 mod invariants;
 mod map;
 mod merge;
+mod meter;
 mod parameter;
 mod path;
 mod placement;

@@ -425,6 +425,13 @@ impl Payload {
         }
     }
 
+    pub(crate) fn staged(&self) -> Option<Digest> {
+        match self {
+            Payload::Inline(_) => None,
+            Payload::Staged(digest) => Some(*digest),
+        }
+    }
+
     fn estimated_size(&self) -> usize {
         match self {
             Payload::Inline(bytes) => bytes.len(),

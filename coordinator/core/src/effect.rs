@@ -1,6 +1,7 @@
 //! The results of apply: replies to clients, and effects that the leader performs outside the
 //! state.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo, WorkerNo};
@@ -9,6 +10,7 @@ use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::time::WallTime;
 
 use crate::deployment::PipelineRefusal;
+use crate::limits::LimitExceeded;
 use crate::members::MemberRefusal;
 use crate::namespaces::NamespaceRefusal;
 
@@ -21,6 +23,9 @@ pub struct ApplyOutput {
     pub effects: Vec<Effect>,
     /// Children whose steps have ended. They are cancelled before the entry ends.
     pub(crate) orphans: Vec<RunNo>,
+    /// The slots of runs that have grown beyond the state limit. They are stopped before the next
+    /// turn on the agenda.
+    pub(crate) oversized: BTreeSet<u32>,
 }
 
 impl ApplyOutput {
@@ -87,7 +92,7 @@ pub enum Refusal {
         name: String,
     },
     NotStaged,
-    StagingFull,
+    Limit(LimitExceeded),
     /// The request id was used before with other content.
     RequestReused,
     /// Some replica has an older version, which does not know the command.
@@ -101,6 +106,12 @@ pub enum Refusal {
     /// The [`HistoryLookup`](crate::command::HistoryLookup) of a submission is too old to show that
     /// its id is free.
     StaleHistory,
+}
+
+impl From<LimitExceeded> for Refusal {
+    fn from(exceeded: LimitExceeded) -> Self {
+        Refusal::Limit(exceeded)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,6 +7,7 @@ pub mod command;
 pub mod deployment;
 pub mod effect;
 pub mod leader;
+pub mod limits;
 pub mod members;
 pub mod namespaces;
 mod placement;

@@ -112,7 +112,6 @@ constants! {
     3 turn_units: u32 = 64, baseline 64;
     /// While runs have an agenda, validating staged graphs gets 1/n of the units.
     4 staged_share: u32 = 4, baseline 4;
-    5 staged_kib: u32 = (limits::STAGED_BYTES_MAX >> 10) as u32, baseline 512 << 10;
     6 request_dedup_ttl: Span = limits::REQUEST_DEDUP_TTL, baseline Span::from_secs(24 * 3_600);
     7 run_id_bytes: u32 = limits::RUN_ID_BYTES_MAX as u32, baseline 128;
     8 run_id_suffixes: u32 = limits::RUN_ID_SUFFIXES_MAX as u32, baseline 64;
@@ -149,9 +148,16 @@ constants! {
     34 idempotency_keys: u32 = limits::IDEMPOTENCY_KEYS_MAX, baseline 10_000;
     35 request_dedup_count: u32 = limits::REQUEST_DEDUP_MAX, baseline 200_000;
     36 archived_summaries: u32 = limits::ARCHIVED_SUMMARIES_MAX, baseline 10_000;
-    /// The due runs that upstream successes leave in a pipeline without partitions.
-    37 due_successes: u32 = 1_000, baseline 1_000;
     38 audit_backlog: u32 = limits::AUDIT_BACKLOG_MAX, baseline 50_000;
+    /// The state limit of each namespace, which the operator chooses.
+    39 state_limit_kb: u32 = (limits::NAMESPACE_STATE_BYTES_DEFAULT / 1_000) as u32, baseline 400_000;
+    40 run_open_steps: u32 = limits::RUN_OPEN_STEPS_MAX, baseline 100_000;
+    41 namespace_open_steps: u32 = limits::NAMESPACE_OPEN_STEPS_MAX, baseline 400_000;
+    42 run_open_steps_min: u32 = limits::RUN_OPEN_STEPS_MIN, baseline 100;
+    43 queued_runs: u32 = limits::NAMESPACE_QUEUED_RUNS_MAX, baseline 10_000;
+    44 due_runs: u32 = limits::NAMESPACE_DUE_RUNS_MAX, baseline 20_000;
+    45 namespace_classes: u32 = limits::NAMESPACE_CLASSES_MAX, baseline 10_000;
+    46 staged_ttl: Span = limits::STAGED_TTL, baseline Span::from_secs(600);
 }
 
 impl Ruleset {
@@ -159,6 +165,18 @@ impl Ruleset {
     pub fn at_level(level: u32) -> Self {
         let level = if level == TEST_LEVEL { level } else { level.clamp(LEVEL_MIN, LEVEL) };
         Ruleset { level, ..Ruleset::current() }
+    }
+
+    /// The same rules with another state limit, in bytes.
+    #[must_use]
+    pub fn with_state_limit(self, bytes: u64) -> Self {
+        let kb = bytes.clamp(1_000, limits::NAMESPACE_STATE_BYTES_MAX) / 1_000;
+        Ruleset { state_limit_kb: kb as u32, ..self }
+    }
+
+    /// The state limit of each namespace, in bytes.
+    pub fn state_limit(&self) -> u64 {
+        u64::from(self.state_limit_kb) * 1_000
     }
 
     /// The `lost_after` of a worker with this setting.

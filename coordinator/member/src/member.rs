@@ -85,6 +85,7 @@ pub struct Member<T, L> {
     pub(crate) state_hashes: StateHashes,
     pub(crate) levels: RuleLevels,
     pub(crate) alerts_operator: bool,
+    pub(crate) state_limit: u64,
     /// Snapshots from a leader that are not in a write yet.
     pub(crate) received_snapshots: Vec<ReceivedSnapshot>,
     /// The snapshot in the current write.
@@ -140,6 +141,7 @@ impl<T, L> Member<T, L> {
             state_hashes: StateHashes::starting_after(base.index),
             levels: RuleLevels::default(),
             alerts_operator: false,
+            state_limit: dagmar_common::limits::NAMESPACE_STATE_BYTES_DEFAULT,
             received_snapshots: Vec::new(),
             installing: None,
             installed: None,
@@ -260,6 +262,11 @@ impl<T, L> Member<T, L> {
     /// Sets whether all runs raise alerts for the operator in the terms that this member leads.
     pub fn set_alerts_operator(&mut self, is_enabled: bool) {
         self.alerts_operator = is_enabled;
+    }
+
+    /// Sets the state limit of each namespace, in bytes, for the terms that this member leads.
+    pub fn set_state_limit(&mut self, bytes: u64) {
+        self.state_limit = bytes;
     }
 
     /// Sets the supported levels. A leader keeps the level with which it started.

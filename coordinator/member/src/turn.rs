@@ -125,7 +125,7 @@ impl<T, L> Member<T, L> {
         // The level never decreases: all members support the level of the log.
         let ruleset = Ruleset::at_level(self.levels.common.max(self.state.level()));
         let ruleset = Ruleset { alerts_operator: self.alerts_operator, ..ruleset };
-        let base = (self.state.log_time(), ruleset);
+        let base = (self.state.log_time(), ruleset.with_state_limit(self.state_limit));
         let (commands, ready) = leadership.start(self.now.boot, base, local_worker);
         self.queue.push_front_all(commands);
         let ready =

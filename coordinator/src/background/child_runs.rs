@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::lease::truncate_reason;
 use dagmar_coordinator_core::command::{Command, NodeDecision};
@@ -98,6 +98,8 @@ impl ChildLauncher {
             None => "`type: run` needs a coordinator, such as that of `dagmar dev`".to_owned(),
             Some(starter) => match isolate(|| starter.start_child(*child)) {
                 Ok(Ok(_)) => return Ok(true),
+                // The namespace may be full of runs that wait for this child.
+                Ok(Err(error)) if error.code == Code::NamespaceFull => error.message,
                 Ok(Err(error)) if error.code.is_transient() => {
                     tracing::warn!(%pipeline, %error, "cannot start a child run, will retry");
                     return Ok(false);

@@ -169,7 +169,9 @@ impl Poller {
             let id = id_of(&object);
             (is_settled && watch.is_new(id)).then(|| pattern.select(&object.path, id))?
         })?;
-        for change in pattern.changes(objects, pipeline.due.len(), now) {
+        let key = name.clone();
+        let room = self.driver.read(move |state| state.trigger_room(&key))?;
+        for change in pattern.changes(objects, room, now) {
             // The next poll, by whichever leader, finds the remaining objects again.
             if self
                 .driver

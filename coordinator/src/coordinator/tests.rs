@@ -92,6 +92,7 @@ impl TestCoordinator {
             local_worker: None,
             election_timeout: None,
             lost_after: None,
+            state_limit: dagmar_common::limits::NAMESPACE_STATE_BYTES_DEFAULT,
             tasks: Box::new(tasks.with_archiver(history.clone(), run_sinks.clone()).unwrap()),
             run_sinks,
         };

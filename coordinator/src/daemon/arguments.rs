@@ -7,6 +7,7 @@ use dagmar_client::connection::{Address, DEFAULT_PORT};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::lease::parse_lost_after;
+use dagmar_common::limits::NAMESPACE_STATE_BYTES_MAX;
 use dagmar_common::namespace::Granted;
 use dagmar_common::rule_level::LEVEL;
 use dagmar_common::time::Span;
@@ -76,6 +77,12 @@ pub struct CoordinatorArguments {
     #[arg(long, value_name = "SIZE", env = "DAGMAR_CACHE_SIZE", global = true)]
     #[arg(value_parser = dagmar_daemon::config::parse_size)]
     pub cache_size: Option<u64>,
+    /// Memory that the runs of each namespace may take, such as 2GB [default: 400MB]
+    ///
+    /// Use the same value on every host, and give each host twice that for every busy namespace.
+    #[arg(long, value_name = "SIZE", env = "DAGMAR_STATE_LIMIT", global = true)]
+    #[arg(value_parser = parse_state_limit)]
+    pub state_limit: Option<u64>,
     #[command(flatten)]
     pub destinations: Destinations,
     /// Prefix that pipelines can watch with `on.objects`, such as s3://BUCKET/PREFIX or
@@ -180,6 +187,12 @@ fn parse_watched_prefix(text: &str) -> Result<Granted<WatchedPrefix>, String> {
 fn parse_duration(text: &str) -> Result<Span, String> {
     let span = Span::parse_with_unit(text);
     span.ok_or_else(|| "expected a duration such as 30d, 12h or 90s".to_owned())
+}
+
+fn parse_state_limit(text: &str) -> Result<u64, &'static str> {
+    let bytes = dagmar_daemon::config::parse_size(text).ok();
+    let bytes = bytes.filter(|bytes| (1_000_000..=NAMESPACE_STATE_BYTES_MAX).contains(bytes));
+    bytes.ok_or("expected a size from 1MB to 16GB")
 }
 
 fn parse_run_id(text: &str) -> Result<Granted<RunId>, String> {

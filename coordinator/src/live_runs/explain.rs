@@ -305,6 +305,10 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
             let open = format_count(u64::from(open), noun);
             format!("waiting for a free slot: {open} in progress, {noun} {next} is next")
         }
+        WaitReason::OpenSteps { limit, namespace } => {
+            let owner = namespace.map_or("the run".to_owned(), |name| format!("namespace {name}"));
+            format!("further items wait: {owner} has reached its limit of {limit} open steps")
+        }
         WaitReason::Backoff { until, attempt } => {
             format!("attempt {attempt} starts in {}", format_seconds_between(until, now))
         }

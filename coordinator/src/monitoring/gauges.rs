@@ -213,6 +213,13 @@ fn namespaces(out: &mut Gauges, all: &[NamespaceStatus]) {
         let quota = it.settings.quota;
         [quota.cpu_millis, quota.gpus, quota.memory, quota.live_runs]
     });
+    out.declare(
+        "dagmar_namespace_state_bytes",
+        "What counts towards the state limit, by namespace",
+    );
+    for status in all {
+        out.sample(&[("dagmar_namespace", status.namespace.as_str())], status.footprint as f64);
+    }
     out.declare("dagmar_namespace_waiting", "Number of queued runs and ready steps, by namespace");
     for status in all {
         for (kind, count) in [("runs", status.queued_runs), ("steps", status.waiting_steps)] {

@@ -145,6 +145,6 @@ pub fn refusal_error(refusal: PipelineRefusal) -> Error {
         PipelineRefusal::BackfillEnded(id) => {
             Error::new(Code::RunEnded, format!("backfill {id} has ended"))
         }
-        PipelineRefusal::NotDue => Error::new(Code::Busy, "the run is no longer due"),
+        PipelineRefusal::NotDue => Error::new(Code::Busy, "the run is not due now"),
     }
 }

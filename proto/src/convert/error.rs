@@ -100,7 +100,7 @@ fn grpc_code(code: Code) -> tonic::Code {
         | Code::NothingToRetry
         | Code::FilesMissing
         | Code::Older => tonic::Code::FailedPrecondition,
-        Code::Busy => tonic::Code::ResourceExhausted,
+        Code::Busy | Code::NamespaceFull => tonic::Code::ResourceExhausted,
         Code::Forbidden => tonic::Code::PermissionDenied,
         Code::Unreachable => tonic::Code::Unavailable,
         Code::NotFound => tonic::Code::NotFound,

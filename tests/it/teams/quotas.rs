@@ -4,7 +4,7 @@ use serde_json::{Value as Json, json};
 
 use super::{add_member, as_member};
 use crate::support::assertions::{assert_exit, assert_success};
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, ClusterSettings};
 use crate::support::project::{TestProject, wait_until};
 
 const PIPELINE: &str = "steps: {fit: {command: 'true'}}";
@@ -26,6 +26,32 @@ fn a_quota_holds_steps_and_runs_until_it_is_raised() {
     assert_eq!([&listed[0]["usage"]["runs"], &listed[0]["queued_runs"]], [1, 1]);
     assert_success(dagmar("namespace set default --cpus unlimited"));
     assert_success(dagmar("wait one two"));
+}
+
+#[test]
+fn a_runaway_run_fails_at_the_state_limit_and_the_cluster_continues() {
+    let mut steps = "{s: {type: stub}}".to_owned();
+    for level in 0..4 {
+        steps = format!(
+            "{{m: {{type: map, iterate_on: xs, iterate_as: x{level}, branch: {{steps: {steps}}}}}}}"
+        );
+    }
+    let runaway = format!("parameters: {{xs: {:?}}}\nsteps: {steps}", Vec::from_iter(0..1_000));
+    let project = TestProject::with(PIPELINE);
+    project.write("runaway.yaml", &runaway);
+    let variables = vec![("DAGMAR_STATE_LIMIT".to_owned(), "1MB".to_owned())];
+    let settings = ClusterSettings { variables, ..ClusterSettings::default() };
+    let cluster = Cluster::with_settings(project, settings);
+    let dagmar = |line: &str| cluster.dagmar(&Vec::from_iter(line.split(' ')));
+
+    assert_success(dagmar("namespace create ml"));
+    let failed = dagmar("run runaway.yaml --namespace ml");
+    assert_exit(failed, 1, &["exceeded the state limit of 1.0 MB"]);
+    assert_success(dagmar("run"));
+
+    let tasks = (0..1_000).map(|number| format!("  s{number}: {{command: 'echo {number}'}}\n"));
+    cluster.project.write("large.yaml", &format!("steps:\n{}", String::from_iter(tasks)));
+    assert_exit(dagmar("run large.yaml"), 2, &["too large for the state limit", "--state-limit"]);
 }
 
 #[test]

@@ -162,8 +162,9 @@ impl State {
             all.rows.unsettled.iter().map(|name| (namespace.clone(), name.clone()))
         });
         for (namespace, name) in Vec::from_iter(unsettled) {
+            let room = self.deployments[&namespace].shared_room(&self.ruleset);
             let admitted = self.deployments[&namespace].change(&name, |pipeline, last_ticket| {
-                pipeline.advance_backfills(last_ticket, kept);
+                pipeline.advance_backfills(last_ticket, kept, room);
                 pipeline.admit_queued()
             });
             for run in admitted.unwrap_or_default() {
@@ -228,7 +229,6 @@ impl State {
                     // A partition starts once, so it waits for the run that has all of its data.
                     let partition = admitted.partition.filter(|_| !is_early);
                     pipeline.on_event(event, partition, last_ticket);
-                    pipeline.limit_due_successes(self.ruleset.due_successes as usize);
                 }
             });
         }

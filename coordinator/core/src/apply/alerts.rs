@@ -309,8 +309,7 @@ impl RunRow {
             status: self.status,
             hold: None,
             reason: match &self.stop {
-                Some(StopReason::TimeLimit) => "time limit".to_owned(),
-                Some(StopReason::Cancelled { reason }) => truncated(reason),
+                Some(stop) => truncated(&stop.to_string()),
                 None => String::new(),
             },
             submitted_at: self.submitted,

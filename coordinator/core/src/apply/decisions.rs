@@ -1,16 +1,18 @@
 //! Applies the leader's decisions, including generated sections, which extend the run's graph, and
 //! the items of maps.
 
-use dagmar_common::graph;
+use std::collections::btree_map::Entry;
+
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::value::Value;
 
 use crate::command::{NodeDecision, Payload, StagedPart};
 use crate::effect::{ApplyOutput, Refusal, Reply};
-use crate::rules::EntryContext;
-use crate::state::State;
-use crate::state::graph::GeneratedSection;
+use crate::rules::{EntryContext, RunTurn};
+use crate::state::budget::Threshold;
+use crate::state::graph::DecodedGraph;
+use crate::state::{State, footprint};
 
 impl State {
     /// Applies the decision for the node at `row`; dropped if its request is no longer pending.
@@ -45,14 +47,14 @@ impl State {
         // Another run may have taken a staged payload. With `True`, the node then asks again.
         let result = match decision {
             NodeDecision::Items(payload) => match self.take_payload(namespace, payload) {
-                Ok(text) => self.add_items(slot, row, text),
+                Ok(text) => self.turn(slot, entry, out).add_items(row, text),
                 Err(_) => Ok(NodeDecision::True),
             },
             NodeDecision::Section(payload) if self.staging[namespace].is_validating(&payload) => {
                 return Reply::RetryLater;
             }
             NodeDecision::Section(payload) => match self.take_section(namespace, payload) {
-                Some(section) => section.and_then(|it| self.add_section(entry, slot, row, it)),
+                Some(section) => section.and_then(|it| self.add_section(entry, slot, row, it, out)),
                 None => Ok(NodeDecision::True),
             },
             other => Ok(other),
@@ -63,36 +65,25 @@ impl State {
         Reply::Done
     }
 
-    fn add_items(&mut self, slot: u32, row: u32, text: Vec<u8>) -> Result<NodeDecision, String> {
-        let run = self.runs.get_mut(slot);
-        let request = run.items_request(row).ok_or("this step does not expect items")?;
-        let text = String::from_utf8(text).map_err(|_| "the list is not valid UTF-8")?;
-        run.lists.entry(request.digest()).or_insert_with(|| Value::from_raw_json(text));
-        Ok(NodeDecision::True)
-    }
-
     /// The section in a payload, or why it is invalid; None if it is not staged. Like a submitted
     /// graph, a staged one was verified in turns.
     fn take_section(
         &mut self,
         namespace: &Namespace,
         payload: Payload,
-    ) -> Option<Result<GeneratedSection, String>> {
-        let digest = payload.digest();
-        let (graph, bytes) = match payload {
+    ) -> Option<Result<DecodedGraph, String>> {
+        match payload {
             Payload::Inline(bytes) => {
-                let graph = graph::decode_at_level(self.ruleset.level, &bytes);
-                (graph.map_err(|error| error.to_string()), bytes.len() as u64)
+                let section = DecodedGraph::decode(&bytes, self.ruleset.level);
+                Some(section.map_err(|error| error.to_string()))
             }
-            Payload::Staged(_) if !self.staging[namespace].is_ready(digest, StagedPart::Graph) => {
-                return None;
+            Payload::Staged(digest)
+                if self.staging[namespace].is_ready(digest, StagedPart::Graph) =>
+            {
+                self.staging[namespace].take_graph(digest)
             }
-            Payload::Staged(_) => {
-                let bytes = self.staging[namespace].payloads.get(&digest)?.total;
-                (self.staging[namespace].take_graph(digest)?, bytes)
-            }
-        };
-        Some(graph.map(|graph| GeneratedSection { graph, digest, bytes }))
+            Payload::Staged(_) => None,
+        }
     }
 
     /// Extends the run's graph with the section for the composite at `row`.
@@ -101,7 +92,8 @@ impl State {
         entry: EntryContext,
         slot: u32,
         row: u32,
-        section: GeneratedSection,
+        section: DecodedGraph,
+        out: &mut ApplyOutput,
     ) -> Result<NodeDecision, String> {
         let run = self.runs.get(slot);
         let source = run.section_source(row).map(|value| Digest::of(value.raw_json().as_bytes()));
@@ -110,14 +102,36 @@ impl State {
             // Another item has asked for the same section.
             return Ok(NodeDecision::True);
         }
-        let (node, queues, known_tasks) = (run.locate(row), run.queues.clone(), run.queue_of.len());
+
+        let namespace = run.namespace.clone();
+        let node = run.locate(row);
+        let generated_before = run.graph.generated_bytes;
+        let depth = run.frames.get(run.nodes.get(row).frame).indices.len();
+        let bytes = section.footprint + footprint::of_derived_tables(&section.graph, depth);
+        let classes = self
+            .check_room(&namespace, bytes, Threshold::RefuseAll)
+            .and_then(|()| self.intern_classes(&namespace, &section.graph.tasks, entry.now))
+            .map_err(|exceeded| exceeded.to_string())?;
+
         self.runs.change_graph(slot, |graph| graph.extend(node, source, section, &self.ruleset))?;
-        let graph = self.runs.get(slot).graph.clone();
-        let namespace = self.runs.get(slot).namespace.clone();
-        let (queues, queue_of) =
-            self.build_queues(&namespace, &graph.tasks[known_tasks..], queues, entry);
-        let run = self.runs.get_mut(slot);
-        (run.queues, run.queue_of) = (queues, [&*run.queue_of, &*queue_of].concat().into());
+        let mut turn = self.turn(slot, entry, out);
+        turn.run.add_queues(&classes);
+        // This includes the secrets that both copies of each task now mask.
+        let generated = turn.run.graph.generated_bytes - generated_before;
+        turn.charge(bytes + 2 * generated);
+        Ok(NodeDecision::True)
+    }
+}
+
+impl RunTurn<'_> {
+    fn add_items(&mut self, row: u32, text: Vec<u8>) -> Result<NodeDecision, String> {
+        let request = self.run.items_request(row).ok_or("this step does not expect items")?;
+        let text = String::from_utf8(text).map_err(|_| "the list is not valid UTF-8")?;
+        if let Entry::Vacant(list) = self.run.lists.entry(request.digest()) {
+            let bytes = footprint::ENTRY + text.len() as u64;
+            list.insert(Value::from_raw_json(text));
+            self.charge(bytes);
+        }
         Ok(NodeDecision::True)
     }
 }

@@ -4,6 +4,7 @@ mod admission;
 mod alerts;
 mod children;
 mod decisions;
+mod limits;
 mod members;
 mod namespaces;
 mod outcomes;
@@ -50,7 +51,9 @@ impl State {
         let entry = EntryContext { index: position.index, now: self.time, wall: batch.wall };
         let (ttl, kept) = (self.ruleset.request_dedup_ttl, self.ruleset.request_dedup_count);
         self.requests.values_mut().for_each(|requests| requests.expire(entry.now, ttl, kept));
-        self.staging.values_mut().for_each(|staging| staging.expire(entry.now, ttl));
+        for staging in self.staging.values_mut() {
+            staging.expire(entry.now, self.ruleset.staged_ttl);
+        }
         self.lost_processes.expire(entry.now);
         self.runs.drop_archived();
         // 3. Apply the commands in order.
@@ -67,6 +70,7 @@ impl State {
         let remaining = entry_units.saturating_sub(units).max(entry_units / 4);
         self.run_agendas(entry, remaining, out);
         self.after_runs_ended(entry, out);
+        self.stop_oversized_runs(entry, out);
         self.raise_alerts(entry, out);
         self.settle_pipelines(entry);
         self.admit_up_to_quotas(entry);
@@ -179,10 +183,13 @@ impl State {
         entry: EntryContext,
         out: &'a mut ApplyOutput,
     ) -> RunTurn<'a> {
+        let (run, usage) = self.runs.get_with_usage(slot);
         RunTurn {
             ruleset: &self.ruleset,
-            run: self.runs.get_mut(slot),
+            run,
             slot,
+            usage,
+            staging: &self.staging,
             timers: &mut self.timers,
             leases: &mut self.leases,
             lost_processes: &self.lost_processes,
@@ -253,6 +260,7 @@ impl State {
             if self.run_queue.is_empty() { units } else { units / self.ruleset.staged_share };
         let mut remaining = units - share + self.validate_staged(share);
         while remaining > 0 {
+            self.stop_oversized_runs(entry, out);
             let Some(&slot) = self.run_queue.front() else { return };
             // A single run needs no turns.
             let share = if self.run_queue.len() == 1 {

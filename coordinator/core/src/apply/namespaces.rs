@@ -33,6 +33,7 @@ impl State {
         }
         self.runs.archived.remove(namespace);
         self.runs.by_id.remove(namespace);
+        self.runs.usage.remove(namespace);
         self.requests.remove(namespace);
         self.staging.remove(namespace);
         self.deployments.remove(namespace);

@@ -26,6 +26,9 @@ impl State {
     ) -> Reply {
         let request = change.request();
         let apply = |state: &mut State| {
+            if !state.has_room_for_change(namespace, name, &change) {
+                return Reply::Refused(state.too_many_due_runs(namespace).into());
+            }
             let reply = state.change_pipeline(entry, namespace, name, change);
             reply.unwrap_or_else(|refusal| Reply::Refused(Refusal::Pipeline(refusal)))
         };
@@ -34,6 +37,24 @@ impl State {
                 self.deduplicated(entry, namespace, request, Digest::of(name.as_bytes()), apply)
             }
             None => apply(self),
+        }
+    }
+
+    /// False if a user's change would exceed the limit on due runs.
+    fn has_room_for_change(
+        &self,
+        namespace: &Namespace,
+        name: &str,
+        change: &PipelineChange,
+    ) -> bool {
+        let deployments = &self.deployments[namespace];
+        match change {
+            PipelineChange::Activate(activation) => {
+                let upstream = &activation.settings.triggers.success;
+                deployments.has_room_for_triggers(name, upstream, &self.ruleset)
+            }
+            PipelineChange::CreateBackfill { .. } => deployments.has_room_for(1, &self.ruleset),
+            _ => true,
         }
     }
 
@@ -56,8 +77,11 @@ impl State {
             }
             PipelineChange::Tick(tick) => return Ok(self.on_tick(entry, namespace, name, tick)),
             PipelineChange::Objects(batch) => {
+                let room = self.deployments[namespace].trigger_room(name, &self.ruleset);
                 let is_applied = self.deployments[namespace]
-                    .change(name, |pipeline, last_ticket| pipeline.on_objects(batch, last_ticket));
+                    .change(name, |pipeline, last_ticket| {
+                        pipeline.on_objects(batch, last_ticket, room)
+                    });
                 return Ok(if is_applied == Some(true) { Reply::Done } else { Reply::Dropped });
             }
             PipelineChange::Remove => self.deployments[namespace].remove(name).map(|pipeline| {
@@ -143,12 +167,20 @@ impl State {
         entry: EntryContext,
         namespace: &Namespace,
         name: &str,
-        tick: ScheduleTick,
+        mut tick: ScheduleTick,
     ) -> Reply {
         let seen = Some((tick.version, tick.previous_next_time));
         if self.deployments[namespace].get(name).map(|it| (it.current, it.next_time)) != seen {
             return Reply::Dropped;
         }
+
+        // The times that find no room stay ahead of `next_time`, and come again in a later tick.
+        let room = self.deployments[namespace].trigger_room(name, &self.ruleset);
+        if let Some((first_waiting, _)) = tick.times.get(room) {
+            tick.next_time = Some(*first_waiting);
+            tick.times.truncate(room);
+        }
+
         self.alert_tick(entry, namespace, name, &tick);
         self.deployments[namespace].change(name, |pipeline, last_ticket| {
             for (time, partition) in tick.times {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dagmar_common::ids::Digest;
+use dagmar_common::lease::truncate_reason;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::step_path::format_step_path;
 
@@ -13,6 +14,7 @@ use crate::retry::{RetryError, RetryPlan, RetryPlanner};
 use crate::rules::EntryContext;
 use crate::rules::retry_step::RestartTarget;
 use crate::state::State;
+use crate::state::imported::ImportedSteps;
 
 impl State {
     pub(super) fn on_retry_step(
@@ -36,7 +38,7 @@ impl State {
                 Ok(planned) => planned,
                 Err(reason) => {
                     return Reply::Refused(Refusal::StepNotRetryable {
-                        path: path.clone(),
+                        path: truncate_reason(path).to_owned(),
                         reason,
                     });
                 }
@@ -44,10 +46,12 @@ impl State {
             state.runs.get_mut(slot).retried_by.extend(by.clone());
             let records = plan.into_records();
             *units += records.len() as u32;
-            let imported = state.runs.get_mut(slot).imported.get_or_insert_default();
             let records = records.into_iter().map(|(path, record)| (path, record.into()));
-            Arc::make_mut(imported).records.extend(records);
-            state.turn(slot, entry, out).restart(target);
+            let added = ImportedSteps { records: records.collect() };
+            let mut turn = state.turn(slot, entry, out);
+            turn.charge(added.footprint());
+            Arc::make_mut(turn.run.imported.get_or_insert_default()).records.extend(added.records);
+            turn.restart(target);
             state.enqueue_run(slot);
             Reply::Done
         })

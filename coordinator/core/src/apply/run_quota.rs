@@ -1,9 +1,9 @@
 //! The quota on runs: a namespace's further runs are queued, and start in the order of submission.
 //!
-//! A run gets here once its deployed pipeline has admitted it. Nothing is refused, so no trigger
-//! is lost.
+//! A run gets here once its deployed pipeline has admitted it.
 
 use dagmar_common::ids::RunNo;
+use dagmar_common::namespace::Namespace;
 
 use super::children;
 use crate::deployment::DeployedPipeline;
@@ -43,7 +43,7 @@ impl State {
     pub(super) fn runs_blocking_children(&self, pipeline: &DeployedPipeline) -> Vec<RunNo> {
         let row = |run: &RunNo| self.runs.slot(*run).map(|slot| self.runs.get(slot));
         if self.runs.quotas.values().all(|runs| runs.queued.is_empty())
-            || !pipeline.queued.keys().filter_map(row).any(is_child)
+            || !self.has_queued_child(pipeline)
         {
             return Vec::new();
         }
@@ -52,6 +52,17 @@ impl State {
             .filter(|run| run.quota_status == RunQuotaStatus::Queued)
             .map(|run| run.number)
             .collect()
+    }
+
+    pub(super) fn has_queued_child(&self, pipeline: &DeployedPipeline) -> bool {
+        let mut slots = pipeline.queued.keys().filter_map(|run| self.runs.slot(*run));
+        slots.any(|slot| is_child(self.runs.get(slot)))
+    }
+
+    /// Whether one more run would be queued.
+    pub(super) fn is_run_quota_exhausted(&self, namespace: &Namespace) -> bool {
+        let counted = self.runs.quotas.get(namespace).map_or(0, |runs| runs.counted.len());
+        self.namespaces.quota(namespace).live_runs.is_some_and(|limit| counted as u64 >= limit)
     }
 
     pub(super) fn admit_counted(&mut self, runs: Vec<RunNo>, entry: EntryContext) {

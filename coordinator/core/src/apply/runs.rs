@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::ids::{Digest, RequestId, RunId, RunNo};
+use dagmar_common::lease::truncate_reason;
 use dagmar_common::namespace::Namespace;
 
 use crate::effect::{ApplyOutput, Refusal, Reply};
@@ -29,7 +30,7 @@ impl State {
             let row = state.runs.get(slot);
             let is_stopping = row.stop.is_some();
             if !is_stopping {
-                state.stop(slot, StopReason::Cancelled { reason: reason.into() });
+                state.stop(slot, StopReason::Cancelled { reason: truncate_reason(reason).into() });
             } else if !row.graph.finalizers.is_empty() && !row.is_force_cancelled {
                 // Finalizers survive the first cancel and end with the second.
                 state.runs.get_mut(slot).is_force_cancelled = true;

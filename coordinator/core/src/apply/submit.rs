@@ -1,8 +1,8 @@
 //! Submitting and importing runs, deduplicated by request id, and staging their large payloads.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::graph::{self, Task};
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId, RunNo, SectionNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::{NodeCounts, RunStatus};
@@ -12,12 +12,14 @@ use dagmar_common::value::Value;
 use crate::command::{ImportRun, Payload, StagedPart, SubmitRun};
 use crate::effect::{ApplyOutput, Effect, Refusal, Reply, RunEvent};
 use crate::rules::EntryContext;
-use crate::state::graph::SharedGraph;
+use crate::state::budget::Threshold;
+use crate::state::graph::{DecodedGraph, SharedGraph};
+use crate::state::imported::ImportedSteps;
 use crate::state::node::NONE;
 use crate::state::run::{ReadyQueue, RunRow, StoredContext};
 use crate::state::run_quota::RunQuotaStatus;
 use crate::state::staging::ChunkError;
-use crate::state::{RunLocation, State};
+use crate::state::{RunLocation, State, footprint};
 use crate::stored;
 
 impl State {
@@ -49,9 +51,22 @@ impl State {
             if state.staging[&namespace].is_validating(&submit.graph) {
                 return Reply::RetryLater;
             }
+            let steps = imported.as_ref().map(|(_, steps)| steps);
+            let payloads = [&submit.graph, &submit.parameters].into_iter().chain(steps);
+            let staged: Vec<Digest> = payloads.filter_map(Payload::staged).collect();
             match state.create_run(entry, &namespace, submit, context, imported, out) {
                 Ok((run, number)) => Reply::Submitted { run, number },
-                Err(refusal) => Reply::Refused(refusal),
+                // The proposer repeats these at once.
+                Err(refusal @ (Refusal::NotStaged | Refusal::StaleHistory)) => {
+                    Reply::Refused(refusal)
+                }
+                Err(refusal) => {
+                    // They would count towards the state limit until they expire.
+                    for digest in staged {
+                        state.staging[&namespace].payloads.remove(&digest);
+                    }
+                    Reply::Refused(refusal)
+                }
             }
         })
     }
@@ -85,7 +100,8 @@ impl State {
         // Such a request is repeated under the same id once the obstacle is gone.
         let is_temporary = matches!(
             reply,
-            Reply::RetryLater | Reply::Refused(Refusal::NotStaged | Refusal::StaleHistory)
+            Reply::RetryLater
+                | Reply::Refused(Refusal::NotStaged | Refusal::StaleHistory | Refusal::Limit(_))
         );
         if !is_temporary {
             self.requests[namespace].insert(entry.now, request, content, reply.clone());
@@ -112,22 +128,34 @@ impl State {
         self.check_ticket(namespace, &submit, &context.fields)?;
         let parent = self.find_parent(namespace, &context.fields, generation)?;
         let id = self.free_run_id(namespace, &submit, generation)?;
+        self.check_queue(namespace, &context.fields, parent.is_some())?;
+        self.check_downstream(namespace, &context.fields)?;
+
         self.require_staged(namespace, &submit.graph, StagedPart::Graph)?;
         self.require_staged(namespace, &submit.parameters, StagedPart::Parameters)?;
         if let Some((_, steps)) = &imported {
             self.require_staged(namespace, steps, StagedPart::Steps)?;
         }
-        let graph = self.shared_graph(namespace, submit.graph)?;
+        let threshold = if parent.is_some() { Threshold::RefuseAll } else { Threshold::RefuseRuns };
         let bytes = self.take_payload(namespace, submit.parameters)?;
         let parameters = stored::decode_parameters(&bytes)
             .map_err(|error| Refusal::InvalidParameters { reason: error.to_string() })?;
         let steps = imported.map(|(_, steps)| self.take_payload(namespace, steps)).transpose()?;
         let steps = steps.map(|bytes| stored::decode_steps(&bytes)).transpose();
         let steps = steps.map_err(|error| Refusal::InvalidSteps { reason: error.to_string() })?;
+        let graph = self.shared_graph(namespace, submit.graph, threshold)?;
+
+        let run_bytes = graph.footprint
+            + submission_footprint(&submit.tag, &context, &parameters, steps.as_ref());
+        let root_bytes = graph.frame_costs(SectionNo(0)).rows;
+        self.check_room(namespace, run_bytes + root_bytes, threshold)?;
+        let classes = self.intern_classes(namespace, &graph.graph.tasks, entry.now)?;
+
         self.last_run = RunNo(self.last_run.0 + 1);
         let number = self.last_run;
-        let queues = self.build_queues(namespace, &graph.tasks, Vec::new(), entry);
-        let mut run = new_run(number, id.clone(), graph, queues, &parameters);
+        let mut run = new_run(number, id.clone(), graph, &parameters);
+        run.add_queues(&classes);
+        run.footprint = run_bytes;
         run.tag = submit.tag.into();
         run.context = context;
         run.namespace = namespace.clone();
@@ -192,27 +220,28 @@ impl State {
         &mut self,
         namespace: &Namespace,
         payload: Payload,
+        threshold: Threshold,
     ) -> Result<Arc<SharedGraph>, Refusal> {
         let shared = |state: &State, digest: Digest| {
             let graph = state.runs.graphs.get(&digest).and_then(std::sync::Weak::upgrade);
             graph.filter(|graph| !graph.is_extended())
         };
-        let (digest, graph) = match payload {
+        let decoded = match payload {
             // Bytes identical to those of a graph in memory need no second validation.
             Payload::Inline(bytes) => {
-                let digest = Digest::of(&bytes);
-                if let Some(shared) = shared(self, digest) {
+                if let Some(shared) = shared(self, Digest::of(&bytes)) {
+                    self.check_room(namespace, shared.footprint, threshold)?;
                     return Ok(shared);
                 }
-                let graph = graph::decode_at_level(self.ruleset.level, &bytes);
-                (digest, graph.map_err(|error| error.to_string()))
+                DecodedGraph::decode(&bytes, self.ruleset.level).map_err(|error| error.to_string())
             }
             Payload::Staged(digest) => {
-                (digest, self.staging[namespace].take_graph(digest).ok_or(Refusal::NotStaged)?)
+                self.staging[namespace].take_graph(digest).ok_or(Refusal::NotStaged)?
             }
         };
-        let graph = graph.map_err(|reason| Refusal::InvalidGraph { reason })?;
-        Ok(shared(self, digest).unwrap_or_else(|| Arc::new(SharedGraph::new(graph, digest))))
+        let decoded = decoded.map_err(|reason| Refusal::InvalidGraph { reason })?;
+        self.check_room(namespace, decoded.footprint, threshold)?;
+        Ok(shared(self, decoded.digest).unwrap_or_else(|| Arc::new(SharedGraph::new(decoded))))
     }
 
     /// Checked for all payloads up front, so that none is consumed unless all are available.
@@ -242,34 +271,42 @@ impl State {
             }
         }
     }
+}
 
-    /// Adds a queue for each class that these tasks need and that has none, and maps tasks to
-    /// queues.
-    pub(super) fn build_queues(
-        &mut self,
-        namespace: &Namespace,
-        tasks: &[Arc<Task>],
-        mut queues: Vec<ReadyQueue>,
-        entry: EntryContext,
-    ) -> (Vec<ReadyQueue>, Arc<[u32]>) {
-        let queue_of = tasks.iter().map(|task| {
-            let class = self.scheduler.intern(namespace, task, entry.now);
-            let existing = queues.iter().position(|queue| queue.class == class);
-            existing.unwrap_or_else(|| {
-                queues.push(ReadyQueue::new(class));
-                queues.len() - 1
-            }) as u32
+impl RunRow {
+    /// Maps the next tasks of the graph, which have these classes, to queues. Adds the missing ones.
+    pub(super) fn add_queues(&mut self, classes: &[u32]) {
+        let mut by_class: BTreeMap<u32, u32> =
+            self.queues.iter().map(|queue| queue.class).zip(0..).collect();
+        let added = classes.iter().map(|class| {
+            *by_class.entry(*class).or_insert_with(|| {
+                self.queues.push(ReadyQueue::new(*class));
+                self.queues.len() as u32 - 1
+            })
         });
-        let queue_of = queue_of.collect();
-        (queues, queue_of)
+        self.queue_of = self.queue_of.iter().copied().chain(added).collect();
     }
+}
+
+/// The footprint of a new run without its graph.
+fn submission_footprint(
+    tag: &str,
+    context: &StoredContext,
+    parameters: &[(Arc<str>, Value)],
+    steps: Option<&ImportedSteps>,
+) -> u64 {
+    let context =
+        context.encoded.len() as u64 + dagmar_common::footprint::of_message(&context.encoded);
+    let parameters: u64 =
+        parameters.iter().map(|(name, value)| footprint::of_value(name, value)).sum();
+    let steps = steps.map_or(0, ImportedSteps::footprint);
+    footprint::RUN + tag.len() as u64 + context + parameters + steps
 }
 
 fn new_run(
     number: RunNo,
     id: RunId,
     graph: Arc<SharedGraph>,
-    (queues, queue_of): (Vec<ReadyQueue>, Arc<[u32]>),
     parameters: &[(Arc<str>, Value)],
 ) -> RunRow {
     let initial = parameters
@@ -281,8 +318,8 @@ fn new_run(
         id,
         tag: "".into(),
         graph,
-        queues,
-        queue_of,
+        queues: Vec::new(),
+        queue_of: Arc::default(),
         initial_scope: Arc::new(Scope { overlay: initial, base: None }),
         context: StoredContext::default(),
         namespace: Namespace::DEFAULT,
@@ -323,6 +360,11 @@ fn new_run(
         quota_status: RunQuotaStatus::Uncounted,
         is_queued: false,
         is_touched: false,
+        footprint: 0,
+        open_steps: 0,
+        throttled_maps: Default::default(),
+        last_resumed_map: 0,
+        is_abandoned: false,
     }
 }
 
@@ -357,9 +399,13 @@ impl State {
         extent: (u64, u64),
         bytes: Vec<u8>,
     ) -> Reply {
-        match self.staging[namespace].add(self.time, name, extent, bytes, &self.ruleset) {
+        let room = self.room(namespace, Threshold::RefuseAll);
+        match self.staging[namespace].add(self.time, name, extent, bytes, self.ruleset.level, room)
+        {
             Ok(()) => Reply::Done,
-            Err(ChunkError::Full) => Reply::Refused(Refusal::StagingFull),
+            Err(ChunkError::Full { needed }) => {
+                Reply::Refused(self.lack_of_room(namespace, needed, Threshold::RefuseAll).into())
+            }
             Err(ChunkError::Gap) => Reply::Refused(Refusal::NotStaged),
         }
     }

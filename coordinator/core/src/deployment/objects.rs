@@ -21,8 +21,6 @@ const CLOCK_MARGIN: Span = Span::from_secs(15 * 60);
 const MEMORY: Span = Span::from_secs(7 * 24 * 3_600);
 /// The most ids in a baseline, which is part of one command.
 const BASELINE_MAX: usize = 20_000;
-/// With this many due runs, further objects wait in the bucket instead of in the state.
-const BACKLOG_MAX: usize = 10_000;
 const BATCH_OBJECTS_MAX: usize = 64;
 /// The bits of an id that hold the hash. The 40 above them hold seconds since 1970.
 const HASH_BITS: u32 = 88;
@@ -144,15 +142,16 @@ impl<'a> ObjectPattern<'a> {
     }
 
     /// The changes that report all new `objects` of a complete listing, which started at `now`.
-    /// Propose them one by one, and stop at the first that is not applied.
+    /// Propose them one by one, and stop at the first that is not applied. Objects beyond the
+    /// `room` of the pipeline wait in the bucket.
     pub fn changes(
         &self,
         mut objects: Vec<NewObject>,
-        due_runs: usize,
+        room: usize,
         now: WallTime,
     ) -> Vec<PipelineChange> {
         objects.sort_unstable_by_key(|object| object.id);
-        objects.truncate(BACKLOG_MAX.saturating_sub(due_runs));
+        objects.truncate(room);
         let batch = |objects: &[NewObject]| {
             // Both clocks must agree, or one that is ahead would hide all later objects.
             let newest = objects.last().map_or(now, |object| object.id.modified());
@@ -199,20 +198,35 @@ impl DeployedPipeline {
         }
     }
 
-    /// Turns the objects that are still new into events. False if the batch is outdated.
-    pub(crate) fn on_objects(&mut self, batch: ObjectBatch, last_ticket: &mut u64) -> bool {
+    /// Turns the objects that are still new into events. False if the batch is outdated, or if some
+    /// found no `room` and stay new.
+    pub(crate) fn on_objects(
+        &mut self,
+        batch: ObjectBatch,
+        last_ticket: &mut u64,
+        mut room: usize,
+    ) -> bool {
         let is_current = watched_url(&self.settings) == Some(&batch.url)
             && self.settings.period() == batch.period;
         let Some(mut watch) = self.objects.take_if(|_| is_current) else { return false };
+        let mut is_complete = true;
         for NewObject { id, url, partition } in batch.objects {
-            if watch.is_new(id) && !url.is_empty() {
-                watch.seen.insert(id);
-                self.on_event(TriggerEvent::Object(url), partition, last_ticket);
+            if !watch.is_new(id) || url.is_empty() {
+                continue;
             }
+            if room == 0 {
+                is_complete = false;
+                break;
+            }
+            room -= 1;
+            watch.seen.insert(id);
+            self.on_event(TriggerEvent::Object(url), partition, last_ticket);
         }
-        watch.forget_before(batch.since);
+        if is_complete {
+            watch.forget_before(batch.since);
+        }
         self.objects = Some(watch);
-        true
+        is_complete
     }
 }
 
@@ -268,14 +282,14 @@ mod tests {
         let objects = (listing.iter())
             .filter_map(|(path, modified)| pattern.select(path, ObjectId::new(path, "", *modified)))
             .filter(|object| pipeline.objects.as_ref().unwrap().is_new(object.id));
-        pattern.changes(objects.collect(), pipeline.due.len(), now)
+        pattern.changes(objects.collect(), usize::MAX, now)
     }
 
     /// Applies the changes, and takes the objects of the runs that are due.
     fn apply(pipeline: &mut DeployedPipeline, changes: &[PipelineChange]) -> Vec<String> {
         for change in changes {
             let PipelineChange::Objects(batch) = change else { panic!("{change:?}") };
-            pipeline.on_objects(batch.clone(), &mut 0);
+            pipeline.on_objects(batch.clone(), &mut 0, usize::MAX);
         }
         pipeline.due.drain(..).map(|due| due.met.object.unwrap()).collect()
     }
@@ -309,6 +323,19 @@ mod tests {
         assert_eq!(apply(&mut pipeline, &changes[..1]).len(), BATCH_OBJECTS_MAX);
         let changes = poll(&pipeline, &listing, day(200));
         assert_eq!(apply(&mut pipeline, &changes).len(), 100 - BATCH_OBJECTS_MAX);
+    }
+
+    #[test]
+    fn objects_that_find_no_room_stay_new() {
+        let mut pipeline = deployed("s3://b/", None, &[]);
+        let listing = [("a", day(1)), ("b", day(2)), ("c", day(30))];
+        let changes = poll(&pipeline, &listing, day(30));
+        let [PipelineChange::Objects(batch)] = &changes[..] else { panic!("{changes:?}") };
+        assert!(!pipeline.on_objects(batch.clone(), &mut 0, 1));
+        assert_eq!(apply(&mut pipeline, &[]), ["s3://b/a"]);
+
+        let changes = poll(&pipeline, &listing, day(30));
+        assert_eq!(apply(&mut pipeline, &changes), ["s3://b/b", "s3://b/c"]);
     }
 
     #[test]

@@ -28,7 +28,8 @@ pub struct DeployedPipeline {
     pub resumed_at: WallTime,
     /// The first scheduled time that has not been handled.
     pub next_time: Option<WallTime>,
-    /// The leader's clock when it last handled the schedule.
+    /// The leader's clock when it last handled the schedule. If `next_time` is not after it, the
+    /// schedule is behind: its times were seen in time, and wait for room.
     pub handled_until: WallTime,
     /// The period by which `partitions` is numbered. It outlasts versions without partitions.
     pub period: Option<Period>,
@@ -275,16 +276,6 @@ impl DeployedPipeline {
         }
     }
 
-    /// Drops the oldest of the runs that upstream successes have made due, if there are more than
-    /// `kept`. They pile up during a pause. Partitions need no limit, since each is due only once.
-    pub(crate) fn limit_due_successes(&mut self, kept: usize) {
-        let is_limited =
-            |due: &&DueRun| due.trigger == TriggerKind::Success && due.partition.is_none();
-        if let Some(excess) = self.due.iter().rev().filter(is_limited).nth(kept) {
-            self.take_due(excess.ticket);
-        }
-    }
-
     fn fire_without_partition(
         &mut self,
         event: TriggerEvent,
@@ -346,6 +337,23 @@ impl DeployedPipeline {
         admitted
     }
 
+    /// Whether one more run would be admitted at once.
+    pub(crate) fn has_slot_for(&self, partition: Option<PartitionNo>) -> bool {
+        self.free_slots() > self.queued.len()
+            && partition.is_none_or(|partition| !self.active_partitions().contains(&partition))
+    }
+
+    /// The runs that exist and have not ended.
+    pub(super) fn run_count(&self) -> usize {
+        self.active.len() + self.queued.len()
+    }
+
+    /// What counts towards the namespace's limit on due runs.
+    pub(super) fn due_count(&self) -> usize {
+        let backfills = self.backfills.values().filter(|backfill| !backfill.state.has_ended());
+        self.due.len() + self.unassigned.len() + backfills.count()
+    }
+
     fn free_slots(&self) -> usize {
         let limit = self.settings.max_runs.map_or(usize::MAX, |limit| limit as usize);
         limit.saturating_sub(self.active.len())
@@ -355,11 +363,20 @@ impl DeployedPipeline {
         self.active.values().filter_map(|run| run.partition).collect()
     }
 
-    /// Makes the next partitions of the backfills due, and forgets old ended backfills.
-    pub(crate) fn advance_backfills(&mut self, last_ticket: &mut u64, kept: usize) {
+    /// Makes the next partitions of the backfills due, and forgets old ended backfills. Without
+    /// `room` for due runs, each backfill continues with one partition at a time.
+    pub(crate) fn advance_backfills(
+        &mut self,
+        last_ticket: &mut u64,
+        kept: usize,
+        mut room: usize,
+    ) {
         let latest = |number| self.partitions.get(&number).and_then(|row| row.latest.as_ref());
         for backfill in self.backfills.values_mut() {
-            while let Some(partition) = backfill.open_next(latest) {
+            while (room > 0 || backfill.open == 0)
+                && let Some(partition) = backfill.open_next(latest)
+            {
+                room = room.saturating_sub(1);
                 *last_ticket += 1;
                 self.due.push_back(DueRun {
                     ticket: *last_ticket,

@@ -37,6 +37,7 @@ pub struct TriggerWork {
     settings: PipelineSettings,
     /// None unless the schedule needs attention.
     next_time: Option<WallTime>,
+    handled_until: WallTime,
     resumed_at: WallTime,
     unassigned: Vec<UnassignedSuccess>,
 }
@@ -66,7 +67,12 @@ impl NamespaceView<'_> {
         let names = all.scheduled_until(now).chain(all.with_work()).chain(ahead);
         let work = |name: &Arc<str>| {
             let pipeline = all.get(name)?;
-            let is_due = |time: &WallTime| *time <= now && pipeline.paused_by.is_none();
+            // One tick records that the schedule is behind. Further ones would change nothing.
+            let awaits_room =
+                |time: &WallTime| *time <= pipeline.handled_until && self.trigger_room(name) == 0;
+            let is_due = |time: &WallTime| {
+                *time <= now && pipeline.paused_by.is_none() && !awaits_room(time)
+            };
             let next_time =
                 pipeline.next_time.filter(|time| is_due(time) || is_ahead(pipeline.handled_until));
             (next_time.is_some() || !pipeline.unassigned.is_empty()).then(|| TriggerWork {
@@ -75,6 +81,7 @@ impl NamespaceView<'_> {
                 version: pipeline.current,
                 settings: pipeline.settings.clone(),
                 next_time,
+                handled_until: pipeline.handled_until,
                 resumed_at: pipeline.resumed_at,
                 unassigned: pipeline.unassigned.iter().take(TIMES_MAX).cloned().collect(),
             })
@@ -120,7 +127,11 @@ impl TriggerWork {
         };
         let mut changes: Vec<PipelineChange> = self.unassigned.iter().filter_map(assign).collect();
         if let (Some(schedule), Some(first)) = (self.settings.cluster_schedule()?, self.next_time) {
-            let mut tick = self.tick(&schedule, first, now);
+            let mut tick = if first <= self.handled_until.min(now) {
+                self.delayed_tick(&schedule, first, now)
+            } else {
+                self.tick(&schedule, first, now)
+            };
             tick.times.iter_mut().for_each(|(time, number)| *number = partition(*time));
             changes.push(PipelineChange::Tick(tick));
         }
@@ -128,6 +139,24 @@ impl TriggerWork {
             .into_iter()
             .map(|change| change.into_command(self.namespace.clone(), self.name.clone()))
             .collect())
+    }
+
+    /// Continues a schedule that is behind. Its times were not missed, so each gets its run however
+    /// old it is, except for those that a pause has skipped.
+    fn delayed_tick(&self, schedule: &Schedule, first: WallTime, now: WallTime) -> ScheduleTick {
+        let was_paused = self.resumed_at > self.handled_until;
+        let until = if was_paused { self.handled_until.min(now) } else { now };
+        let mut upcoming = schedule.times_after(first.minus(Span(1))).peekable();
+        let due = std::iter::from_fn(|| upcoming.next_if(|time| *time <= until));
+        let times = due.take(TIMES_MAX).map(|time| (time, None)).collect();
+        ScheduleTick {
+            version: self.version,
+            previous_next_time: Some(first),
+            times,
+            missed: None,
+            until,
+            next_time: upcoming.next(),
+        }
     }
 
     fn tick(&self, schedule: &Schedule, first: WallTime, now: WallTime) -> ScheduleTick {

@@ -9,6 +9,7 @@ use dagmar_common::graph::ObjectTrigger;
 use dagmar_common::time::WallTime;
 
 use super::DeployedPipeline;
+use crate::ruleset::Ruleset;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Deployments {
@@ -36,6 +37,11 @@ struct DeploymentIndex {
     watching: BTreeSet<Arc<str>>,
     /// Pairs of an upstream pipeline, which need not be deployed, and one that it triggers.
     edges: BTreeSet<(Arc<str>, Arc<str>)>,
+    /// Pipelines with active or queued runs.
+    with_runs: BTreeSet<Arc<str>>,
+    /// The sum of [`DeployedPipeline::due_count`].
+    due: usize,
+    queued: usize,
 }
 
 impl DeploymentIndex {
@@ -48,6 +54,11 @@ impl DeploymentIndex {
         if pipeline.objects.is_some() && pipeline.paused_by.is_none() {
             self.watching.insert(name.clone());
         }
+        if pipeline.run_count() > 0 {
+            self.with_runs.insert(name.clone());
+        }
+        self.due += pipeline.due_count();
+        self.queued += pipeline.queued.len();
         let upstream = pipeline.settings.triggers.success.iter();
         self.edges.extend(upstream.map(|upstream| (upstream.as_str().into(), name.clone())));
     }
@@ -58,6 +69,9 @@ impl DeploymentIndex {
         }
         self.with_work.remove(name);
         self.watching.remove(name);
+        self.with_runs.remove(name);
+        self.due -= pipeline.due_count();
+        self.queued -= pipeline.queued.len();
         for upstream in &pipeline.settings.triggers.success {
             self.edges.remove(&(upstream.as_str().into(), name.clone()));
         }
@@ -99,6 +113,67 @@ impl Deployments {
 
     pub(super) fn with_work(&self) -> impl Iterator<Item = &Arc<str>> {
         self.index.with_work.iter()
+    }
+
+    /// The runs that wait for a slot in their pipelines.
+    pub(crate) fn queued_runs(&self) -> usize {
+        self.index.queued
+    }
+
+    /// The due runs that schedules, objects and backfills may add. These can wait at their sources,
+    /// so they leave half of the limit to upstream successes, which cannot.
+    pub(crate) fn shared_room(&self, ruleset: &Ruleset) -> usize {
+        (ruleset.due_runs as usize / 2).saturating_sub(self.index.due)
+    }
+
+    /// The scheduled times or objects that a pipeline accepts now. It can always have one due run, so
+    /// the backlog of one pipeline does not stop the others.
+    pub(crate) fn trigger_room(&self, name: &str, ruleset: &Ruleset) -> usize {
+        self.shared_room(ruleset).max(usize::from(!self.has_triggered_runs(name)))
+    }
+
+    /// Whether the success of one more run of a pipeline is certain to find room. `is_due`: that run
+    /// is one of the due runs.
+    ///
+    /// A single run may always start once the pipelines downstream have caught up. Triggers have no
+    /// cycles, so every backlog drains unless a pipeline is paused.
+    pub(crate) fn has_room_for_success(&self, name: &str, is_due: bool, ruleset: &Ruleset) -> bool {
+        let has_caught_up = self.downstream(name).all(|other| !self.has_triggered_runs(other));
+        let triggered = self.downstream(name).count();
+        if triggered == 0 || (has_caught_up && self.run_count(name) == 0) {
+            return true;
+        }
+        self.has_room_for(triggered - usize::from(is_due), ruleset)
+    }
+
+    /// Whether the runs in progress may also trigger `name`, once it has these upstream pipelines.
+    pub(crate) fn has_room_for_triggers(
+        &self,
+        name: &str,
+        upstream: &[String],
+        ruleset: &Ruleset,
+    ) -> bool {
+        let known = self.get(name).map_or(&[][..], |pipeline| &pipeline.settings.triggers.success);
+        let added = upstream.iter().filter(|other| !known.contains(other));
+        let successes = added.map(|other| self.run_count(other)).sum();
+        successes == 0 || self.has_room_for(successes, ruleset)
+    }
+
+    /// Whether more due runs fit beside those that exist, and those that runs in progress may trigger.
+    pub(crate) fn has_room_for(&self, added: usize, ruleset: &Ruleset) -> bool {
+        let triggered_by = |name: &Arc<str>| self.run_count(name) * self.downstream(name).count();
+        let expected: usize = self.index.with_runs.iter().map(triggered_by).sum();
+        self.index.due + expected + added <= ruleset.due_runs as usize
+    }
+
+    fn run_count(&self, name: &str) -> usize {
+        self.get(name).map_or(0, |pipeline| pipeline.run_count())
+    }
+
+    fn has_triggered_runs(&self, name: &str) -> bool {
+        self.get(name).is_some_and(|pipeline| {
+            !pipeline.unassigned.is_empty() || pipeline.due.iter().any(|due| due.backfill.is_none())
+        })
     }
 
     /// Lets `change` modify a pipeline and the counter of tickets. None if there is no such pipeline.

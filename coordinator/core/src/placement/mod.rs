@@ -5,6 +5,7 @@ pub(crate) mod claims;
 pub(crate) mod class;
 pub(crate) mod fair_share;
 mod grant;
+mod interning;
 pub(crate) mod locality;
 pub(crate) mod pools;
 pub(crate) mod quota;
@@ -15,10 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use claims::Claim;
 pub(crate) use class::{SchedulingClass, WaitingRun};
-use dagmar_common::graph::Task;
 use dagmar_common::ids::WorkerNo;
 use dagmar_common::namespace::Namespace;
-use dagmar_common::pool::PoolId;
 use dagmar_common::time::LogTime;
 use fair_share::Account;
 use pools::Pools;
@@ -29,7 +28,7 @@ type WaitingClasses = BTreeMap<Namespace, Vec<u32>>;
 /// All classes, and where the last entry stopped scheduling.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scheduler {
-    /// Classes are never removed: each keeps its number and its mean.
+    /// A class outlasts its runs, and so keeps its mean, until its namespace needs the place.
     pub classes: Vec<SchedulingClass>,
     /// Workers that may have gained capacity since they were last examined.
     pub candidates: BTreeSet<WorkerNo>,
@@ -46,17 +45,6 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    /// Returns the class of a task, and creates it if it is new.
-    pub fn intern(&mut self, namespace: &Namespace, task: &Task, now: LogTime) -> u32 {
-        let pool = PoolId::of(task);
-        let placement = task.requirements();
-        self.intern_class(SchedulingClass {
-            pool,
-            placement,
-            ..SchedulingClass::new(namespace.clone(), task.resources, task.guarantees, now)
-        })
-    }
-
     /// The class with the same requirements whose trials run in isolation.
     pub fn intern_isolated(&mut self, class: u32, now: LogTime) -> u32 {
         let SchedulingClass { namespace, resources, guarantees, pool, placement, .. } =

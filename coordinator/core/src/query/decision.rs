@@ -129,7 +129,8 @@ impl State {
 /// Whether the section of a node failed, ignoring finalizers.
 fn section_has_failed(run: &RunRow, node: u32) -> bool {
     let frame = run.frames.get(run.nodes.get(node).frame);
-    frame.flags.has(FrameFlags::FAILED_BEFORE_FINALIZERS) || run.stop == Some(StopReason::TimeLimit)
+    frame.flags.has(FrameFlags::FAILED_BEFORE_FINALIZERS)
+        || matches!(run.stop, Some(StopReason::TimeLimit | StopReason::StateLimit { .. }))
 }
 
 /// Whether a cause of failure is among the steps that lead to this node.

@@ -19,6 +19,8 @@ pub struct NamespaceStatus {
     pub queued_runs: u64,
     /// The steps that are ready and have not started.
     pub waiting_steps: u64,
+    /// The bytes that count towards the state limit.
+    pub footprint: u64,
 }
 
 impl State {
@@ -33,6 +35,7 @@ impl State {
                 runs: runs.map_or(0, |runs| runs.counted.len() as u64),
                 queued_runs: runs.map_or(0, |runs| runs.queued.len() as u64),
                 waiting_steps: 0,
+                footprint: self.footprint(namespace),
             }
         };
         let mut all: BTreeMap<_, _> =

@@ -72,6 +72,11 @@ impl<'a> NamespaceView<'a> {
         self.state.requests[self.namespace].log.get(&request).is_some()
     }
 
+    /// The number of scheduled times or objects that a pipeline accepts now. Further ones wait.
+    pub fn trigger_room(self, pipeline: &str) -> usize {
+        self.deployments().trigger_room(pipeline, &self.state.ruleset)
+    }
+
     pub fn deployments(self) -> &'a Deployments {
         &self.state.deployments[self.namespace]
     }

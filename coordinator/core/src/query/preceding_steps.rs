@@ -57,7 +57,7 @@ impl RunRow {
         let has_failed = !is_finalizer || frame.flags.has(FrameFlags::FAILED_BEFORE_FINALIZERS);
         let state = match &self.stop {
             Some(StopReason::Cancelled { .. }) => "cancelled",
-            Some(StopReason::TimeLimit) => "failed",
+            Some(StopReason::TimeLimit | StopReason::StateLimit { .. }) => "failed",
             None if has_failed => "failed",
             None => "succeeded",
         };

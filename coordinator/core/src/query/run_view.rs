@@ -20,7 +20,7 @@ use super::records::FrameLocation;
 use super::{NodeRecords, RunningTrials};
 use crate::state::State;
 use crate::state::node::{EndReason, NONE, NodeSummary};
-use crate::state::run::{RunRow, StopReason};
+use crate::state::run::RunRow;
 use crate::state::run_quota::RunQuotaStatus;
 
 /// The search for nested maps visits at most this many frames, whatever the size of the run.
@@ -81,7 +81,7 @@ impl<'a> RunView<'a> {
         self.run.status
     }
 
-    /// Whether the run was cancelled or exceeded its time limit.
+    /// Whether the run was cancelled or exceeded a limit.
     pub fn is_stopping(&self) -> bool {
         self.run.stop.is_some()
     }
@@ -168,8 +168,7 @@ impl<'a> RunView<'a> {
     pub fn record(&self) -> RunRecord {
         let run = self.run;
         let (hold, reason) = match (&run.stop, &run.paused_by) {
-            (Some(StopReason::TimeLimit), _) => (None, "time limit".to_owned()),
-            (Some(StopReason::Cancelled { reason }), _) => (None, reason.to_string()),
+            (Some(stop), _) => (None, stop.to_string()),
             (None, Some(by)) => (run.is_live().then_some(RunHold::Paused), display::paused(by)),
             (None, None) if run.quota_status == RunQuotaStatus::Queued => (
                 Some(RunHold::Queued),

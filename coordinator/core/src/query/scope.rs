@@ -49,8 +49,9 @@ fn find_inherited<'a>(run: &'a RunRow, mut frame: &'a FrameRow, name: &str) -> O
 /// The value that a frame gives to its steps under this name.
 fn frame_value(run: &RunRow, group: &GroupRow, frame: &FrameRow, name: &str) -> Option<Value> {
     let (items, index_name) = item_names(run, group, frame);
-    if let Some((_, value)) = item_values(items, group, frame).find(|(key, _)| *key == name) {
-        return Some(Value::from_raw_json(value));
+    let mut bindings = item_bindings(items, group, frame).enumerate();
+    if let Some((position, (_, text))) = bindings.find(|(_, (key, _))| *key == name) {
+        return Some(item_value(frame, position, text));
     }
     if index_name == Some(name) {
         return Some(Value::from_raw_json(frame.item.to_string()));
@@ -98,8 +99,8 @@ pub(crate) fn frame_values(run: &RunRow, frame: &FrameRow) -> ValueView {
     let (items, index_name) = item_names(run, group, frame);
     let mut view = group.initial_values(frame.item, run.composite(group).is_loop());
     // The name of an item wins over that of its index, and both over what was written before.
-    for (name, value) in item_values(items, group, frame) {
-        view = view.with(&name.into(), Rank::MAX, Value::from_raw_json(value));
+    for (position, (name, text)) in item_bindings(items, group, frame).enumerate() {
+        view = view.with(&name.into(), Rank::MAX, item_value(frame, position, text));
     }
     if let Some(name) = index_name {
         view = view.with(&name.into(), Rank::MAX, Value::from_raw_json(frame.item.to_string()));
@@ -162,11 +163,16 @@ pub(crate) fn item_numbers(run: &RunRow, frame: u32) -> Arc<[u32]> {
 }
 
 /// The parameters that hold the item of a frame and its parts, as JSON.
-fn item_values<'a>(
+fn item_bindings<'a>(
     items: Option<&'a MapItems>,
     group: &'a GroupRow,
     frame: &FrameRow,
 ) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
     let span = frame.item_start as usize..frame.item_end as usize;
     items.map(|items| items.bindings(&group.items.raw_json()[span])).into_iter().flatten()
+}
+
+/// The value of the binding at `position`, which has this text.
+fn item_value(frame: &FrameRow, position: usize, text: &str) -> Value {
+    frame.item_values.get(position).cloned().unwrap_or_else(|| Value::from_raw_json(text))
 }

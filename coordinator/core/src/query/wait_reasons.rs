@@ -14,7 +14,7 @@ use crate::placement::SchedulingClass;
 use crate::placement::quota::QuotaUsage;
 use crate::state::State;
 use crate::state::node::{NONE, NodeFlags};
-use crate::state::run::{RunRow, StopReason};
+use crate::state::run::RunRow;
 use crate::state::run_quota::RunQuotaStatus;
 use crate::state::worker::WorkerRow;
 
@@ -30,7 +30,7 @@ pub enum WaitReason {
     RunEnded {
         status: RunStatus,
     },
-    /// The run was cancelled, or its time limit passed; running steps are being stopped.
+    /// The run was cancelled, or has exceeded a limit; running steps are being stopped.
     RunStopping {
         reason: Arc<str>,
     },
@@ -79,6 +79,12 @@ pub enum WaitReason {
         noun: &'static str,
         open: u32,
         next: u32,
+    },
+    /// The next item of a map waits, because the items in progress have too many steps.
+    OpenSteps {
+        limit: u32,
+        /// Set if this is the limit of the namespace, not that of the run.
+        namespace: Option<Namespace>,
     },
     Backoff {
         until: LogTime,
@@ -230,11 +236,7 @@ pub fn wait_reasons(
     }
     let mut reasons = Vec::new();
     if let Some(stop) = &row.stop {
-        let stop_reason = match stop {
-            StopReason::Cancelled { reason } => reason.clone(),
-            StopReason::TimeLimit => "time limit".into(),
-        };
-        reasons.push(WaitReason::RunStopping { reason: stop_reason });
+        reasons.push(WaitReason::RunStopping { reason: stop.to_string().into() });
     } else if let Some(by) = &row.paused_by {
         reasons.push(WaitReason::RunPaused { by: by.clone() });
     }
@@ -246,13 +248,29 @@ pub fn wait_reasons(
             add_node_reasons((state, running), row, at, &mut reasons)
         }
         Some(Some(StepLocation::Ended { status })) => reasons.push(WaitReason::Ended { status }),
-        Some(Some(StepLocation::Unopened { group })) => {
-            let group = row.groups.get(group);
+        Some(Some(StepLocation::Unopened { group: number })) => {
+            let group = row.groups.get(number);
             let noun = row.frame_noun(group);
             reasons.push(WaitReason::ItemPending { noun, open: group.open, next: group.next });
+            reasons.extend(throttle_reason(state, row, number));
         }
     }
     reasons
+}
+
+/// The limit that keeps a map from opening its next item.
+fn throttle_reason(state: &State, run: &RunRow, group: u32) -> Option<WaitReason> {
+    let row = run.groups.get(group);
+    if !run.throttled_maps.contains(&group) || row.next == row.count || row.is_truncated() {
+        return None;
+    }
+    let ruleset = &state.ruleset;
+    Some(if run.open_steps >= u64::from(ruleset.run_open_steps) {
+        WaitReason::OpenSteps { limit: ruleset.run_open_steps, namespace: None }
+    } else {
+        let namespace = Some(run.namespace.clone());
+        WaitReason::OpenSteps { limit: ruleset.namespace_open_steps, namespace }
+    })
 }
 
 /// Why a run has not been admitted.
@@ -389,6 +407,7 @@ fn add_node_reasons(
                 (group.open, group.ended, group.failed, group.frame_count());
             let noun = run.frame_noun(group);
             reasons.push(WaitReason::Items { noun, open, ended, failed, count });
+            reasons.extend(throttle_reason(state, run, node.link));
         }
         status => reasons.push(WaitReason::Ended { status }),
     }

@@ -23,7 +23,7 @@ use dagmar_common::record::{NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry,
 use dagmar_common::value::Value;
 use dagmar_common::{data, large_value};
 pub use marks::{MarkError, MarkedSteps};
-use outcomes::{StepOutcome, StepOutcomes};
+use outcomes::{NonIdempotentSteps, StepOutcome, StepOutcomes};
 pub use reason::{FileChange, PlanReason};
 use summary::PlanSummary;
 pub use summary::{TaskAction, TaskPlan};
@@ -64,6 +64,8 @@ pub struct RetryPlanner<'a> {
 /// The steps that run again.
 #[derive(Debug, Default)]
 struct RerunSet {
+    /// Whether a cancelled composite continues, with frames that may never have been opened.
+    continues_composites: bool,
     /// Steps, composites and items, by dot path. Everything nested in them runs again.
     paths: BTreeSet<Arc<str>>,
     /// The items in which something runs again, by the path of their composite.
@@ -82,6 +84,7 @@ struct RerunSet {
 /// A retry plan. It makes the second pass over the run log, and collects what to import.
 #[derive(Debug, Default)]
 pub struct RetryPlan {
+    non_idempotent: NonIdempotentSteps,
     rerun: RerunSet,
     /// By path; items that ended identically and keep their results share one record.
     steps: BTreeMap<Arc<str>, Vec<u8>>,
@@ -222,6 +225,7 @@ impl<'a> RetryPlanner<'a> {
             selection,
             marks,
             is_empty,
+            non_idempotent: self.outcomes.non_idempotent,
             outdated,
             ..RetryPlan::default()
         })
@@ -396,8 +400,11 @@ impl RetryPlan {
     pub fn push_earlier(&mut self, entry: RunLogEntry) -> Result<(), ArchiveDecodeError> {
         unfold(entry, &mut |entry| match entry {
             RunLogEntry::Node(node) if node.path.contains('.') => {
-                let is_missing =
-                    self.rerun.contains(&node.path) && !self.steps.contains_key(&node.path);
+                // A generation that was abandoned at the state limit lacks even results, and these
+                // must not be computed again.
+                let is_needed =
+                    self.rerun.contains(&node.path) || self.non_idempotent.has_executed(&node);
+                let is_missing = is_needed && !self.steps.contains_key(&node.path);
                 if is_missing { self.import(node) } else { Ok(()) }
             }
             RunLogEntry::Node(_) | RunLogEntry::Frame(_) | RunLogEntry::Repeated(_) => Ok(()),
@@ -406,7 +413,9 @@ impl RetryPlan {
 
     /// Whether the next generation may have items that the newest one did not have.
     pub fn reopens_composites(&self) -> bool {
-        self.rerun.reopens_composites || !self.rerun.loops.is_empty()
+        self.rerun.reopens_composites
+            || !self.rerun.loops.is_empty()
+            || (self.rerun.continues_composites && !self.non_idempotent.is_empty())
     }
 
     /// Keeps the result of a step that does not run again, and the attempts of every step. Skipped

@@ -23,6 +23,44 @@ pub(super) enum StepOutcome {
     Interrupted,
 }
 
+impl StepOutcome {
+    fn of(node: &NodeRecord) -> Self {
+        match node.status {
+            NodeStatus::Failed => match node.attempts.last() {
+                Some(last) if last.status == AttemptStatus::Unknown => StepOutcome::Unknown,
+                _ => StepOutcome::Failed,
+            },
+            NodeStatus::Skipped => StepOutcome::Skipped,
+            NodeStatus::Succeeded => StepOutcome::Succeeded,
+            // An ended run has no other steps.
+            _ if node.attempts.is_empty() => StepOutcome::Cancelled,
+            _ => StepOutcome::Interrupted,
+        }
+    }
+}
+
+/// The steps that must not run twice, by path with `*` for the numbers of frames.
+#[derive(Debug, Default)]
+pub(super) struct NonIdempotentSteps(BTreeSet<String>);
+
+impl NonIdempotentSteps {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether this is such a step, and may have run. An ordinary failure is known, and `retry` may
+    /// repeat it.
+    pub fn has_executed(&self, node: &NodeRecord) -> bool {
+        !self.is_empty()
+            && !node.attempts.is_empty()
+            && self.0.contains(&wildcard_path(&node.path))
+            && matches!(
+                StepOutcome::of(node),
+                StepOutcome::Succeeded | StepOutcome::Unknown | StepOutcome::Interrupted
+            )
+    }
+}
+
 /// Steps that did not succeed; succeeded items of a large map cost nothing.
 #[derive(Debug, Default)]
 pub(super) struct StepOutcomes {
@@ -33,8 +71,7 @@ pub(super) struct StepOutcomes {
     unmatched: BTreeSet<String>,
     /// Selected steps that were marked as succeeded before.
     marked: BTreeSet<Arc<str>>,
-    /// The steps that must not run twice, by path with `*` for the numbers of frames.
-    non_idempotent: BTreeSet<String>,
+    pub non_idempotent: NonIdempotentSteps,
     /// The paths at which these may have run.
     executed_non_idempotent: BTreeSet<Arc<str>>,
 }
@@ -52,7 +89,7 @@ impl StepOutcomes {
             });
         let mut outcomes = StepOutcomes {
             unmatched: paths.clone(),
-            non_idempotent: non_idempotent.collect(),
+            non_idempotent: NonIdempotentSteps(non_idempotent.collect()),
             ..StepOutcomes::default()
         };
         paths.iter().for_each(|path| outcomes.mark_frames(path));
@@ -70,12 +107,12 @@ impl StepOutcomes {
     }
 
     pub fn add_non_idempotent(&mut self, paths: &BTreeSet<String>) {
-        self.non_idempotent.extend(paths.iter().cloned());
+        self.non_idempotent.0.extend(paths.iter().cloned());
     }
 
     /// For a new run, in which every step may run once more.
     pub fn clear_non_idempotent(&mut self) {
-        self.non_idempotent.clear();
+        self.non_idempotent.0.clear();
     }
 
     pub fn push(&mut self, entry: &RunLogEntry) {
@@ -104,29 +141,10 @@ impl StepOutcomes {
         if self.unmatched.remove(&*node.path) && SuccessMark::find(&node.outputs).is_some() {
             self.marked.insert(node.path.clone());
         }
-        let is_non_idempotent = !self.non_idempotent.is_empty()
-            && !node.attempts.is_empty()
-            && self.non_idempotent.contains(&wildcard_path(&node.path));
-        let outcome = match node.status {
-            NodeStatus::Failed => match node.attempts.last() {
-                Some(last) if last.status == AttemptStatus::Unknown => StepOutcome::Unknown,
-                _ => StepOutcome::Failed,
-            },
-            NodeStatus::Skipped => StepOutcome::Skipped,
-            NodeStatus::Succeeded => StepOutcome::Succeeded,
-            // An ended run has no other steps.
-            _ if node.attempts.is_empty() => StepOutcome::Cancelled,
-            _ => StepOutcome::Interrupted,
-        };
-        // An ordinary failure is known, and `retry` may repeat it.
-        if is_non_idempotent
-            && matches!(
-                outcome,
-                StepOutcome::Succeeded | StepOutcome::Unknown | StepOutcome::Interrupted
-            )
-        {
+        if self.non_idempotent.has_executed(node) {
             self.executed_non_idempotent.insert(node.path.clone());
         }
+        let outcome = StepOutcome::of(node);
         if outcome == StepOutcome::Succeeded {
             return;
         }

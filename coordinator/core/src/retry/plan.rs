@@ -130,6 +130,7 @@ impl RerunSearch<'_> {
             || is_cause
                 && (self.outcomes.get(path) == StepOutcome::Cancelled
                     || self.outcomes.frames(path).next().is_none());
+        self.rerun.continues_composites |= self.outcomes.get(path) == StepOutcome::Cancelled;
         let outcomes = self.outcomes;
         let frames = outcomes.frames(path).flat_map(|key| {
             composite.frames_with_key(key).into_iter().map(move |(frame, body)| (key, frame, body))

@@ -18,9 +18,13 @@ use crate::query::scope;
 use crate::rules::RunTurn;
 use crate::rules::node_end::{output_source_of, rank_of};
 use crate::state::composite::{GroupRow, ItemRange, MergeState, Phase};
+use crate::state::footprint;
 use crate::state::frame::FrameFlags;
 use crate::state::node::{EndReason, NONE, NodeSummary};
 use crate::state::run::{AgendaItem, RunRow};
+
+/// A copy of such an item takes less than the entry that refers to it.
+const SHORT_ITEM_BYTES_MAX: usize = 32;
 
 impl RunTurn<'_> {
     pub(super) fn start_group(&mut self, row: u32, composite: CompositeNo) {
@@ -31,6 +35,9 @@ impl RunTurn<'_> {
             Ok(None) => return self.request_content(row),
             Err(reason) => return self.end_node(row, NodeStatus::Failed, reason, NONE),
         };
+        self.charge(frames.footprint(mode));
+        self.units += (frames.end - frames.first) / self.ruleset.edges_per_unit;
+
         let node = self.run.nodes.get(row);
         let frame = self.run.frames.get(node.frame);
         let (parent, indices, old_status) = (frame.group, frame.indices.clone(), node.status);
@@ -81,8 +88,12 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Opens the next frame, if there is one and the concurrency limit allows it.
+    /// Opens the next frame, if there is one and the limits allow it.
     pub(super) fn open_next_frame(&mut self, group: u32) {
+        // The sweep may not have reached this composite yet.
+        if self.run.is_abandoned {
+            self.cancel_unopened(group);
+        }
         if self.reuse_item_range(group) {
             return self.run.agenda.push(AgendaItem::OpenFrames { group });
         }
@@ -100,6 +111,10 @@ impl RunTurn<'_> {
             None if is_map => json_list::next(list, row.cursor)
                 .map(|(start, end, next_cursor)| (row.next, start, end, next_cursor)),
             None => Some((row.next, 0, list.len() as u32, 0)),
+        };
+        let next_item = match next_item {
+            Some(item) if self.reserve_frame(group) => Some(item),
+            _ => None,
         };
         let row = self.run.groups.get_mut(group);
         let Some((item, start, end, next_cursor)) = next_item else {
@@ -122,12 +137,30 @@ impl RunTurn<'_> {
         let body = self.run.body(self.run.groups.get(group), item);
         self.run.agenda.push(AgendaItem::OpenFrames { group });
         let frame = self.open_frame(body, group, (item, start, end), indices);
+        self.bind_item(frame);
         if is_halted {
             self.run.frames.get_mut(frame).flags.set(FrameFlags::STOPPED);
         }
         if self.is_in_finalizer(node) {
             self.run.frames.get_mut(frame).flags.set(FrameFlags::IN_FINALIZER);
         }
+    }
+
+    /// Charges for the item of a new frame, which labels its record, and which its attempts may keep.
+    fn bind_item(&mut self, frame: u32) {
+        let row = self.run.frames.get(frame);
+        let group = self.run.groups.get(row.group);
+        let item = &group.items.raw_json()[row.item_start as usize..row.item_end as usize];
+        let mut bytes = item.len();
+        if item.len() > SHORT_ITEM_BYTES_MAX
+            && let Some(items) = self.run.composite(group).items()
+        {
+            let copy = |(_, text): (&str, &str)| Value::from_raw_json(text);
+            let values: Vec<Value> = items.bindings(item).map(copy).collect();
+            bytes = bytes.max(values.iter().map(|value| value.raw_json().len()).sum());
+            self.run.frames.get_mut(frame).item_values = values;
+        }
+        self.charge(bytes as u64);
     }
 
     /// The number of frames of the composite that may be open at once.
@@ -148,6 +181,7 @@ impl RunTurn<'_> {
         row.flags.set(FrameFlags::FREE);
         row.result = ValueView::default();
         row.indices = Arc::default();
+        row.item_values = Vec::new();
         let (first, length) = (row.first_row, self.run.graph.graph.section(section).len());
         if flags.has(FrameFlags::DISTINCT) {
             for node in first..first + length {
@@ -163,6 +197,7 @@ impl RunTurn<'_> {
         row.ended += 1;
         row.failed += u32::from(is_failed);
         row.cancelled += u32::from(flags.has(FrameFlags::CANCELLED) && !stopped_itself);
+        self.release_frame(group);
         if has_next_iteration {
             self.add_frame(group);
         }
@@ -189,6 +224,7 @@ impl RunTurn<'_> {
     /// extends that range.
     fn record_frame(&mut self, frame: u32) {
         let result = self.frame_result(frame);
+        let result_bytes = self.footprint_of_result(frame, &result);
         let row = self.run.frames.get(frame);
         let (first, item) = (row.first_row, row.item);
         let length = self.run.graph.graph.section(row.section).len();
@@ -199,6 +235,11 @@ impl RunTurn<'_> {
             || self.run.imported.is_some()
             || !is_item;
         let ended = self.entry.index.0;
+        let costs = *self.run.graph.frame_costs(row.section);
+        let has_succeeded =
+            !row.flags.has(FrameFlags::FAILED) && !row.flags.has(FrameFlags::CANCELLED);
+        // The plan of a retry has an entry for each step of such a frame.
+        let plan_bytes = if has_succeeded { 0 } else { footprint::ENTRY * u64::from(length) };
         let group = self.run.groups.get_mut(row.group);
         group.has_results |= !result.is_empty();
         let mut block = None;
@@ -212,6 +253,10 @@ impl RunTurn<'_> {
             });
             if is_equivalent && last.ended_at == ended && last.first + last.count == item {
                 last.count += 1;
+                // Readers of the run log get such frames one by one.
+                if costs.has_composites || !has_succeeded {
+                    self.charge(costs.record + plan_bytes);
+                }
                 return;
             }
             block = is_equivalent.then_some(last.block);
@@ -227,19 +272,32 @@ impl RunTurn<'_> {
             ItemRange { first: item, count: 1, block, is_distinct, ended_at: ended, result };
         let index = group.ranges.push(range);
         group.index_range(item, index);
+        // Even if the block is shared, the run log has it once for each range.
+        self.charge(footprint::RANGE + costs.record + plan_bytes + result_bytes);
+    }
+
+    /// What the result of an iteration has copied. Other frames keep the result that they had.
+    fn footprint_of_result(&self, frame: u32, result: &ValueView) -> u64 {
+        let mut bytes = footprint::of_new_view(result);
+        if bytes > 0 {
+            let artifacts = self.run.frames.get(frame).result.artifacts();
+            artifacts.for_each(&mut |_, _, value| bytes += value.raw_json().len() as u64);
+        }
+        bytes
     }
 
     /// Cancels the frames of a composite that are not open yet.
     pub(super) fn cancel_unopened(&mut self, group: u32) {
-        self.truncate_group(group, |counts, steps| counts.cancelled += steps);
+        self.truncate_group(group);
         let row = self.run.groups.get(group);
         if row.all_ended() && row.phase == Phase::Running && !row.is_opening {
             self.run.agenda.push(AgendaItem::GroupEnded { group });
         }
     }
 
-    /// Drops all frames that are not open yet; `count` adds their steps to the right counter.
-    pub(super) fn truncate_group(&mut self, group: u32, count: impl Fn(&mut NodeCounts, u64)) {
+    /// Drops all frames that are not open yet. Their steps are skipped after `fail_fast`, and
+    /// otherwise cancelled.
+    pub(super) fn truncate_group(&mut self, group: u32) {
         let steps = self.run.unopened_steps(self.run.groups.get(group));
         let row = self.run.groups.get_mut(group);
         let dropped = row.count - row.next;
@@ -250,9 +308,14 @@ impl RunTurn<'_> {
         row.ended += dropped;
         // `next` stays where the composite was truncated; later frames are never opened.
         row.cursor = NONE;
+        let is_halted = row.is_halted;
         self.update_counts(group, |counts| {
             counts.waiting -= steps;
-            count(counts, steps);
+            if is_halted {
+                counts.skipped += steps;
+            } else {
+                counts.cancelled += steps;
+            }
         });
     }
 
@@ -292,6 +355,7 @@ impl RunTurn<'_> {
         row.phase = Phase::Ended;
         row.merge = MergeState::default();
         let node = row.node;
+        self.run.throttled_maps.remove(&group);
         self.end_node(node, status, reason, NONE);
     }
 }
@@ -328,6 +392,13 @@ pub(super) struct InitialFrames {
 }
 
 impl InitialFrames {
+    /// The footprint of their group. A map shares its list with the value that it comes from.
+    fn footprint(&self, composite: &Composite) -> u64 {
+        let branch_value = if composite.is_map() { 0 } else { self.items.raw_json().len() };
+        let indexes = footprint::ITEM * u64::from(self.end - self.first);
+        footprint::GROUP + indexes + footprint::of_new_view(&self.inputs) + branch_value as u64
+    }
+
     fn range(first: u32, end: u32) -> Self {
         let (items, inputs) = (Value::from_raw_json(""), ValueView::default());
         InitialFrames { first, end, items, cursor: 0, inputs, failure: None }
@@ -435,6 +506,7 @@ impl RunTurn<'_> {
         let Some(imported) = &self.run.imported else { return false };
         let next = || format!("{}.{}.", self.run.composite_path(row.group), row.item + 1);
         self.run.groups.get(row.group).is_halted
+            && self.run.may_reuse_results()
             && (!row.flags.has(FrameFlags::CANCELLED) || imported.has_result_in(&next()))
     }
 

@@ -12,6 +12,7 @@ use dagmar_common::record::NodeStatus;
 use crate::command::NodeDecision;
 use crate::effect::Effect;
 use crate::rules::RunTurn;
+use crate::state::footprint;
 use crate::state::node::{EndReason, NONE, NodeFlags};
 use crate::state::run::RunRow;
 
@@ -74,6 +75,8 @@ impl RunTurn<'_> {
                 let status =
                     if approval.is_approved { NodeStatus::Succeeded } else { NodeStatus::Failed };
                 let path: Arc<str> = self.run.path(row).into();
+                let text = path.len() + approval.user.len() + approval.comment.len();
+                self.charge(2 * footprint::ENTRY + text as u64);
                 self.run.approvals.insert(path, approval);
                 self.end_node(row, status, EndReason::ApprovalDecided, NONE);
             }
@@ -89,8 +92,7 @@ impl RunTurn<'_> {
                 self.end_node(row, NodeStatus::Skipped, reason, NONE);
             }
             NodeDecision::Error(error) => {
-                let path: Arc<str> = self.run.path(row).into();
-                self.run.decision_errors.insert(path, error);
+                self.record_reason(row, error);
                 let reason = match self.run.composite_at(row).filter(|_| is_content) {
                     Some(composite) if composite.is_map() => EndReason::ItemsError,
                     Some(_) => EndReason::SectionError,
@@ -99,6 +101,14 @@ impl RunTurn<'_> {
                 self.end_node(row, NodeStatus::Failed, reason, NONE);
             }
         }
+    }
+
+    /// Keeps the text that explains the end of a node, under the path that it returns.
+    pub(super) fn record_reason(&mut self, row: u32, reason: Arc<str>) -> Arc<str> {
+        let path: Arc<str> = self.run.path(row).into();
+        self.charge(footprint::ENTRY + (path.len() + reason.len()) as u64);
+        self.run.decision_errors.insert(path.clone(), reason);
+        path
     }
 
     /// Whether the chain continues after a node whose condition is false. A node whose condition

@@ -72,8 +72,8 @@ impl RunTurn<'_> {
             return;
         }
         // Frames may have results of an earlier generation to reuse, so they are still opened.
-        if self.run.imported.is_none() {
-            self.truncate_group(group, |counts, steps| counts.skipped += steps);
+        if !self.run.may_reuse_results() {
+            self.truncate_group(group);
         }
         self.run.agenda.push(AgendaItem::HaltFrames { group, frame: 0 });
     }

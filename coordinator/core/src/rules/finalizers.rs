@@ -7,6 +7,7 @@ use dagmar_common::ids::NodeNo;
 use dagmar_common::record::NodeStatus;
 
 use crate::rules::RunTurn;
+use crate::state::footprint;
 use crate::state::frame::FrameFlags;
 use crate::state::node::{EndReason, NONE, NodeFlags};
 use crate::state::run::{AgendaItem, RunRow, StopReason};
@@ -75,10 +76,14 @@ impl RunTurn<'_> {
                     result = result.join(&node.view);
                 }
             }
+            self.charge(footprint::of_new_view(&result));
             for node in &finalizers.nodes {
-                let node = self.run.nodes.get_mut(first + node.0);
-                node.flags.set(NodeFlags::EDGE_TAKEN);
-                node.view = node.view.join(&result);
+                self.run.nodes.get_mut(first + node.0).flags.set(NodeFlags::EDGE_TAKEN);
+                self.extend_view(first + node.0, &result);
+                // This loop cannot yield, since the finalizers must all get the same result.
+                if self.must_yield() {
+                    self.stop_if_oversized();
+                }
             }
         }
         let Some(node) = finalizers.nodes.get(from as usize) else { return };
@@ -144,7 +149,7 @@ impl RunTurn<'_> {
         let Some(finalizer) = self.run.finalizer(row) else { return false };
         let is_match = match self.run.stop {
             Some(StopReason::Cancelled { .. }) => finalizer == FinalizerKind::Always,
-            Some(StopReason::TimeLimit) | None => true,
+            Some(StopReason::TimeLimit | StopReason::StateLimit { .. }) | None => true,
         };
         is_match && !self.run.is_force_cancelled && self.has_started(frame)
     }

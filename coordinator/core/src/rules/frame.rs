@@ -8,6 +8,7 @@ use dagmar_common::scope::ValueView;
 
 use crate::effect::{Effect, RunEvent};
 use crate::rules::RunTurn;
+use crate::state::footprint;
 use crate::state::frame::{FrameFlags, FrameRow};
 use crate::state::node::{EndReason, NONE, NodeRow};
 use crate::state::run::{AgendaItem, StopReason};
@@ -39,6 +40,7 @@ impl RunTurn<'_> {
             flags: FrameFlags::default(),
             result: ValueView::default(),
             indices,
+            item_values: Vec::new(),
         };
         let frame = match self.run.free_frames.get_mut(&section.0).and_then(Vec::pop) {
             Some(frame) => {
@@ -50,6 +52,8 @@ impl RunTurn<'_> {
                 frame
             }
             None => {
+                let path = footprint::INDEX * row.indices.len() as u64;
+                self.charge(self.run.graph.frame_costs(section).rows + path);
                 let frame = self.run.frames.len() as u32;
                 row.first_row = self.run.nodes.extend(length, &NodeRow::new(frame));
                 self.run.frames.push(row)
@@ -123,7 +127,7 @@ impl RunTurn<'_> {
         let is_failed = self.run.frames.get(frame).flags.has(FrameFlags::FAILED);
         let status = match &self.run.stop {
             Some(StopReason::Cancelled { .. }) => RunStatus::Cancelled,
-            Some(StopReason::TimeLimit) => RunStatus::Failed,
+            Some(StopReason::TimeLimit | StopReason::StateLimit { .. }) => RunStatus::Failed,
             None if is_failed => RunStatus::Failed,
             None => RunStatus::Succeeded,
         };

@@ -46,6 +46,7 @@ impl RunTurn<'_> {
             let incoming = section.incoming(target);
             let target_kind = section.kind(target);
             edge += 1;
+            self.extend_view(first + target.0, &source.view);
             let successor = self.run.nodes.get_mut(first + target.0);
             source.deliver(successor, kind);
             let is_reached = successor.flags.has(NodeFlags::EDGE_TAKEN);
@@ -105,6 +106,7 @@ impl RunTurn<'_> {
             let edges = section.edges(no).iter().filter(|_| has_ended);
             for (kind, target) in edges.filter(|(_, target)| rows.contains(&(first + target.0))) {
                 let source = self.ended_node(first + no.0);
+                self.extend_view(first + target.0, &source.view);
                 source.deliver(self.run.nodes.get_mut(first + target.0), kind);
             }
         }
@@ -146,7 +148,7 @@ impl RunTurn<'_> {
             return self.reuse(row, &record);
         }
         // A composite of a retried run may contain results to reuse.
-        let may_reuse = self.run.imported.is_some()
+        let may_reuse = self.run.may_reuse_results()
             && !matches!(self.run.kind(row), NodeKind::Task(_) | NodeKind::Wait(_));
         if self.is_stopped(row) && !may_reuse {
             let status = match self.run.stop {
@@ -161,8 +163,7 @@ impl RunTurn<'_> {
     /// Starts a node whose condition holds.
     pub(super) fn start_node(&mut self, row: u32) {
         if let Err(error) = self.run.check_binding(row) {
-            let path = self.run.path(row).into();
-            self.run.decision_errors.insert(path, error.to_string().into());
+            self.record_reason(row, error.to_string().into());
             return self.end_node(row, NodeStatus::Failed, EndReason::BindError, NONE);
         }
         if self.run.stop.is_some() {
@@ -209,9 +210,6 @@ impl RunTurn<'_> {
 impl EndedNode {
     fn deliver(&self, successor: &mut NodeRow, kind: EdgeKind) {
         successor.ended_edges += 1;
-        if !self.view.is_empty() {
-            successor.view = successor.view.join(&self.view);
-        }
         successor.record_edge(kind, self.status, self.no);
         if self.is_bypassed && kind == EdgeKind::Next {
             successor.flags.set(NodeFlags::EDGE_TAKEN);

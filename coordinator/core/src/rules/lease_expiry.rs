@@ -141,6 +141,7 @@ impl RunTurn<'_> {
         lease: &LeaseRow,
         status: AttemptStatus,
     ) {
+        let view = self.charged_attempt_view(row);
         let node = self.run.nodes.get(row);
         let lost = TrialRow {
             previous: NONE,
@@ -152,7 +153,7 @@ impl RunTurn<'_> {
             duration: Span::default(),
             granted_at: lease.granted_at,
             recorded_at: self.entry.index.0,
-            view: self.run.attempt_view(row),
+            view,
             // The location of the output is unknown, but it can be found by its fence.
             details: Some(Arc::new(TrialDetails {
                 outputs: Vec::new(),

@@ -6,37 +6,48 @@ use dagmar_common::artifact;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::CompositeNo;
 use dagmar_common::lease::OutputSource;
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::NodeStatus;
 use dagmar_common::scope::ValueView;
 use dagmar_common::value::Value;
 
 use crate::rules::RunTurn;
 use crate::rules::node_end::{output_source_of, rank_of};
 use crate::state::composite::{GroupRow, MergedValue, Phase};
+use crate::state::footprint;
+use crate::state::node::EndReason;
 use crate::state::run::AgendaItem;
 
 impl RunTurn<'_> {
     /// Merges results in the order of frames. After the last one the composite ends with the merged
     /// values.
     pub(super) fn merge(&mut self, group: u32, unit_limit: u32) {
+        if self.run.is_abandoned {
+            return self.end_group(group, NodeStatus::Cancelled, EndReason::RunStopped);
+        }
         let graph = self.run.graph.clone();
         let row = self.run.groups.get(group);
         let makes_lists = self.run.makes_lists(row);
         let declared = if makes_lists { self.declared_lists(row.composite) } else { Vec::new() };
-        let row = self.run.groups.get_mut(group);
+        let count = row.count;
         let mut merged = 0;
-        while row.merge.next < row.count {
+        while self.run.groups.get(group).merge.next < count {
             merged += 1;
             if merged % self.ruleset.merged_per_unit == 0 {
                 self.units += 1;
             }
-            if self.units >= unit_limit {
+            if self.units >= unit_limit || self.must_yield() {
                 self.run.agenda.push(AgendaItem::Merge { group });
                 return;
             }
-            row.merge_next(makes_lists);
+            let bytes = self.run.groups.get_mut(group).merge_next(makes_lists);
+            self.charge(bytes);
         }
+
+        let row = self.run.groups.get_mut(group);
         let (node, composite) = (row.node, row.composite);
         let mut names = std::mem::take(&mut row.merge.names);
+        self.charge(footprint::ENTRY * declared.len() as u64);
         for name in declared {
             let merged = names.entry(name).or_insert_with(MergedValue::empty_list);
             // The value has the same type regardless of which items ran.
@@ -60,15 +71,12 @@ impl RunTurn<'_> {
                 return self.reduce(group, &outputs, inputs);
             }
         }
-        let row = self.run.groups.get_mut(group);
         if let Some(name) = &failures_as {
-            outputs = outputs.with(
-                name,
-                rank_of(rank, OutputSource::File),
-                row.failure_list(self.ruleset.failed_items_bytes),
-            );
+            let list = self.run.groups.get(group).failure_list(self.ruleset.failed_items_bytes);
+            self.charge(footprint::of_value(name, &list));
+            outputs = outputs.with(name, rank_of(rank, OutputSource::File), list);
         }
-        row.outputs = outputs.clone();
+        self.run.groups.get_mut(group).outputs = outputs.clone();
         let (status, reason) = self.run.final_status(self.run.groups.get(group));
         self.publish_outputs(node, outputs);
         self.end_group(group, status, reason);
@@ -140,7 +148,8 @@ impl GroupRow {
         Value::from_raw_json(format!("[{entries}]"))
     }
 
-    fn merge_next(&mut self, makes_lists: bool) {
+    /// Returns the footprint of what it has copied.
+    fn merge_next(&mut self, makes_lists: bool) -> u64 {
         let item = self.merge.next.max(self.first);
         let Some(range) = self.range_starting_at(item) else {
             unreachable!("item {item} has ended without a record")
@@ -148,13 +157,20 @@ impl GroupRow {
         let (count, is_empty) = (range.count, range.result.is_empty());
         self.merge.next = item + count;
         if is_empty {
-            return;
+            return 0;
         }
         let index = *self.range_by_item.get(item);
         // The merged result can be dropped, because the item's trials hold its outputs.
         let result = std::mem::take(&mut self.ranges.get_mut(index).result);
+        let mut copied = 0;
         result.for_each(&mut |name, rank, value| {
             let value = &artifact::nest(name, value, &[item, rank]);
+            if makes_lists {
+                // A list exists twice when it becomes a value.
+                copied += 2 * (value.raw_json().len() + ", ".len());
+            } else if OutputKind::File.matches(name) {
+                copied += value.raw_json().len();
+            }
             let merged = self.merge.names.entry(name.clone()).or_insert_with(|| MergedValue {
                 values: String::new(),
                 last: value.clone(),
@@ -169,6 +185,7 @@ impl GroupRow {
             merged.last = value.clone();
             merged.is_list |= output_source_of(rank) == OutputSource::File;
         });
+        copied as u64
     }
 }
 
@@ -179,13 +196,15 @@ impl MergedValue {
     }
 
     /// The merged value. Reducing an empty list gives null.
-    fn finish(self, makes_lists: bool, is_reduced: bool) -> (OutputSource, Value) {
+    fn finish(mut self, makes_lists: bool, is_reduced: bool) -> (OutputSource, Value) {
         match (self.is_list, makes_lists) {
             (true, true) if is_reduced && self.values.is_empty() => {
                 (OutputSource::File, Value::from_raw_json("null"))
             }
             (true, true) => {
-                (OutputSource::File, Value::from_raw_json(format!("[{}]", self.values)))
+                self.values.insert(0, '[');
+                self.values.push(']');
+                (OutputSource::File, Value::from_raw_json(self.values))
             }
             // An enclosing map still turns it into a list.
             (true, false) => (OutputSource::File, self.last),

@@ -1,6 +1,7 @@
 //! The rules of a run: which node runs, how it ends and what follows, one turn at a time.
 
 mod attempts;
+mod budget;
 pub(crate) mod composites;
 mod decisions;
 mod fail_fast;
@@ -23,10 +24,13 @@ pub(crate) use failure_causes::failure_causes;
 
 use crate::effect::{ApplyOutput, Effect, RunEvent};
 use crate::ruleset::Ruleset;
+use crate::state::budget::NamespaceUsage;
 use crate::state::lease::Leases;
 use crate::state::lost_process::LostProcesses;
 use crate::state::node::{EndReason, NONE, NodeFlags};
+use crate::state::per_namespace::PerNamespace;
 use crate::state::run::{AgendaItem, RunRow};
+use crate::state::staging::Staging;
 use crate::state::timer::Timers;
 
 /// Position and time of the entry being applied.
@@ -42,6 +46,8 @@ pub(crate) struct RunTurn<'a> {
     pub ruleset: &'a Ruleset,
     pub run: &'a mut RunRow,
     pub slot: u32,
+    pub usage: &'a mut PerNamespace<NamespaceUsage>,
+    pub staging: &'a PerNamespace<Staging>,
     pub timers: &'a mut Timers,
     pub leases: &'a mut Leases,
     pub lost_processes: &'a LostProcesses,
@@ -58,7 +64,7 @@ impl RunTurn<'_> {
     /// Works on the run's agenda until it is empty or `units` are used up.
     pub fn run_agenda(&mut self, units: u32) {
         let unit_limit = self.units + units;
-        while self.units < unit_limit {
+        while self.units < unit_limit && !self.must_yield() {
             let Some(item) = self.run.agenda.pop() else { return };
             self.units += 1;
             match item {
@@ -76,6 +82,9 @@ impl RunTurn<'_> {
                 AgendaItem::StartFinalizers { frame, from } => {
                     self.start_next_finalizer(frame, from)
                 }
+            }
+            if self.run.agenda.is_empty() {
+                self.resume_throttled_map();
             }
         }
     }

@@ -10,6 +10,7 @@ use dagmar_common::record::{AttemptStatus, NodeStatus};
 use dagmar_common::scope::{Rank, ValueView};
 
 use crate::rules::RunTurn;
+use crate::state::footprint;
 use crate::state::frame::FrameFlags;
 use crate::state::lease::LeaseRow;
 use crate::state::node::{EndReason, NONE, NodeFlags};
@@ -72,9 +73,10 @@ impl RunTurn<'_> {
         &mut self,
         lease: &LeaseRow,
         worker: WorkerNo,
-        outcome: Outcome,
+        mut outcome: Outcome,
         memory_increase: Option<MemoryIncrease>,
     ) {
+        self.drop_outputs_if_abandoned(&mut outcome);
         let row = lease.node;
         if lease.is_live {
             self.run.leases -= 1;
@@ -83,7 +85,7 @@ impl RunTurn<'_> {
             self.stop_waiting(row);
         }
         let number = self.run.nodes.get(row).failed_attempts + 1;
-        let view = self.run.attempt_view(row);
+        let view = self.charged_attempt_view(row);
         let status = match outcome.status {
             TrialStatus::Succeeded => AttemptStatus::Succeeded,
             TrialStatus::Failed(_) => AttemptStatus::Failed,
@@ -152,14 +154,20 @@ impl RunTurn<'_> {
     }
 
     pub(super) fn add_trial(&mut self, row: u32, mut trial: TrialRow) {
-        let node = self.run.nodes.get_mut(row);
-        // Each poll replaces the one before, so that the state does not grow while a step waits.
-        if node.last_trial != NONE && self.run.waits.contains_key(&row) {
-            *self.run.trials.get_mut(node.last_trial) = trial;
-            return;
+        let last = self.run.nodes.get(row).last_trial;
+        let added = footprint::of_trial(&trial);
+        if self.replaces_last_trial(row) {
+            let replaced = std::mem::replace(self.run.trials.get_mut(last), trial);
+            return self.set_footprint(self.run.footprint + added - footprint::of_trial(&replaced));
         }
-        trial.previous = node.last_trial;
-        node.last_trial = self.run.trials.push(trial);
+        trial.previous = last;
+        self.run.nodes.get_mut(row).last_trial = self.run.trials.push(trial);
+        self.charge(added);
+    }
+
+    /// Each poll replaces the one before, so that the state does not grow while a step waits.
+    pub(super) fn replaces_last_trial(&self, row: u32) -> bool {
+        self.run.nodes.get(row).last_trial != NONE && self.run.waits.contains_key(&row)
     }
 
     /// Stops one node of a stopping run: ends it if it waits, notifies its worker if it
@@ -168,7 +176,7 @@ impl RunTurn<'_> {
         let node = self.run.nodes.get(row);
         match node.status {
             // Unopened items may have results to reuse, so they are still opened.
-            NodeStatus::Leased if node.link != NONE && self.run.imported.is_some() => {}
+            NodeStatus::Leased if node.link != NONE && self.run.may_reuse_results() => {}
             NodeStatus::Leased if node.link != NONE => {
                 let group = node.link;
                 self.cancel_unopened(group);
@@ -182,7 +190,7 @@ impl RunTurn<'_> {
 
     /// Whether a pending decision can open a composite with results to reuse.
     fn may_open(&self, row: u32) -> bool {
-        self.run.imported.is_some()
+        self.run.may_reuse_results()
             && self.run.composite_at(row).is_some()
             && self.run.nodes.get(row).flags.has(NodeFlags::DECIDING)
     }
@@ -227,9 +235,12 @@ impl RunTurn<'_> {
 
     /// Adds the outputs of a succeeded node to its own view and to the result of its frame.
     pub fn publish_outputs(&mut self, row: u32, output_view: ValueView) {
-        let node = self.run.nodes.get_mut(row);
-        node.view = node.view.join(&output_view);
-        let frame = self.run.frames.get_mut(node.frame);
+        let frame = self.run.nodes.get(row).frame;
+        // The result of the frame keeps no earlier version, so it grows only by these entries.
+        let copies = if self.run.frames.get(frame).result.is_empty() { 1 } else { 2 };
+        self.charge(copies * footprint::ENTRY * output_view.count() as u64);
+        self.extend_view(row, &output_view);
+        let frame = self.run.frames.get_mut(frame);
         frame.result = frame.result.join(&output_view);
     }
 
@@ -238,8 +249,8 @@ impl RunTurn<'_> {
     pub(super) fn publish_files(&mut self, row: u32, outputs: &[OutputValue]) {
         let files = outputs.iter().filter(|output| OutputKind::File.matches(&output.key));
         let output_view = self.output_view(row, &files.cloned().collect::<Vec<_>>());
-        let node = self.run.nodes.get_mut(row);
-        node.view = node.view.join(&output_view);
+        self.charge(footprint::of_new_view(&output_view));
+        self.extend_view(row, &output_view);
     }
 
     pub(super) fn task(&self, row: u32) -> Option<&Task> {

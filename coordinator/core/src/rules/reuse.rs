@@ -8,6 +8,7 @@ use dagmar_common::scope::ValueView;
 
 use crate::rules::RunTurn;
 use crate::state::composite::ItemRange;
+use crate::state::footprint;
 use crate::state::node::{EndReason, NONE, NodeSummary};
 
 impl RunTurn<'_> {
@@ -80,7 +81,10 @@ impl RunTurn<'_> {
         row.index_range(next, index);
         row.next += count;
         row.ended += count;
+        let labels = u64::from(cursor - row.cursor);
         row.cursor = cursor;
+        let record = graph.frame_costs(row.body).record;
+        self.charge(footprint::RANGE + record + labels);
         self.update_counts(group, |counts| {
             counts.waiting -= steps * u64::from(count);
             counts.succeeded += steps * u64::from(count);
@@ -98,6 +102,7 @@ impl RunTurn<'_> {
             source: record.source_of(name),
         });
         let outputs: Vec<OutputValue> = outputs.collect();
+        self.charge(footprint::of_outputs(&outputs));
         if record.status == NodeStatus::Succeeded {
             let output_view = self.output_view(row, &outputs);
             self.publish_outputs(row, output_view);

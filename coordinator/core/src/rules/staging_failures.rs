@@ -69,7 +69,7 @@ impl RunTurn<'_> {
             duration: Span::default(),
             granted_at: lease.granted_at,
             recorded_at: self.entry.index.0,
-            view: self.run.attempt_view(lease.node),
+            view: self.charged_attempt_view(lease.node),
             details: Some(Arc::new(details)),
             usage: None,
         };

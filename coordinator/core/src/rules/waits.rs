@@ -10,6 +10,7 @@ use dagmar_common::record::{NodeStatus, RunStatus, child_run};
 use dagmar_common::time::{Span, WallTime};
 
 use crate::rules::RunTurn;
+use crate::state::footprint;
 use crate::state::node::{EndReason, NONE, NodeFlags};
 use crate::state::run::{ActiveWait, RunRow};
 use crate::state::timer::TimerEvent;
@@ -232,9 +233,9 @@ impl RunTurn<'_> {
         status: NodeStatus,
         reason: impl Into<Arc<str>>,
     ) {
-        let path: Arc<str> = self.run.path(row).into();
-        self.run.wait_ends.insert(path.clone(), self.entry.wall);
-        self.run.decision_errors.insert(path, reason.into());
+        let path = self.record_reason(row, reason.into());
+        self.charge(footprint::ENTRY);
+        self.run.wait_ends.insert(path, self.entry.wall);
         self.end_node(row, status, EndReason::WaitEnded, NONE);
     }
 

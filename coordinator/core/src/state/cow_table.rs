@@ -42,9 +42,9 @@ impl<T, const ROWS: usize> Column<T, ROWS> {
         self.pages[row / ROWS].row(row % ROWS)
     }
 
-    /// Drops the last `pages`; false once the table is empty.
-    pub fn drop_pages(&mut self, pages: usize) -> bool {
-        self.pages.truncate(self.pages.len().saturating_sub(pages));
+    /// Drops the last pages, which can hold `rows`; false once the table is empty.
+    pub fn drop_rows(&mut self, rows: usize) -> bool {
+        self.pages.truncate(self.pages.len().saturating_sub(rows.div_ceil(ROWS)));
         self.len = self.len.min(self.pages.len() * ROWS);
         self.len > 0
     }
@@ -189,9 +189,9 @@ mod tests {
     fn pages_are_dropped_from_the_end() {
         let mut column: Column<u32, 4> = Column::default();
         column.extend(10, &7);
-        assert!(column.drop_pages(1));
+        assert!(column.drop_rows(4));
         assert_eq!(column.iter().count(), 8);
-        assert!(!column.drop_pages(2) && column.len() == 0);
+        assert!(!column.drop_rows(8) && column.len() == 0);
         assert_eq!(column.push(1), 0, "row numbers restart at 0");
     }
 

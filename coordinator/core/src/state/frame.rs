@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::scope::ValueView;
+use dagmar_common::value::Value;
 
 use super::cow_table::Freeze;
 use super::node::NONE;
@@ -29,6 +30,9 @@ pub(crate) struct FrameRow {
     pub result: ValueView,
     /// The number of the frame in each enclosing composite, outermost first.
     pub indices: Arc<[u32]>,
+    /// A long item and its parts, so that all references to them share one copy. Empty for a short
+    /// one, which each reference copies from the list.
+    pub item_values: Vec<Value>,
 }
 
 /// Flags that decide how the frame ends.

@@ -3,9 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-use dagmar_common::graph::{DeclaredSecrets, Graph, NodeKind, ParameterKinds, Task};
+use dagmar_common::graph::{
+    DeclaredSecrets, DecodeError, Graph, GraphAssembler, NodeKind, ParameterKinds, Task,
+};
 use dagmar_common::ids::{CompositeNo, Digest, NodeNo, SectionNo};
 
+use super::footprint::{self, FrameCosts};
 use crate::query::residents::CallIndex;
 use crate::ruleset::Ruleset;
 
@@ -18,11 +21,14 @@ pub(crate) struct SharedGraph {
     pub digest: Digest,
     /// What generated sections have added; 0 for a graph as it was submitted.
     pub generated_bytes: u64,
+    /// That of the [`DecodedGraph`]. Only meaningful for a graph as it was submitted.
+    pub footprint: u64,
     pub tasks: Vec<Arc<Task>>,
     /// Declared types of parameters.
     pub parameter_kinds: Arc<ParameterKinds>,
     /// Steps in one frame of each section.
     pub step_counts: Vec<u64>,
+    frame_costs: Vec<FrameCosts>,
     /// Whether any section or composite has `fail_fast`.
     pub has_fail_fast: bool,
     /// For each map, the names that tasks in it declare in `returns`: they become lists.
@@ -43,24 +49,44 @@ pub(crate) struct SectionFinalizers {
     pub nodes: Vec<NodeNo>,
 }
 
-/// A verified section that a step has generated.
-pub(crate) struct GeneratedSection {
+/// A verified graph, submitted or generated, from which nothing has been derived yet.
+pub(crate) struct DecodedGraph {
     pub graph: Graph,
     /// The hash and the length of its encoding.
     pub digest: Digest,
     pub bytes: u64,
+    /// Its footprint as a [`SharedGraph`].
+    pub footprint: u64,
+}
+
+impl DecodedGraph {
+    pub fn decode(encoded: &[u8], level: u32) -> Result<Self, DecodeError> {
+        let mut assembler = GraphAssembler::default();
+        assembler.push(encoded)?;
+        assembler.check_level(level)?;
+        DecodedGraph::finish(assembler, encoded.len() as u64)
+    }
+
+    pub fn finish(assembler: GraphAssembler, bytes: u64) -> Result<Self, DecodeError> {
+        let decoded = assembler.footprint();
+        let (graph, digest) = assembler.finish()?;
+        let footprint = decoded + footprint::of_derived_tables(&graph, 0);
+        Ok(DecodedGraph { graph, digest, bytes, footprint })
+    }
 }
 
 impl SharedGraph {
-    pub fn new(graph: Graph, digest: Digest) -> Self {
+    pub fn new(DecodedGraph { graph, digest, footprint, .. }: DecodedGraph) -> Self {
         let mut secrets = DeclaredSecrets::default();
         secrets.add(&graph.tasks);
         let mut shared = SharedGraph {
             digest,
             generated_bytes: 0,
+            footprint,
             tasks: graph.tasks.iter().cloned().map(Arc::new).collect(),
             parameter_kinds: Arc::new(ParameterKinds::of(&graph)),
             step_counts: Vec::new(),
+            frame_costs: Vec::new(),
             has_fail_fast: has_fail_fast(&graph),
             list_outputs: BTreeMap::new(),
             finalizers: BTreeMap::new(),
@@ -70,6 +96,10 @@ impl SharedGraph {
         };
         shared.derive_new_sections();
         shared
+    }
+
+    pub fn frame_costs(&self, section: SectionNo) -> &FrameCosts {
+        &self.frame_costs[section.0 as usize]
     }
 
     pub fn is_extended(&self) -> bool {
@@ -82,10 +112,10 @@ impl SharedGraph {
         &mut self,
         node: (SectionNo, NodeNo),
         source: Digest,
-        section: GeneratedSection,
+        section: DecodedGraph,
         ruleset: &Ruleset,
     ) -> Result<(), String> {
-        let GeneratedSection { graph: section, digest, bytes } = section;
+        let DecodedGraph { graph: section, digest, bytes, .. } = section;
         let steps = self.step_counts.iter().sum::<u64>() + section.step_count() as u64;
         if steps > u64::from(ruleset.generated_steps) {
             return Err(format!(
@@ -130,6 +160,7 @@ impl SharedGraph {
 
     /// Fills the tables for the sections that they do not cover yet.
     fn derive_new_sections(&mut self) {
+        footprint::add_frame_costs(&self.graph, &mut self.frame_costs);
         let (graph, first) = (&*self.graph, self.step_counts.len());
         for (number, section) in (first as u32..).map(SectionNo).zip(&graph.sections[first..]) {
             self.step_counts.push(section.step_count() as u64);

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use dagmar_common::record::archive_format::decode_entry;
 use dagmar_common::record::{NodeRecord, RepeatedFrames, RunLogEntry};
 
+use super::footprint;
+
 /// Records by dot path, still in their archive encoding: decoding all at once would make one entry
 /// slow. Items that ended identically share one record, keyed by the first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,6 +18,12 @@ pub(crate) struct ImportedSteps {
 }
 
 impl ImportedSteps {
+    pub fn footprint(&self) -> u64 {
+        let bytes: usize =
+            self.records.iter().map(|(path, record)| path.len() + record.len()).sum();
+        bytes as u64 + footprint::ENTRY * self.records.len() as u64
+    }
+
     pub fn get(&self, path: &str) -> Option<NodeRecord> {
         let Some(record) = self.records.get(path) else { return self.get_from_range(path) };
         match decode_entry(record) {

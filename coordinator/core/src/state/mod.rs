@@ -1,10 +1,12 @@
 //! The replicated state: the result of all applied entries, and nothing else.
 
 pub(crate) mod archived;
+pub(crate) mod budget;
 pub(crate) mod check;
 pub(crate) mod composite;
 pub(crate) mod cow_table;
 pub(crate) mod fifo;
+pub(crate) mod footprint;
 pub(crate) mod frame;
 pub(crate) mod graph;
 pub(crate) mod imported;
@@ -24,6 +26,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
 use archived::{ArchivedRunSummary, RecentArchives};
+use budget::NamespaceUsage;
 use cow_table::Column;
 use dagmar_common::ids::{ClusterId, Digest, LogIndex, RunId, RunNo, WorkerId, WorkerNo};
 use dagmar_common::namespace::Namespace;
@@ -95,13 +98,14 @@ pub(crate) struct RunTable {
     pub by_id: PerNamespace<BTreeMap<RunId, RunLocation>>,
     pub graphs: BTreeMap<Digest, Weak<SharedGraph>>,
     pub quotas: RunQuotas,
+    pub usage: PerNamespace<NamespaceUsage>,
     /// Archived runs that are no longer part of the state. They are freed incrementally, a little
     /// per entry, to avoid a pause.
     pub pending_drop: Vec<RunRow>,
 }
 
-/// Pages of each column that one entry drops.
-const PAGES_DROPPED_PER_ENTRY: usize = 64;
+/// Rows of each column that one entry drops: more than it can add, or freeing would fall behind.
+const ROWS_DROPPED_PER_ENTRY: usize = 32_768;
 /// More than the runs that end in a typical entry, so that freeing keeps up with archiving.
 const RUNS_DROPPED_PER_ENTRY: usize = 64;
 
@@ -237,8 +241,17 @@ impl RunTable {
 
     #[inline]
     pub fn get_mut(&mut self, slot: u32) -> &mut RunRow {
+        self.get_with_usage(slot).0
+    }
+
+    /// A run, and the sums that change with it.
+    #[inline]
+    pub fn get_with_usage(
+        &mut self,
+        slot: u32,
+    ) -> (&mut RunRow, &mut PerNamespace<NamespaceUsage>) {
         match self.slots.get_mut(slot) {
-            Some(run) => run,
+            Some(run) => (run, &mut self.usage),
             None => unreachable!("slot {slot} is free"),
         }
     }
@@ -246,6 +259,7 @@ impl RunTable {
     pub fn add(&mut self, run: RunRow) -> u32 {
         let (number, namespace, id) = (run.number, run.namespace.clone(), run.id.clone());
         let graph = (run.graph.digest, Arc::downgrade(&run.graph));
+        self.usage[&namespace].add(&run);
         let slot = match self.free.pop() {
             Some(slot) => {
                 *self.slots.get_mut(slot) = Some(Box::new(run));
@@ -273,6 +287,7 @@ impl RunTable {
         let Some(run) = self.slots.get_mut(slot).take() else { return };
         self.free.push(slot);
         self.by_number.remove(&run.number);
+        self.usage[&run.namespace].remove(&run);
         let archived = &mut self.archived[&run.namespace];
         let summary = ArchivedRunSummary {
             number: run.number,
@@ -301,7 +316,7 @@ impl RunTable {
     pub fn drop_archived(&mut self) {
         for _ in 0..RUNS_DROPPED_PER_ENTRY {
             let Some(run) = self.pending_drop.last_mut() else { return };
-            if run.drop_pages(PAGES_DROPPED_PER_ENTRY) {
+            if run.drop_rows(ROWS_DROPPED_PER_ENTRY) {
                 return;
             }
             let digest = run.graph.digest;
@@ -337,5 +352,6 @@ impl RunTable {
                 self.graphs.insert(run.graph.digest, Arc::downgrade(&run.graph));
             }
         }
+        self.usage = self.count_usage();
     }
 }

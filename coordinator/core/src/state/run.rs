@@ -1,12 +1,14 @@
 //! The row of a run: its status, its graph, and its columns of nodes, frames and trials.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::Arc;
 
 use dagmar_common::context::{InvalidContext, RunContext};
 use dagmar_common::graph::{NodeKind, Section};
 use dagmar_common::ids::{Digest, LogIndex, NodeNo, RunId, RunNo, SectionNo, TaskNo, WorkerNo};
 use dagmar_common::namespace::Namespace;
+use dagmar_common::record::display::format_bytes;
 use dagmar_common::record::{ApprovalDecision, NodeCounts, NodeRecord, RunStatus};
 use dagmar_common::scope::{Rank, Scope};
 use dagmar_common::time::{LogTime, WallTime};
@@ -101,6 +103,16 @@ pub(crate) struct RunRow {
     pub is_queued: bool,
     /// Whether the run is in the state's list of touched runs.
     pub is_touched: bool,
+    /// The memory that the run has been [charged](super::footprint) for.
+    pub footprint: u64,
+    /// The steps in the open items of its maps, without the first item of each.
+    pub open_steps: u64,
+    /// The maps whose next item waits until there are fewer open steps.
+    pub throttled_maps: BTreeSet<u32>,
+    pub last_resumed_map: u32,
+    /// The run kept growing after a stop, far beyond the state limit. It now ends without its
+    /// finalizers, further outputs and imported results.
+    pub is_abandoned: bool,
 }
 
 /// A step that waits for a user, a time, a child run or a successful poll.
@@ -142,8 +154,14 @@ pub(crate) struct Avoidance {
 /// Why a run was stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StopReason {
-    Cancelled { reason: Arc<str> },
+    Cancelled {
+        reason: Arc<str>,
+    },
     TimeLimit,
+    /// The run grew while its namespace had more than this many bytes of state.
+    StateLimit {
+        limit: u64,
+    },
 }
 
 /// Ready nodes of one run and one class, first come first served.
@@ -215,6 +233,20 @@ impl StoredContext {
     }
 }
 
+impl fmt::Display for StopReason {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            StopReason::Cancelled { reason } => formatter.write_str(reason),
+            StopReason::TimeLimit => formatter.write_str("time limit"),
+            StopReason::StateLimit { limit } => write!(
+                formatter,
+                "exceeded the state limit of {}; use fewer items or `batch`, or split the run",
+                format_bytes(*limit)
+            ),
+        }
+    }
+}
+
 impl ReadyQueue {
     pub fn new(class: u32) -> Self {
         ReadyQueue { class, head: NONE, tail: NONE, len: 0, key: None, isolated: None }
@@ -266,6 +298,11 @@ impl RunRow {
     ) -> Option<NodeRecord> {
         let imported = self.imported.as_ref()?;
         imported.get(&self.graph.graph.path(section, node, indices))
+    }
+
+    /// Whether composites still open after a stop, because they may contain results to reuse.
+    pub fn may_reuse_results(&self) -> bool {
+        self.imported.is_some() && !self.is_abandoned
     }
 
     pub fn imported_at(&self, row: u32) -> Option<NodeRecord> {
@@ -342,13 +379,13 @@ impl RunRow {
         self.queues[queue].len -= 1;
     }
 
-    /// Drops this many pages of each column; false once all are empty.
-    pub fn drop_pages(&mut self, pages: usize) -> bool {
-        self.nodes.drop_pages(pages)
-            | self.frames.drop_pages(pages)
-            | self.trials.drop_pages(pages)
-            | self.groups.drop_pages(pages)
-            | self.ended_nodes.drop_pages(pages)
+    /// Drops this many rows of each column; false once all are empty.
+    pub fn drop_rows(&mut self, rows: usize) -> bool {
+        self.nodes.drop_rows(rows)
+            | self.frames.drop_rows(rows)
+            | self.trials.drop_rows(rows)
+            | self.groups.drop_rows(rows)
+            | self.ended_nodes.drop_rows(rows)
     }
 
     /// The run's place among those that wait for a worker: fewest leases first, backfills last.

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::graph::{DecodeError, Graph, GraphAssembler};
+use dagmar_common::graph::{DecodeError, GraphAssembler};
 use dagmar_common::ids::Digest;
 use dagmar_common::time::{LogTime, Span};
 
+use super::footprint;
+use super::graph::DecodedGraph;
 use crate::command::{Payload, StagedPart};
-use crate::ruleset::Ruleset;
 
 #[derive(Debug, Default)]
 pub(crate) struct Staging {
@@ -24,7 +25,7 @@ pub(crate) struct StagedPayload {
     pub touched_at: LogTime,
     pub phase: StagingPhase,
     /// The graph as far as it is decoded and checked. Derived from chunks and phase: a restored
-    /// state rebuilds it on demand, so snapshots need not hold it.
+    /// state rebuilds it, so snapshots need not hold it.
     assembler: Option<Box<GraphAssembler>>,
 }
 
@@ -45,27 +46,30 @@ pub(crate) enum StagingPhase {
 /// Why a chunk was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChunkError {
-    Full,
+    /// The payload needs at least this many bytes, and has been dropped.
+    Full { needed: u64 },
     /// An earlier chunk is missing: the client has to start again.
     Gap,
 }
 
 impl Staging {
     /// Appends the part of a chunk that is still missing. Duplicate chunks are harmless, as are
-    /// chunks of another size from a client that gave up.
+    /// chunks of another size from a client that gave up. The footprint grows by at most `room`.
     pub fn add(
         &mut self,
         now: LogTime,
         (digest, part): (Digest, StagedPart),
         (offset, total): (u64, u64),
         mut bytes: Vec<u8>,
-        ruleset: &Ruleset,
+        level: u32,
+        mut room: u64,
     ) -> Result<(), ChunkError> {
         if !self.payloads.contains_key(&digest) {
-            let reserved: u64 = self.payloads.values().map(|blob| blob.total).sum();
-            if reserved.saturating_add(total) > u64::from(ruleset.staged_kib) << 10 {
-                return Err(ChunkError::Full);
+            if offset > 0 {
+                return Err(ChunkError::Gap);
             }
+            let needed = encoded_footprint(total);
+            room = room.checked_sub(needed).ok_or(ChunkError::Full { needed })?;
         }
         let blob =
             self.payloads.entry(digest).or_insert_with(|| StagedPayload::new(part, total, now));
@@ -78,8 +82,24 @@ impl Staging {
             return Err(ChunkError::Gap);
         }
         bytes.drain(..(blob.received - offset) as usize);
-        blob.add(bytes, ruleset.level);
-        Ok(())
+        let added = blob.add(bytes, level, room);
+        if added.is_err() {
+            self.payloads.remove(&digest);
+        }
+        added
+    }
+
+    pub fn footprint(&self) -> u64 {
+        self.payloads.values().map(StagedPayload::footprint).sum()
+    }
+
+    /// Decodes the graphs again, which count towards the footprint.
+    pub fn rebuild_assemblers(&mut self) {
+        for blob in self.payloads.values_mut() {
+            if blob.part == StagedPart::Graph {
+                blob.assembler = blob.assembler().ok();
+            }
+        }
     }
 
     /// Whether the payload is complete and its checks are done.
@@ -120,19 +140,20 @@ impl Staging {
 
     /// Removes a checked graph from the staging, or the reason why it is invalid. None if it does
     /// not match its digest.
-    pub fn take_graph(&mut self, digest: Digest) -> Option<Result<Graph, String>> {
+    pub fn take_graph(&mut self, digest: Digest) -> Option<Result<DecodedGraph, String>> {
         let mut blob = self.payloads.remove(&digest)?;
         if let StagingPhase::Invalid { reason } = blob.phase {
             return Some(Err(reason));
         }
-        let graph = blob.assembler().and_then(|assembler| assembler.finish());
+        let graph =
+            blob.assembler().and_then(|assembler| DecodedGraph::finish(*assembler, blob.total));
         match graph {
-            Ok((graph, actual)) => (actual == digest).then_some(Ok(graph)),
+            Ok(graph) => (graph.digest == digest).then_some(Ok(graph)),
             Err(error) => Some(Err(error.to_string())),
         }
     }
 
-    /// Drops payloads that nobody used or continued for a day.
+    /// Drops payloads that nobody used or continued for `ttl`.
     pub fn expire(&mut self, now: LogTime, ttl: Span) {
         self.payloads.retain(|_, blob| blob.touched_at + ttl > now);
     }
@@ -141,6 +162,11 @@ impl Staging {
         let blobs = self.payloads.iter().map(|(digest, blob)| (*digest, blob.freeze()));
         Staging { payloads: blobs.collect() }
     }
+}
+
+/// The chunks, and the copy into which they are joined.
+fn encoded_footprint(total: u64) -> u64 {
+    total.saturating_mul(2).saturating_add(footprint::PAYLOAD)
 }
 
 impl StagedPayload {
@@ -163,19 +189,30 @@ impl StagedPayload {
         matches!(self.phase, StagingPhase::Validating { .. })
     }
 
-    fn add(&mut self, bytes: Vec<u8>, level: u32) {
+    fn footprint(&self) -> u64 {
+        let decoded = self.assembler.as_ref().map_or(0, |assembler| assembler.footprint());
+        encoded_footprint(self.total) + decoded
+    }
+
+    fn add(&mut self, bytes: Vec<u8>, level: u32, room: u64) -> Result<(), ChunkError> {
         let result = match (self.part, &self.phase) {
             (StagedPart::Graph, StagingPhase::Receiving) => self.with_assembler(|assembler| {
+                assembler.limit_footprint(assembler.footprint() + room);
                 assembler.push(&bytes).and_then(|()| assembler.check_level(level))
             }),
             _ => Ok(()),
         };
         self.received += bytes.len() as u64;
-        if let Err(error) = result {
-            self.reject(&error);
+        match result {
+            Ok(()) => {}
+            Err(DecodeError::TooLarge { footprint }) => {
+                let needed = encoded_footprint(self.total).saturating_add(footprint);
+                return Err(ChunkError::Full { needed });
+            }
+            Err(error) => self.reject(&error),
         }
         if self.phase != StagingPhase::Receiving {
-            return;
+            return Ok(());
         }
         self.chunks.push(bytes.into());
         if self.received == self.total {
@@ -186,6 +223,7 @@ impl StagedPayload {
                 }
             };
         }
+        Ok(())
     }
 
     /// Checks for one turn; returns the units left.

@@ -18,6 +18,7 @@ use crate::audit::AuditBacklog;
 use crate::command::StagedPart;
 use crate::deployment::{DeploymentRows, Deployments, PipelineRefusal};
 use crate::effect::{Refusal, Reply};
+use crate::limits::LimitExceeded;
 use crate::members::{MemberRefusal, MemberTable};
 use crate::namespaces::{NamespaceRefusal, NamespaceTable};
 use crate::placement::claims::Claim;
@@ -99,7 +100,7 @@ numbered!(EndReason {
 });
 
 encoded!(MemberName, MemberTable, MemberRefusal);
-encoded!(Alerts);
+encoded!(Alerts, LimitExceeded);
 encoded!(DeploymentRows, PipelineRefusal);
 
 fields!(ApprovalDecision { is_approved, user, comment, decided_at });
@@ -134,6 +135,7 @@ fields!(FrameRow {
     result,
     indices,
     remaining_steps,
+    item_values,
 });
 fields!(TrialRow {
     previous,
@@ -252,6 +254,11 @@ fields!(RunRow {
     resident_workers,
     awaits_admission,
     quota_status,
+    footprint,
+    open_steps,
+    throttled_maps,
+    last_resumed_map,
+    is_abandoned,
 });
 
 impl Pack for StoredContext {
@@ -507,6 +514,7 @@ impl Pack for StopReason {
     fn pack(&self, writer: &mut Writer<'_>) {
         match self {
             StopReason::TimeLimit => writer.varint(0),
+            StopReason::StateLimit { limit } => (2_u8, *limit).pack(writer),
             StopReason::Cancelled { reason } => {
                 writer.varint(1);
                 reason.pack(writer);
@@ -518,6 +526,7 @@ impl Pack for StopReason {
         match reader.varint()? {
             0 => Ok(StopReason::TimeLimit),
             1 => Ok(StopReason::Cancelled { reason: Pack::unpack(reader)? }),
+            2 => Ok(StopReason::StateLimit { limit: Pack::unpack(reader)? }),
             _ => Err(RestoreError::Malformed("an unknown stop reason")),
         }
     }
@@ -757,7 +766,7 @@ impl Pack for Refusal {
                 (20_u8, (namespace.clone(), *reason)).pack(writer)
             }
             Refusal::Member(refusal) => (21_u8, refusal.clone()).pack(writer),
-            Refusal::StagingFull => writer.varint(6),
+            Refusal::Limit(exceeded) => (30_u8, exceeded.clone()).pack(writer),
             Refusal::RequestReused => writer.varint(7),
             Refusal::InvalidSteps { reason } => (8_u8, reason.clone()).pack(writer),
             Refusal::UnsupportedByReplicas => writer.varint(9),
@@ -787,7 +796,7 @@ impl Pack for Refusal {
                 Refusal::Namespace { namespace, reason }
             }
             21 => Refusal::Member(Pack::unpack(reader)?),
-            6 => Refusal::StagingFull,
+            30 => Refusal::Limit(Pack::unpack(reader)?),
             7 => Refusal::RequestReused,
             8 => Refusal::InvalidSteps { reason: Pack::unpack(reader)? },
             9 => Refusal::UnsupportedByReplicas,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use dagmar_common::graph::{self, DecodeError, GraphAssembler};
+use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::rule_level::RETIRED_LEVEL;
@@ -14,7 +14,7 @@ use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::placement::WaitingRun;
 use crate::state::archived::RecentArchives;
 use crate::state::cow_table::Freeze;
-use crate::state::graph::SharedGraph;
+use crate::state::graph::{DecodedGraph, SharedGraph};
 use crate::state::lease::LeaseRow;
 use crate::state::request::Requests;
 use crate::state::{RunLocation, RunTable, State};
@@ -123,6 +123,9 @@ impl State {
             worker.recount(&self.leases, &self.scheduler.classes);
         }
         self.timers.rebuild_indexes();
+        for staging in self.staging.values_mut() {
+            staging.rebuild_assemblers();
+        }
         self.requests.values_mut().for_each(Requests::rebuild_indexes);
         for (slot, run) in self.runs.live() {
             for queue in &run.queues {
@@ -244,11 +247,10 @@ fn unpack_graphs(reader: &mut Reader<'_>) -> Result<(), RestoreError> {
 
     for _ in 0..count {
         let (digest, generated_bytes) = (Digest::unpack(reader)?, reader.varint()?);
-        let graph_error = |error: DecodeError| RestoreError::Graph(error.to_string());
-        let mut assembler = GraphAssembler::default();
-        assembler.push(&reader.bytes()?).map_err(graph_error)?;
-        let (graph, actual) = assembler.finish().map_err(graph_error)?;
-        let mut graph = SharedGraph::new(graph, digest);
+        let decoded = DecodedGraph::decode(&reader.bytes()?, u32::MAX)
+            .map_err(|error| RestoreError::Graph(error.to_string()))?;
+        let actual = decoded.digest;
+        let mut graph = SharedGraph::new(DecodedGraph { digest, ..decoded });
         graph.generated_bytes = generated_bytes;
         if !graph.is_extended() && actual != digest {
             return Err(RestoreError::Malformed("a graph that does not match its hash"));

@@ -11,6 +11,7 @@ use dagmar_common::partition::{PartitionNo, Period};
 use dagmar_common::record::{RunStatus, Submission};
 use dagmar_common::time::{Span, WallTime};
 
+use super::budgets::refused_limit;
 use super::builder::{graph, task};
 use super::harness::{Harness, snapshot};
 use super::waits::{child_request, child_step, submit_child};
@@ -20,6 +21,7 @@ use crate::deployment::{
     MetConditions, MissedTimes, NewVersion, PipelineChange, PipelineRefusal, PipelineVersion,
 };
 use crate::effect::{Refusal, Reply};
+use crate::limits::NamespaceLimit;
 use crate::namespaces::NamespaceSetting;
 use crate::{State, stored};
 
@@ -396,16 +398,105 @@ fn a_pause_holds_triggers_but_not_manual_runs_and_misses_nothing() {
 }
 
 #[test]
-fn a_paused_pipeline_keeps_only_the_latest_upstream_successes() {
+fn upstream_runs_wait_rather_than_lose_their_successes() {
     let mut cluster = Cluster::with(&[("a", plain()), ("p", plain().after(&["a"]))]);
-    for state in [&mut cluster.harness.state, &mut cluster.harness.replica] {
-        state.ruleset.due_successes = 2;
-    }
+    cluster.harness.change_ruleset(|ruleset| ruleset.due_runs = 3);
     cluster.change("p", PipelineChange::Pause { by: Some("anna".into()) });
-    let runs = [(); 4].map(|()| cluster.start("a", None));
-    runs.iter().for_each(|run| cluster.succeed(run));
+    let runs = [(); 3].map(|()| cluster.start("a", None));
+    assert_eq!(refused_limit(cluster.try_start("a", None)), NamespaceLimit::DueRuns(3));
+    let second_follower = cluster.deploy("q", plain().after(&["a"]));
+    assert_eq!(refused_limit(second_follower), NamespaceLimit::DueRuns(3));
+
+    for run in &runs {
+        cluster.succeed(run);
+    }
     let due = cluster.pipeline("p").due.iter().map(|due| due.met.successes["a"].to_string());
-    assert_eq!(Vec::from_iter(due), runs[2..]);
+    assert_eq!(Vec::from_iter(due), runs);
+    assert_eq!(refused_limit(cluster.try_start("a", None)), NamespaceLimit::DueRuns(3));
+
+    cluster.change("p", PipelineChange::Pause { by: None });
+    assert_eq!(cluster.launch().len(), 3);
+    cluster.start("a", None);
+}
+
+#[test]
+fn a_schedule_waits_for_room_without_losing_a_time_or_holding_up_others() {
+    let hourly = || plain().schedule("0 * * * *", None);
+    let mut cluster = Cluster::with(&[("p", hourly().max_runs(1)), ("q", hourly())]);
+    cluster.harness.change_ruleset(|ruleset| ruleset.due_runs = 4);
+    cluster.start("p", None);
+    for hour in 1..=6 {
+        assert_eq!(cluster.launch_at(utc(10, hour, 0)), [format!("q-20240110-0{hour}00")]);
+        assert!(cluster.pipeline("p").due.len() <= 2);
+    }
+    assert!(cluster.trigger_commands().is_empty(), "the leader has nothing to repeat");
+
+    let mut active = "p".to_owned();
+    for hour in 1..=6 {
+        cluster.succeed(&active);
+        active = format!("p-20240110-0{hour}00");
+        assert_eq!(cluster.launch(), [active.as_str()]);
+    }
+}
+
+#[test]
+fn a_backfill_completes_within_the_limit_on_due_runs() {
+    let mut cluster = Cluster::with(&[("p", daily().max_runs(1))]);
+    cluster.harness.change_ruleset(|ruleset| ruleset.due_runs = 2);
+    let id = cluster.backfill((1, 5), BackfillFilter::All, 5);
+    assert_eq!(cluster.pipeline("p").due.len(), 1);
+    let plan = cluster.pipeline("p").backfills[&id].plan.clone();
+    let second = PipelineChange::CreateBackfill { request: cluster.request(), plan };
+    assert_eq!(refused_limit(cluster.change("p", second)), NamespaceLimit::DueRuns(2));
+
+    for _ in 0..5 {
+        let started = cluster.launch();
+        cluster.succeed(&started[0]);
+    }
+    assert_eq!(cluster.pipeline("p").backfills[&id].state, BackfillState::Finished);
+}
+
+#[test]
+fn a_full_queue_holds_back_only_the_runs_that_would_join_it() {
+    let mut cluster = Cluster::with(&[("busy", plain().max_runs(1)), ("idle", plain())]);
+    cluster.harness.change_ruleset(|ruleset| ruleset.queued_runs = 1);
+    cluster.start("busy", None);
+    cluster.start("busy", None);
+    assert_eq!(refused_limit(cluster.try_start("busy", None)), NamespaceLimit::QueuedRuns(1));
+    cluster.start("idle", None);
+}
+
+#[test]
+fn a_due_run_keeps_its_ticket_while_the_queue_is_full() {
+    let mut cluster = Cluster::with(&[("a", plain()), ("p", plain().after(&["a"]))]);
+    cluster.harness.change_ruleset(|ruleset| ruleset.queued_runs = 1);
+    cluster.run("a", None);
+    cluster.harness.configure("default", &[NamespaceSetting::LiveRuns(Some(0))]);
+    cluster.start("a", None);
+    let launch = cluster.harness.state.within_default().launches().remove(0);
+    assert_eq!(refused_limit(cluster.submit(&launch)), NamespaceLimit::QueuedRuns(1));
+    cluster.harness.configure("default", &[NamespaceSetting::LiveRuns(None)]);
+    assert_eq!(cluster.launch(), ["p"]);
+}
+
+#[test]
+fn a_queue_full_of_runs_that_wait_for_a_parent_takes_one_child_of_each_pipeline() {
+    let mut cluster = Cluster::with(&[("report", plain().max_runs(1))]);
+    cluster.harness.change_ruleset(|ruleset| ruleset.queued_runs = 1);
+    cluster.harness.configure("default", &[NamespaceSetting::LiveRuns(Some(2))]);
+    let parents =
+        [(); 2].map(|()| cluster.harness.submit(&graph(&[child_step()]), &[("target", "prod")]));
+    cluster.start("report", None);
+
+    let harness = &mut cluster.harness;
+    let links = parents.map(|parent| child_request(harness, parent).unwrap().parent);
+    let child = graph(&[task("x")]);
+    assert!(submit_child(harness, &child, &links[0]).is_some());
+    assert!(submit_child(harness, &child, &links[1]).is_none());
+    harness.run_to_end(&[], &[]);
+    assert!(submit_child(harness, &child, &links[1]).is_some());
+    harness.run_to_end(&[], &[]);
+    assert_eq!(parents.map(|parent| harness.run_result(parent)), ["run ✓"; 2]);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Sections that steps generate at run time.
 
 use dagmar_common::graph::{CompositeMode, Graph, SecretSource, encode};
-use dagmar_common::ids::{Digest, RunNo};
+use dagmar_common::ids::{Digest, RunNo, SectionNo};
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::RunStatus;
 
@@ -11,7 +11,7 @@ use crate::command::{Command, NodeDecision, Payload, StagedPart};
 use crate::effect::Reply;
 use crate::query::DecisionKind;
 use crate::ruleset::Ruleset;
-use crate::state::graph::SharedGraph;
+use crate::state::graph::{DecodedGraph, SharedGraph};
 
 /// Runs the section that the value of `parameter` names.
 fn dynamic(name: &str, parameter: &str) -> Step {
@@ -192,7 +192,10 @@ fn an_extended_graph_equals_one_that_is_built_at_once() {
     assert!(decoded.task_at("m.0.s.dag.a").is_some() && decoded.task_at("m.1.s.dag.c").is_some());
     let derived = |it: &SharedGraph| {
         let tables = (it.tasks.clone(), it.step_counts.clone(), it.has_fail_fast);
-        (tables, it.list_outputs.clone(), it.finalizers.clone())
+        let sections = (0..it.graph.sections.len() as u32).map(SectionNo);
+        let costs = Vec::from_iter(sections.map(|section| *it.frame_costs(section)));
+        (tables, it.list_outputs.clone(), it.finalizers.clone(), costs)
     };
-    assert_eq!(derived(extended), derived(&SharedGraph::new(decoded, extended.digest)));
+    let restored = DecodedGraph::decode(&encode(&decoded), u32::MAX).unwrap();
+    assert_eq!(derived(extended), derived(&SharedGraph::new(restored)));
 }

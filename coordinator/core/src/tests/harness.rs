@@ -28,6 +28,7 @@ use crate::command::{
 };
 use crate::effect::{ApplyOutput, Effect, Refusal, Reply, RunEvent};
 use crate::query::{DecisionKind, DecisionRequest, RunningTrials, WaitReason, wait_reasons};
+use crate::ruleset::Ruleset;
 use crate::{State, stored};
 
 pub const WORKER: WorkerId = WorkerId(7);
@@ -64,9 +65,20 @@ pub struct Harness {
 impl Harness {
     /// A harness with a leader and one in-process worker.
     pub fn new(cpus: u32) -> Self {
+        Harness::with_ruleset(cpus, Ruleset::current())
+    }
+
+    pub fn with_ruleset(cpus: u32, ruleset: Ruleset) -> Self {
         let mut harness = Harness::empty();
-        harness.apply(vec![Command::leader_up(), Command::Hello(hello(WORKER, 1, cpus))]);
+        let leader = Command::LeaderUp(Box::new(ruleset));
+        harness.apply(vec![leader, Command::Hello(hello(WORKER, 1, cpus))]);
         harness
+    }
+
+    /// Changes the rules without a new leader.
+    pub fn change_ruleset(&mut self, change: impl Fn(&mut Ruleset)) {
+        change(&mut self.state.ruleset);
+        change(&mut self.replica.ruleset);
     }
 
     pub fn empty() -> Self {
@@ -315,7 +327,8 @@ impl Harness {
         let fences = std::mem::take(&mut self.running).into_keys();
         let mut hello = hello(WORKER, self.incarnation, cpus);
         hello.held = fences.map(|fence| HeldFence { fence, state: held_state(fence) }).collect();
-        self.apply(vec![Command::leader_up(), Command::Hello(hello)]);
+        let leader = Command::LeaderUp(Box::new(self.state.ruleset.clone()));
+        self.apply(vec![leader, Command::Hello(hello)]);
         self.settle();
     }
 

@@ -5,6 +5,7 @@ mod arguments;
 mod authorization;
 mod avoidance;
 mod bounds;
+mod budgets;
 pub mod builder;
 mod composites;
 mod conditions;

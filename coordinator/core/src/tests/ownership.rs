@@ -12,6 +12,8 @@ use crate::deployment::{Activation, NewVersion, PipelineChange, PipelineRefusal}
 use crate::effect::{Refusal, Reply};
 use crate::namespaces::{NamespaceChange, NamespaceRefusal};
 use crate::query::DecisionKind;
+use crate::state::budget::Threshold;
+use crate::state::footprint;
 
 fn two_teams() -> (Harness, [Namespace; 2]) {
     let (mut harness, teams) =
@@ -113,12 +115,13 @@ fn each_namespace_has_its_own_history() {
 #[test]
 fn staged_payloads_and_their_capacity_are_not_shared() {
     let ((mut harness, [ml, etl]), steps) = (two_teams(), graph(&[task("a")]));
-    let (bytes, capacity) =
-        (graph::encode(&steps), u64::from(harness.state.ruleset.staged_kib) << 10);
+    let bytes = graph::encode(&steps);
+    // A payload counts twice.
+    let capacity = (Threshold::RefuseAll.bytes(&harness.state.ruleset) - footprint::PAYLOAD) / 2;
     let (digest, total) = (Digest::of(&bytes), bytes.len() as u64);
     let stage = |namespace: &Namespace, digest, total| Command::Stage {
         namespace: namespace.clone(),
-        part: StagedPart::Graph,
+        part: if total == capacity { StagedPart::List } else { StagedPart::Graph },
         digest,
         offset: 0,
         total,
@@ -129,9 +132,10 @@ fn staged_payloads_and_their_capacity_are_not_shared() {
         stage(&etl, digest, total),
         stage(&ml, digest, total),
     ];
-    assert_eq!(
-        harness.apply(commands),
-        [Reply::Done, Reply::Refused(Refusal::StagingFull), Reply::Done]
+    let replies = harness.apply(commands);
+    assert!(
+        matches!(replies[..], [Reply::Done, Reply::Refused(Refusal::Limit(_)), Reply::Done]),
+        "{replies:?}"
     );
     let replies = [etl, ml].map(|namespace| {
         let submit = submission(&mut harness, &namespace, "r", &steps, None);

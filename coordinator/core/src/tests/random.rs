@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use dagmar_common::graph::{Graph, StepArgument};
 use dagmar_common::ids::{Fence, RunNo, SectionNo};
 use dagmar_common::lease::{ExitReason, TrialStatus};
+use dagmar_common::namespace::Namespace;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record;
 use dagmar_common::record::{NodeRecord, RunStatus};
@@ -17,6 +18,7 @@ use super::harness::{Harness, snapshot};
 use super::model::{Model, Values};
 use crate::State;
 use crate::command::Command;
+use crate::ruleset::Ruleset;
 
 /// Number of seeds; `DAGMAR_TEST_SEEDS` asks for more.
 #[allow(clippy::disallowed_methods, reason = "the number of seeds comes from the environment")]
@@ -253,10 +255,10 @@ pub fn random_event(harness: &mut Harness, rng: &mut Rng, seed: u64) {
     }
 }
 
-fn run_seed(seed: u64) {
+fn run_seed(seed: u64, ruleset: Ruleset) {
     let mut rng = Rng(seed << 32);
     let graph = graph(&random_steps(&mut rng, 0));
-    let mut harness = Harness::new(3);
+    let mut harness = Harness::with_ruleset(3, ruleset);
     let run = harness.submit(&graph, &PARAMETERS);
     while !harness.ended.contains_key(&run) {
         random_event(&mut harness, &mut rng, seed);
@@ -344,7 +346,44 @@ fn check_parameters(harness: &Harness, record: &NodeRecord, seed: u64) {
 
 #[test]
 fn random_pipelines_match_the_model() {
-    (0..seeds()).for_each(run_seed);
+    for seed in 0..seeds() {
+        run_seed(seed, Ruleset::current());
+    }
+}
+
+/// `State::check` finds a run that cannot progress.
+#[test]
+fn throttling_changes_no_result() {
+    for seed in 0..seeds() {
+        let run_open_steps = [1, 8, 30][seed as usize % 3];
+        run_seed(seed, Ruleset { run_open_steps, ..Ruleset::current() });
+    }
+}
+
+#[test]
+fn a_run_ends_wherever_it_meets_the_state_limit() {
+    let mut stopped = 0;
+    for seed in 0..seeds() {
+        let mut rng = Rng(seed << 32);
+        let graph = graph(&[map("outer", "xs", &random_steps(&mut rng, 0))]);
+        let ruleset = Ruleset { run_open_steps: 8, ..Ruleset::current() };
+        let mut harness = Harness::with_ruleset(3, ruleset);
+        let run = harness.submit(&graph, &PARAMETERS);
+        // Half of the runs are abandoned as soon as they grow after their stop.
+        let footprint = harness.state.footprint(&Namespace::DEFAULT);
+        let limit = if seed % 2 == 0 { footprint + rng.below(20_000) } else { 1_000 };
+        harness.change_ruleset(|ruleset| *ruleset = ruleset.clone().with_state_limit(limit));
+
+        while !harness.ended.contains_key(&run) {
+            random_event(&mut harness, &mut rng, seed);
+        }
+        if harness.state.run(run).unwrap().is_stopping() {
+            assert_eq!(harness.ended[&run], RunStatus::Failed, "seed {seed}");
+            stopped += 1;
+        }
+        check_same_run_log(&mut harness, run, seed);
+    }
+    assert!(stopped > seeds() / 3, "only {stopped} runs met the limit");
 }
 
 /// Checks that the state and one restored from its snapshot give the same run log.

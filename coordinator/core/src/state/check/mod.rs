@@ -1,5 +1,6 @@
 //! The invariants of the whole state, for tests and the simulator.
 
+mod budgets;
 mod deployments;
 mod quotas;
 mod run;
@@ -47,6 +48,7 @@ impl State {
         self.check_pools()?;
         self.check_accounts()?;
         self.check_run_quotas()?;
+        self.check_budgets()?;
         self.check_schedule()
     }
 

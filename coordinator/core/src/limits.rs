@@ -1,0 +1,83 @@
+//! The refusal of a request that would take a namespace beyond one of its limits.
+
+use std::fmt;
+
+use bincode::{Decode, Encode};
+use dagmar_common::namespace::Namespace;
+use dagmar_common::record::display::format_bytes;
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct LimitExceeded {
+    pub namespace: Namespace,
+    pub limit: NamespaceLimit,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum NamespaceLimit {
+    /// The request does not fit beside the other runs. All numbers are bytes.
+    State {
+        needed: u64,
+        used: u64,
+        allowed: u64,
+        limit: u64,
+    },
+    /// The request would not fit into an empty namespace either.
+    Size {
+        needed: u64,
+        allowed: u64,
+        limit: u64,
+    },
+    QueuedRuns(u32),
+    DueRuns(u32),
+    /// Distinct requirements of steps, each of which is a scheduling class.
+    Requirements(u32),
+}
+
+impl LimitExceeded {
+    pub(crate) fn new(namespace: &Namespace, limit: NamespaceLimit) -> Self {
+        LimitExceeded { namespace: namespace.clone(), limit }
+    }
+}
+
+impl fmt::Display for LimitExceeded {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let namespace = &self.namespace;
+        match self.limit {
+            NamespaceLimit::State { needed, used, allowed, limit } => write!(
+                formatter,
+                "namespace {namespace} is too close to its state limit of {}: it holds {}, this \
+                 needs {} more, and new work may fill {}",
+                format_bytes(limit),
+                format_bytes(used),
+                format_bytes(needed),
+                format_bytes(allowed)
+            ),
+            NamespaceLimit::Size { needed, allowed, limit } => write!(
+                formatter,
+                "too large for the state limit of {}: this needs at least {}, and new work may \
+                 fill {}",
+                format_bytes(limit),
+                format_bytes(needed),
+                format_bytes(allowed)
+            ),
+            NamespaceLimit::QueuedRuns(limit) => {
+                write!(
+                    formatter,
+                    "namespace {namespace} has reached its limit of {limit} queued runs"
+                )
+            }
+            NamespaceLimit::DueRuns(limit) => write!(
+                formatter,
+                "namespace {namespace} has reached its limit of {limit} due runs, and this would \
+                 trigger more"
+            ),
+            NamespaceLimit::Requirements(limit) => write!(
+                formatter,
+                "the steps in namespace {namespace} would exceed its limit of {limit} different \
+                 requirements"
+            ),
+        }
+    }
+}
+
+impl std::error::Error for LimitExceeded {}

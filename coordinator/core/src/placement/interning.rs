@@ -1,0 +1,121 @@
+//! The scheduling classes of a new run or section. A namespace has a limited number of them, and at
+//! that limit new ones take the places of those that no run uses.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_common::graph::{ExecutionGuarantees, Placement, Resources, Task};
+use dagmar_common::namespace::Namespace;
+use dagmar_common::pool::PoolId;
+use dagmar_common::time::LogTime;
+
+use super::SchedulingClass;
+use crate::limits::{LimitExceeded, NamespaceLimit};
+use crate::state::State;
+
+/// What distinguishes the classes of a namespace that are not isolated.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Requirements {
+    resources: Resources,
+    guarantees: ExecutionGuarantees,
+    pool: Option<PoolId>,
+    placement: Placement,
+}
+
+impl Requirements {
+    fn of_task(task: &Task) -> Self {
+        Requirements {
+            resources: task.resources,
+            guarantees: task.guarantees,
+            pool: PoolId::of(task),
+            placement: task.requirements(),
+        }
+    }
+
+    fn of_class(class: &SchedulingClass) -> Self {
+        Requirements {
+            resources: class.resources,
+            guarantees: class.guarantees,
+            pool: class.pool.clone(),
+            placement: class.placement.clone(),
+        }
+    }
+
+    fn into_class(self, namespace: &Namespace, now: LogTime) -> SchedulingClass {
+        SchedulingClass {
+            pool: self.pool,
+            placement: self.placement,
+            ..SchedulingClass::new(namespace.clone(), self.resources, self.guarantees, now)
+        }
+    }
+}
+
+impl State {
+    /// Returns the class of each task, and creates the missing ones in the order of the tasks.
+    pub(crate) fn intern_classes(
+        &mut self,
+        namespace: &Namespace,
+        tasks: &[Task],
+        now: LogTime,
+    ) -> Result<Vec<u32>, LimitExceeded> {
+        // Number the distinct requirements.
+        let mut missing = BTreeMap::new();
+        let mut positions = Vec::with_capacity(tasks.len());
+        for task in tasks {
+            let next = missing.len();
+            positions.push(*missing.entry(Requirements::of_task(task)).or_insert(next));
+        }
+
+        let mut classes = vec![0; missing.len()];
+        let mut others = BTreeSet::new();
+        for (number, class) in (0..).zip(&self.scheduler.classes) {
+            if class.namespace != *namespace {
+                continue;
+            }
+            if !class.is_isolated
+                && let Some(position) = missing.remove(&Requirements::of_class(class))
+            {
+                classes[position] = number;
+            } else {
+                others.insert(number);
+            }
+        }
+
+        let limit = self.ruleset.namespace_classes;
+        let excess = (classes.len() + others.len()).saturating_sub(limit as usize);
+        let replaced = excess.min(missing.len());
+        let mut unused = if replaced > 0 { self.unused_classes(others) } else { BTreeSet::new() };
+        if unused.len() < replaced {
+            return Err(LimitExceeded::new(namespace, NamespaceLimit::Requirements(limit)));
+        }
+
+        let mut missing = Vec::from_iter(missing);
+        missing.sort_by_key(|(_, position)| *position);
+        for (requirements, position) in missing {
+            let class = requirements.into_class(namespace, now);
+            classes[position] = match unused.pop_first() {
+                Some(number) => {
+                    self.scheduler.classes[number as usize] = class;
+                    number
+                }
+                None => {
+                    self.scheduler.classes.push(class);
+                    self.scheduler.classes.len() as u32 - 1
+                }
+            };
+        }
+        Ok(positions.into_iter().map(|position| classes[position]).collect())
+    }
+
+    /// Those of the classes to which nothing in the state refers.
+    fn unused_classes(&self, mut classes: BTreeSet<u32>) -> BTreeSet<u32> {
+        let scheduler = &self.scheduler;
+        let queues = self.runs.live().flat_map(|(_, run)| &run.queues).map(|queue| queue.class);
+        let claims = scheduler.claims.iter().map(|claim| claim.class);
+        let quotas = scheduler.accounts.values().filter_map(|account| account.quota_reserved_for);
+        for class in queues.chain(claims).chain(quotas) {
+            classes.remove(&class);
+        }
+        classes.retain(|class| scheduler.classes[*class as usize].reserved.is_none());
+        classes
+    }
+}

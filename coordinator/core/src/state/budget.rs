@@ -1,0 +1,79 @@
+//! What the runs of each namespace hold, and how that compares with its limits.
+
+use dagmar_common::namespace::Namespace;
+
+use super::RunTable;
+use super::per_namespace::PerNamespace;
+use super::run::RunRow;
+use super::staging::Staging;
+use crate::ruleset::Ruleset;
+
+/// A namespace counts the footprints of its runs in whole pages, so most charges need no lookup.
+const PAGE_BYTES: u64 = 4_096;
+
+/// The sums over the runs of a namespace in the state, including those that await their archive.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct NamespaceUsage {
+    pub runs: u64,
+    pub footprint: u64,
+    pub open_steps: u64,
+}
+
+/// What happens as a namespace fills up, in eighths of its state limit. The gaps leave room for the
+/// runs in progress to grow, and for the stopped ones to end in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Threshold {
+    RefuseRuns = 6,
+    /// Also refuses what runs in progress ask for: children, generated sections and staged data.
+    RefuseAll = 7,
+    StopRuns = 8,
+    AbandonRuns = 9,
+}
+
+impl Threshold {
+    pub fn bytes(self, ruleset: &Ruleset) -> u64 {
+        ruleset.state_limit() / 8 * self as u64
+    }
+}
+
+impl NamespaceUsage {
+    pub fn add(&mut self, run: &RunRow) {
+        self.runs += 1;
+        self.footprint += run.counted_footprint();
+        self.open_steps += run.open_steps;
+    }
+
+    pub fn remove(&mut self, run: &RunRow) {
+        self.runs -= 1;
+        self.footprint -= run.counted_footprint();
+        self.open_steps -= run.open_steps;
+    }
+
+    /// The footprint of the whole namespace.
+    pub fn with_staged(&self, staging: &Staging) -> u64 {
+        self.footprint + staging.footprint()
+    }
+}
+
+impl RunRow {
+    /// The footprint as the namespace counts it.
+    pub fn counted_footprint(&self) -> u64 {
+        self.footprint.next_multiple_of(PAGE_BYTES)
+    }
+}
+
+impl RunTable {
+    /// Derives the sums from the rows.
+    pub fn count_usage(&self) -> PerNamespace<NamespaceUsage> {
+        let mut usage = PerNamespace::<NamespaceUsage>::default();
+        for (_, run) in self.live() {
+            usage[&run.namespace].add(run);
+        }
+        usage
+    }
+
+    /// The runs that wait for the run quota.
+    pub fn queued_for_quota(&self, namespace: &Namespace) -> usize {
+        self.quotas.get(namespace).map_or(0, |runs| runs.queued.len())
+    }
+}

@@ -1,0 +1,62 @@
+//! The invariants of budgets: the counts agree with the rows, and no map waits for nothing.
+
+use super::holds;
+use crate::state::composite::Phase;
+use crate::state::run::RunRow;
+use crate::state::{State, footprint};
+
+impl State {
+    pub(super) fn check_budgets(&self) -> Result<(), String> {
+        let counted = self.runs.count_usage();
+        for namespace in self.namespaces.names() {
+            let expected = counted[namespace];
+            holds!(self.runs.usage[namespace] == expected, "{namespace} holds {expected:?}");
+        }
+        for (_, run) in self.runs.live() {
+            run.check_budgets().map_err(|violation| format!("run {}: {violation}", run.number))?;
+        }
+        Ok(())
+    }
+}
+
+impl RunRow {
+    fn check_budgets(&self) -> Result<(), String> {
+        let mut open_steps = 0;
+        for group in self.groups.iter() {
+            open_steps +=
+                u64::from(group.open.saturating_sub(1)) * self.steps_of_further_item(group);
+        }
+        holds!(self.open_steps == open_steps, "it has {open_steps} open steps, not as counted");
+
+        for number in &self.throttled_maps {
+            let group = self.groups.get(*number);
+            let will_resume = group.open > 0 || !self.agenda.is_empty();
+            holds!(group.phase != Phase::Ended && will_resume, "group {number} stays throttled");
+        }
+
+        let retained = self.retained_footprint();
+        holds!(self.footprint >= retained, "it retains {retained}, not {} bytes", self.footprint);
+        Ok(())
+    }
+
+    /// The part of the footprint that the rows show. The rest depends on the history of the run.
+    fn retained_footprint(&self) -> u64 {
+        let mut bytes = footprint::RUN;
+        for frame in self.frames.iter() {
+            bytes += self.graph.frame_costs(frame.section).rows;
+        }
+        for group in self.groups.iter() {
+            bytes += footprint::GROUP;
+            for range in group.ranges.iter() {
+                let record = self.graph.frame_costs(self.body(group, range.first)).record;
+                bytes += footprint::RANGE + record;
+            }
+        }
+        for (path, reason) in &self.decision_errors {
+            bytes += footprint::ENTRY + (path.len() + reason.len()) as u64;
+        }
+        bytes += self.trials.iter().map(footprint::of_trial).sum::<u64>();
+        bytes += self.lists.values().map(|list| footprint::of_value("", list)).sum::<u64>();
+        bytes + self.imported.as_ref().map_or(0, |imported| imported.footprint())
+    }
+}

@@ -1,0 +1,203 @@
+//! The footprint of runs: the memory that they take, counted with fixed prices so that all replicas
+//! agree. Changing a price needs a new rule level.
+//!
+//! A run is charged wherever it allocates something that lasts, and holds the sum until it leaves the
+//! state. Where its record would be much larger than its rows, it is charged for the record.
+
+use std::collections::BTreeMap;
+
+use dagmar_common::graph::{Graph, NodeKind, SecretSource, Task};
+use dagmar_common::ids::SectionNo;
+use dagmar_common::lease::OutputValue;
+use dagmar_common::scope::ValueView;
+use dagmar_common::value::Value;
+
+use super::trial::TrialRow;
+
+/// A run without its graph, parameters and rows.
+pub(crate) const RUN: u64 = 4_096;
+/// A group with the first pages of its columns.
+pub(crate) const GROUP: u64 = 896;
+/// An item in the indexes of its map, and its label in the run log.
+pub(crate) const ITEM: u64 = 24;
+pub(crate) const RANGE: u64 = 40;
+/// An index in the path of a frame or a group.
+pub(crate) const INDEX: u64 = 4;
+/// An entry of a map or a view, without its texts.
+pub(crate) const ENTRY: u64 = 96;
+/// A staged payload without its bytes.
+pub(crate) const PAYLOAD: u64 = 4_096;
+
+const FRAME: u64 = 112;
+const NODE: u64 = 56;
+const NODE_SUMMARY: u64 = 24;
+/// A timer, or a request for a decision in the state and in the leader's queue.
+const PENDING_NODE: u64 = 384;
+const TRIAL: u64 = 80;
+const TRIAL_USAGE: u64 = 48;
+const TRIAL_DETAILS: u64 = 128;
+/// A string in a list, without its text.
+const NAME: u64 = 48;
+/// The number of a frame in a path, with its dots.
+const FRAME_KEY: u64 = 6;
+
+/// What one frame of a section costs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct FrameCosts {
+    /// The footprint of its rows.
+    pub rows: u64,
+    /// The footprint of its record.
+    pub record: u64,
+    /// Its steps and those of the sections nested in it, except generated ones. It can end without
+    /// opening more than these.
+    pub open_steps: u64,
+    pub has_composites: bool,
+    /// The length of its path.
+    path: u64,
+}
+
+/// Appends the costs of the sections that `costs` does not cover yet. A section comes after its
+/// parent.
+pub(crate) fn add_frame_costs(graph: &Graph, costs: &mut Vec<FrameCosts>) {
+    let mut branch_names = BTreeMap::new();
+    for number in (costs.len() as u32..graph.sections.len() as u32).map(SectionNo) {
+        let section = graph.section(number);
+        let mut frame = FrameCosts { rows: FRAME, ..FrameCosts::default() };
+        if let Some((parent, node)) = section.parent() {
+            let name = graph.section(parent).name(node).len() as u64;
+            let key = FRAME_KEY + branch_names.remove(&number).unwrap_or(0);
+            frame.path = costs[parent.0 as usize].path + name + key;
+        }
+
+        for node in section.nodes() {
+            frame.rows += NODE;
+            frame.record += NODE_SUMMARY + frame.path + section.name(node).len() as u64;
+            match section.kind(node) {
+                NodeKind::Composite(composite) => {
+                    frame.rows += PENDING_NODE;
+                    frame.has_composites = true;
+                    for branch in graph.composite(composite).branches() {
+                        branch_names.insert(branch.body, branch.name.len() as u64);
+                    }
+                }
+                NodeKind::Wait(wait) => {
+                    frame.rows += PENDING_NODE + ENTRY * graph.wait(wait).arguments().len() as u64;
+                }
+                _ => {}
+            }
+            if let Some(condition) = graph.condition(number, node) {
+                frame.rows += PENDING_NODE + condition.when.as_ref().map_or(0, String::len) as u64;
+                for step in &condition.referenced_steps {
+                    frame.rows += NAME + section.name(*step).len() as u64;
+                }
+            }
+        }
+        costs.push(frame);
+
+        for enclosing in static_ancestry(graph, number) {
+            costs[enclosing.0 as usize].open_steps += u64::from(section.len());
+        }
+    }
+}
+
+/// A section and those around it, up to the root or to a generated one. So the costs of a section do
+/// not change when its graph is extended.
+fn static_ancestry(graph: &Graph, section: SectionNo) -> impl Iterator<Item = SectionNo> {
+    std::iter::successors(Some(section), |section| {
+        let (parent, node) = graph.section(*section).parent()?;
+        match graph.section(parent).kind(node) {
+            NodeKind::Composite(composite) if !graph.composite(composite).is_dynamic() => {
+                Some(parent)
+            }
+            _ => None,
+        }
+    })
+}
+
+/// The tables that a coordinator derives from a graph, and that can be much larger than it. `depth`
+/// is the number of sections around its root.
+pub(crate) fn of_derived_tables(graph: &Graph, depth: usize) -> u64 {
+    let mut footprint = graph.tasks.iter().map(of_secret_labels).sum();
+    for section in &graph.sections {
+        let parents =
+            std::iter::successors(section.parent(), |(parent, _)| graph.section(*parent).parent());
+        // Each map around a task lists the names that the task returns.
+        let maps = (depth + parents.count()) as u64;
+        if maps == 0 {
+            continue;
+        }
+        for node in section.nodes() {
+            if let NodeKind::Task(task) = section.kind(node) {
+                for output in &graph.task(task).returns {
+                    footprint += maps * NAME + output.name.len() as u64;
+                }
+            }
+        }
+    }
+    footprint
+}
+
+/// The labels in the scheduling class of a task repeat the affixes for each secret.
+fn of_secret_labels(task: &Task) -> u64 {
+    let affixes = match &task.secrets.source {
+        SecretSource::Environment { prefix, suffix } => prefix.len() + suffix.len(),
+        _ => 0,
+    };
+    task.secrets.names.iter().map(|name| 2 * (ENTRY + (affixes + name.len()) as u64)).sum()
+}
+
+pub(crate) fn of_value(name: &str, value: &Value) -> u64 {
+    ENTRY + (name.len() + value.raw_json().len()) as u64
+}
+
+pub(crate) fn of_outputs(outputs: &[OutputValue]) -> u64 {
+    outputs.iter().map(|output| of_value(&output.key, &output.value)).sum()
+}
+
+/// Without its view. Details count even if they are shared, because a snapshot does not share them.
+pub(crate) fn of_trial(trial: &TrialRow) -> u64 {
+    let mut footprint = TRIAL;
+    if trial.usage.is_some() {
+        footprint += TRIAL_USAGE;
+    }
+    if let Some(details) = &trial.details {
+        footprint += TRIAL_DETAILS + details.last_lines.len() as u64 + of_outputs(&details.outputs);
+    }
+    footprint
+}
+
+/// What making a view has allocated. Call it while the views from which it was made still exist, and
+/// before it is cloned. Snapshots preserve which entries views share, so replicas agree.
+pub(crate) fn of_new_view(view: &ValueView) -> u64 {
+    let mut footprint = 0;
+    view.for_each_unshared(&mut |name| footprint += ENTRY + name.len() as u64);
+    footprint
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::usage::ResourceUsage;
+
+    use super::*;
+    use crate::state::composite::{GroupRow, ItemRange};
+    use crate::state::frame::FrameRow;
+    use crate::state::node::{NodeRow, NodeSummary};
+    use crate::state::run::RunRow;
+    use crate::state::trial::TrialDetails;
+
+    #[test]
+    fn prices_cover_the_rows() {
+        let rows = [
+            (size_of::<RunRow>(), RUN),
+            (size_of::<GroupRow>(), GROUP),
+            (size_of::<ItemRange>(), RANGE),
+            (size_of::<FrameRow>(), FRAME),
+            (size_of::<NodeRow>(), NODE),
+            (size_of::<NodeSummary>(), NODE_SUMMARY),
+            (size_of::<TrialRow>(), TRIAL),
+            (size_of::<ResourceUsage>(), TRIAL_USAGE),
+            (size_of::<TrialDetails>(), TRIAL_DETAILS),
+        ];
+        assert!(rows.iter().all(|(size, price)| *size as u64 <= *price), "{rows:?}");
+    }
+}
