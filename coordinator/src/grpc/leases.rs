@@ -23,6 +23,7 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Status, Streaming};
 
 use super::handlers::malformed_error;
+use super::memory::{Allowance, Reservation};
 use crate::audit::Outbox;
 use crate::audit::calls::record_error;
 use crate::auth::caller::Caller;
@@ -40,7 +41,8 @@ type Outgoing = mpsc::Sender<Sequenced<ToWorker>>;
 /// An event on the stream of a worker daemon.
 enum IncomingEvent {
     Opened(StreamNo, Outgoing),
-    Stream(StreamNo, StreamEvent),
+    /// A message counts against its worker until the driver has it.
+    Stream(StreamNo, StreamEvent, Option<Reservation>),
 }
 
 /// The driver's end of all streams, and the services' end.
@@ -87,13 +89,16 @@ impl WorkerTransport for WorkerStreams {
 
     fn exchange(&mut self, events: &mut Vec<(StreamNo, StreamEvent)>) -> std::io::Result<()> {
         events.extend(self.closed.drain(..).map(|stream| (stream, StreamEvent::Closed)));
+        // Released only at the end, or a fast sender could fill `events` without bound.
+        let mut reservations = Vec::new();
         loop {
             match self.incoming.try_recv() {
                 Ok(IncomingEvent::Opened(stream, outgoing)) => {
                     self.outgoing.insert(stream, outgoing);
                     events.push((stream, StreamEvent::Opened));
                 }
-                Ok(IncomingEvent::Stream(stream, event)) => {
+                Ok(IncomingEvent::Stream(stream, event, reservation)) => {
+                    reservations.extend(reservation);
                     // Ignore events of a stream that was closed on this side.
                     if self.outgoing.contains_key(&stream) {
                         if matches!(event, StreamEvent::Closed) {
@@ -124,9 +129,10 @@ pub type LeaseResponses = Pin<Box<dyn Stream<Item = Result<v1::LeaseResponse, St
 impl LeaseGrpc {
     /// Serves one lease stream until either end closes it. A rejected worker gets the reason as the
     /// last message, and the audit log gets it in `record`.
-    pub async fn lease(
+    pub(super) async fn lease(
         self: &Arc<Self>,
         caller: Caller,
+        allowance: Allowance,
         requests: Streaming<v1::LeaseRequest>,
         audit: Outbox,
         record: AuditRecord,
@@ -137,13 +143,13 @@ impl LeaseGrpc {
         if self.send_to_driver(IncomingEvent::Opened(stream, sender)).await {
             let this = self.clone();
             tokio::spawn(async move {
-                if let Err(error) = this.read(stream, &caller, requests).await {
+                if let Err(error) = this.read(stream, &caller, &allowance, requests).await {
                     tracing::warn!(worker = record.caller, "worker stream closed: {error}");
                     record_error(&audit, record, &error).await;
                     // Sent before the stream is closed, or the reason would be lost.
                     let _ = refusal.send(Err(to_status(&error))).await;
                 }
-                this.send_to_driver(IncomingEvent::Stream(stream, StreamEvent::Closed)).await;
+                this.send_to_driver(IncomingEvent::Stream(stream, StreamEvent::Closed, None)).await;
             });
         }
         responses(messages, refused)
@@ -154,6 +160,7 @@ impl LeaseGrpc {
         &self,
         stream: StreamNo,
         caller: &Caller,
+        allowance: &Allowance,
         mut requests: Streaming<v1::LeaseRequest>,
     ) -> Result<(), Error> {
         while let Ok(Some(request)) = requests.message().await {
@@ -172,10 +179,9 @@ impl LeaseGrpc {
                 let Some(worker) = self.local_worker_id(hello.worker).await else { break };
                 hello.worker = worker;
             }
-            if !self
-                .send_to_driver(IncomingEvent::Stream(stream, StreamEvent::Message(message)))
-                .await
-            {
+            let reservation = Some(allowance.take_message());
+            let event = IncomingEvent::Stream(stream, StreamEvent::Message(message), reservation);
+            if !self.send_to_driver(event).await {
                 break;
             }
         }

@@ -17,6 +17,7 @@ use dagmar_proto::v1;
 use dagmar_storage::NoBlobs;
 
 use super::handlers::malformed_error;
+use super::memory;
 use prost::Message as _;
 
 /// What a submission is for.
@@ -77,6 +78,7 @@ fn compile_with(
     request.graph = compiled.graph.into();
     request.parameters =
         compiled.parameters.iter().map(|(name, value)| named_value(name, value)).collect();
+    memory::after_compiling(&request)?;
     Ok(request)
 }
 

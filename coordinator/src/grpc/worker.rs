@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::handlers::{blocking, malformed_status};
 use super::leases::{LeaseGrpc, LeaseResponses};
+use super::memory::Allowance;
 use crate::audit::Outbox;
 use crate::audit::calls::record_of;
 use crate::auth::caller::Caller;
@@ -55,7 +56,9 @@ impl WorkerService for WorkerGrpc {
     ) -> Result<Response<LeaseResponses>, Status> {
         let caller = Caller::of(request.extensions());
         let record = record_of(MethodRule::find(LEASE), request.extensions());
-        let responses = self.leases.lease(caller, request.into_inner(), self.audit.clone(), record);
+        let allowance = Allowance::of(request.extensions());
+        let responses =
+            self.leases.lease(caller, allowance, request.into_inner(), self.audit.clone(), record);
         Ok(Response::new(responses.await))
     }
 

@@ -21,16 +21,19 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::member::Role;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::record::display::format_bytes;
-use dagmar_proto::REQUEST_MESSAGE_BYTES_MAX;
+use dagmar_proto::footprint::RequestType;
 use dagmar_proto::rules::{MethodRule, Scope};
+use dagmar_proto::{REQUEST_MESSAGE_BYTES_MAX, v1};
+use prost::Message as _;
 
-use self::pool::{Account, Group, Holder, Pool, Reservation};
+pub(crate) use self::pool::Reservation;
+use self::pool::{Account, Group, Holder, Pool};
 pub(crate) use self::requests::{admit_json, admit_messages, read_body};
 pub(crate) use self::responses::count_response;
 use crate::auth::caller::{Caller, ClientAddress};
 use crate::grpc::peers;
 
-/// The default of `--request-memory`. One namespace then cannot exhaust a coordinator with 1 GB.
+/// The default of `--request-memory`.
 pub(crate) const REQUEST_MEMORY_DEFAULT: u64 = 800_000_000;
 /// With less, the largest message of an honest worker might be refused.
 pub(crate) const REQUEST_MEMORY_MIN: u64 = 400_000_000;
@@ -209,6 +212,11 @@ impl Allowance {
         self.0.work.shrink_to(0);
     }
 
+    /// The memory of a stream's last message, for a handler that queues the message.
+    pub fn take_message(&self) -> Reservation {
+        self.0.work.take()
+    }
+
     fn try_grow_to(&self, bytes: usize) -> bool {
         self.0.work.try_grow_to(bytes.min(self.0.work.bytes_max()))
     }
@@ -235,6 +243,15 @@ pub(crate) fn before_loading(bytes: u64) -> Result<(), Error> {
 pub(crate) fn after_loading(bytes: u64) -> Result<(), Error> {
     let Some(allowance) = Allowance::current() else { return Ok(()) };
     allowance.try_hold(stored_footprint(bytes))
+}
+
+/// Measures a submission that the current call has compiled, as if its client had sent it that way.
+pub(crate) fn after_compiling(submission: &v1::SubmitRunRequest) -> Result<(), Error> {
+    let Some(allowance) = Allowance::current() else { return Ok(()) };
+    let footprint = RequestType::submission().footprint(&submission.encode_to_vec());
+    let footprint = footprint.map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
+    allowance.check_footprint(footprint)?;
+    allowance.try_hold(footprint)
 }
 
 fn stored_footprint(bytes: u64) -> usize {

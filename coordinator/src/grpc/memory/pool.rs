@@ -119,6 +119,12 @@ impl Reservation {
         true
     }
 
+    /// Moves all that this holds to a new reservation.
+    pub fn take(&self) -> Reservation {
+        let counted = Mutex::new(std::mem::take(&mut *lock(&self.counted)));
+        Reservation { pool: self.pool.clone(), account: self.account.clone(), counted }
+    }
+
     /// Shrinks to at most this size.
     pub fn shrink_to(&self, bytes: usize) {
         let mut counted = lock(&self.counted);
@@ -202,6 +208,16 @@ mod tests {
         drop(held);
         let ledger = lock(&pool.ledger);
         assert!(ledger.total == 0 && ledger.groups.is_empty() && ledger.holders.is_empty());
+    }
+
+    #[test]
+    fn what_is_taken_from_a_reservation_stays_reserved() {
+        let pool = Pool::new(CAPACITY, 0);
+        let taken = exhaust(&pool, "eve", "red").take();
+        assert!(reserve(&pool, "eve", "red", UNIT).is_none());
+
+        drop(taken);
+        assert!(reserve(&pool, "eve", "red", UNIT).is_some());
     }
 
     #[test]
