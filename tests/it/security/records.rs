@@ -143,12 +143,14 @@ fn no_command_writes_through_a_link_in_the_state_directory() {
         ["doctor", "ls", "pool ls", "dev env", "init new.yaml", "compile -o graph", "run"];
     for link in ["index", "mutexes/pools/tasks/size"] {
         let project = TestProject::with(ONE_STEP);
+        // A run that the index lacks makes every listing write to the index.
+        std::fs::create_dir_all(project.path(".dagmar/runs/r")).unwrap();
         let link = project.path(".dagmar").join(link);
         std::fs::create_dir_all(link.parent().unwrap()).unwrap();
         symlink(outside.path("file"), link).unwrap();
         for command in commands {
             project.dagmar(&command.split(' ').collect::<Vec<_>>());
-            assert_eq!(outside.read("file"), "precious", "{command}");
+            assert_eq!(outside.read_bytes("", "file"), b"precious", "{command}");
         }
         assert_ne!(project.dagmar(&["pool", "set", "tasks", "1"]).code, Some(0));
     }
