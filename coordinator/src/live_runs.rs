@@ -25,7 +25,7 @@ use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, Payload, StagedPart};
 use dagmar_coordinator_core::effect::{Refusal, Reply};
-use dagmar_coordinator_core::limits::{LimitExceeded, NamespaceLimit};
+use dagmar_coordinator_core::exceeded::{LimitExceeded, NamespaceLimit};
 use dagmar_coordinator_core::query::{RunView, RunningTrials};
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
@@ -375,7 +375,7 @@ pub(crate) fn refusal_error(refusal: Refusal) -> Error {
 
 fn limit_error(exceeded: &LimitExceeded) -> Error {
     const RAISE_LIMIT: &str = "an operator can raise `--state-limit` on the coordinators";
-    const WAIT: &str = "try again when runs have ended, or cancel some";
+    const WAIT: &str = "wait until runs have ended, or cancel some";
 
     let full = Error::new(Code::NamespaceFull, exceeded.to_string());
     match exceeded.limit {

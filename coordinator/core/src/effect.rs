@@ -10,7 +10,7 @@ use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::time::WallTime;
 
 use crate::deployment::PipelineRefusal;
-use crate::limits::LimitExceeded;
+use crate::exceeded::LimitExceeded;
 use crate::members::MemberRefusal;
 use crate::namespaces::NamespaceRefusal;
 

@@ -2,9 +2,9 @@
 
 mod admission;
 mod alerts;
+mod budget;
 mod children;
 mod decisions;
-mod limits;
 mod members;
 mod namespaces;
 mod outcomes;

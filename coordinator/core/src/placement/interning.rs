@@ -9,7 +9,7 @@ use dagmar_common::pool::PoolId;
 use dagmar_common::time::LogTime;
 
 use super::SchedulingClass;
-use crate::limits::{LimitExceeded, NamespaceLimit};
+use crate::exceeded::{LimitExceeded, NamespaceLimit};
 use crate::state::State;
 
 /// What distinguishes the classes of a namespace that are not isolated.

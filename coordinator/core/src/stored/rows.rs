@@ -18,7 +18,7 @@ use crate::audit::AuditBacklog;
 use crate::command::StagedPart;
 use crate::deployment::{DeploymentRows, Deployments, PipelineRefusal};
 use crate::effect::{Refusal, Reply};
-use crate::limits::LimitExceeded;
+use crate::exceeded::LimitExceeded;
 use crate::members::{MemberRefusal, MemberTable};
 use crate::namespaces::{NamespaceRefusal, NamespaceTable};
 use crate::placement::claims::Claim;

@@ -11,7 +11,7 @@ use super::harness::Harness;
 use super::retry::imported_steps;
 use crate::command::{Command, ImportRun, Payload, StagedPart, SubmitRun};
 use crate::effect::{Refusal, Reply};
-use crate::limits::NamespaceLimit;
+use crate::exceeded::NamespaceLimit;
 use crate::namespaces::NamespaceSetting;
 use crate::query::{WaitReason, scope};
 use crate::retry::RetryPlanner;

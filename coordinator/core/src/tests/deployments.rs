@@ -21,7 +21,7 @@ use crate::deployment::{
     MetConditions, MissedTimes, NewVersion, PipelineChange, PipelineRefusal, PipelineVersion,
 };
 use crate::effect::{Refusal, Reply};
-use crate::limits::NamespaceLimit;
+use crate::exceeded::NamespaceLimit;
 use crate::namespaces::NamespaceSetting;
 use crate::{State, stored};
 

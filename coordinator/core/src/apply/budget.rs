@@ -6,7 +6,7 @@ use dagmar_common::partition::PartitionNo;
 
 use crate::deployment::PipelineRefusal;
 use crate::effect::{ApplyOutput, Refusal};
-use crate::limits::{LimitExceeded, NamespaceLimit};
+use crate::exceeded::{LimitExceeded, NamespaceLimit};
 use crate::rules::EntryContext;
 use crate::state::State;
 use crate::state::budget::Threshold;
