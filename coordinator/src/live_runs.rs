@@ -34,7 +34,8 @@ pub use interrupted::InterruptedRuns;
 
 use crate::grpc::memory;
 use crate::raft::handle::{
-    DriverHandle, DriverStopped, NamespaceHandle, PROPOSAL_ATTEMPTS_MAX, Subscription, WatchFilter,
+    DriverHandle, DriverStopped, HoldGuard, NamespaceHandle, PROPOSAL_ATTEMPTS_MAX, Subscription,
+    WatchFilter,
 };
 
 /// Run log entries buffered for a reader.
@@ -208,11 +209,13 @@ pub(crate) fn copied_run<'a>(copy: &'a State, run: &RunId) -> Result<RunView<'a>
     copy.runs().next().ok_or_else(|| no_such_run(run))
 }
 
-/// The run log of one run in a copied state.
+/// The run log of one run in a copied state. With a hold, the run counts against its namespace for
+/// as long as a slow reader keeps the copy in memory.
 pub(crate) fn run_log_of(
     state: State,
     running_trials: RunningTrials,
     run: &RunId,
+    hold: Option<HoldGuard>,
 ) -> Result<RunLog, Error> {
     let view = copied_run(&state, run)?;
     let nodes: u64 = view.graph().sections.iter().map(|section| u64::from(section.len())).sum();
@@ -223,7 +226,7 @@ pub(crate) fn run_log_of(
     let parameter_bytes: usize = parameters.map(|(_, value)| value.raw_json().len()).sum();
     memory::after_loading((graph.len() + parameter_bytes) as u64)?;
 
-    let entries = stream_entries(state, running_trials, run.clone())?;
+    let entries = stream_entries(state, running_trials, run.clone(), hold)?;
     Ok(RunLog { record, graph, entries })
 }
 
@@ -239,10 +242,12 @@ fn stream_entries(
     state: State,
     running_trials: RunningTrials,
     run: RunId,
+    hold: Option<HoldGuard>,
 ) -> Result<RunLogEntries, Error> {
     let (sender, receiver) = bounded::<Result<RunLogEntry, Error>>(ENTRIES_MAX);
     let failures = sender.clone();
     let send_all = move || {
+        let _hold = hold;
         let view = copied_run(&state, &run)?;
         for entry in view.with_running(&running_trials).node_records() {
             if sender.send(Ok(entry)).is_err() {

@@ -8,6 +8,7 @@
 
 import base64
 import json
+import math
 import os
 import resource
 import signal
@@ -67,13 +68,13 @@ def retry():
     workdir = os.getcwd()
     text = (
         "steps:\n"
-        "  done: {type: map, iterate_on: many, iterate_as: x,"
+        "  done: {type: map, matrix: {a: $side, b: $side},"
         " branch: {steps: {s: {command: [/bin/true]}}}}\n"
         "  bad: {type: map, iterate_on: few, iterate_as: x, branch: {steps: {s: {command:"
         f" 'date +%s.%N >> {workdir}/started; test -e {workdir}/ok'}}}}}}}}\n"
     )
     with open("pipeline.yaml", "w") as file:
-        file.write("parameters: {many: [], few: []}\n" + text)
+        file.write("parameters: {side: [], few: []}\n" + text)
     graph = subprocess.check_output([DAGMAR, "graph", "pipeline.yaml", "-o", "proto"])
     # The worker itself completes the tasks that ran `/bin/true`: a million processes take long.
     argv, noop = b"\x0a\x0b\x0a\x09/bin/true", b"\x1a\x00"
@@ -91,7 +92,7 @@ def retry():
             headers = {"authorization": f"Bearer {file.read().strip()}"}
         parameters = [
             {"name": "few", "json": "[1, 2, 3]"},
-            {"name": "many", "json": json.dumps(list(range(FINISHED)))},
+            {"name": "side", "json": json.dumps(list(range(math.isqrt(FINISHED))))},
         ]
         message = {
             "requestId": base64.b64encode(os.urandom(16)).decode(),

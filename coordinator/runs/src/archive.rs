@@ -336,6 +336,11 @@ impl Archive {
         Archive { history: Some(history), ..self }
     }
 
+    /// See [`RunHistory::reserve`].
+    pub(crate) fn reserve(&self, bytes: u64) -> Result<(), Error> {
+        self.history.as_ref().map_or(Ok(()), |history| history.reserve(bytes))
+    }
+
     /// The directory of the log segments. The path is empty unless the archive is a directory.
     pub fn logs(&self) -> PathBuf {
         match &self.contents {

@@ -120,8 +120,9 @@ impl RunAccess for ArchivedRuns {
         detail: WatchDetail,
         after: LogIndex,
     ) -> Result<Receiver<RunChange>, Error> {
-        let replayed =
-            missed_changes(self.archive.entries(), detail, after, &self.archive.manifest.record)?;
+        let (record, reserve) =
+            (&self.archive.manifest.record, |bytes| self.archive.reserve(bytes));
+        let replayed = missed_changes(self.archive.entries(), detail, after, record, &reserve)?;
         let (sender, receiver) = bounded(replayed.len() + 1);
         let end = self.watch(run, detail)?;
         for change in replayed.into_iter().map(RunChange::Step).chain(end) {

@@ -2,7 +2,7 @@
 
 use dagmar_api::RunLogEntries;
 use dagmar_common::cache_status::CacheStatus;
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::LogIndex;
 use dagmar_common::record::watch::{AttemptEnd, StepChange, WatchDetail};
 use dagmar_common::record::{
@@ -10,15 +10,21 @@ use dagmar_common::record::{
 };
 use dagmar_common::time::WallTime;
 
+/// A replay is sorted in memory, and a short run log can unfold to millions of steps.
+const REPLAY_BYTES_MAX: u64 = 64 << 20;
+/// What an encoded change takes besides its texts.
+const CHANGE_BYTES: u64 = 40;
+
 /// The latest change of each step that changed after a log index, in order. Steps that a retry
-/// keeps count as unchanged.
+/// keeps count as unchanged. `reserve` is told the encoded size of the replay as it grows.
 pub fn missed_changes(
     entries: RunLogEntries,
     detail: WatchDetail,
     after: LogIndex,
     run: &RunRecord,
+    reserve: &dyn Fn(u64) -> Result<(), Error>,
 ) -> Result<Vec<StepChange>, Error> {
-    let (mut changes, mut enclosing_frame) = (Vec::new(), None);
+    let (mut changes, mut enclosing_frame, mut bytes) = (Vec::new(), None, 0);
     // The first entry of a retry imports all steps that it keeps.
     let after = if run.generation > 0 { after.max(run.first_index) } else { after };
     for entry in entries {
@@ -28,7 +34,13 @@ pub fn missed_changes(
                 RunLogEntry::Node(node) if is_selected(&node, detail) => {
                     let change = latest_change(&node, enclosing_frame.as_ref())
                         .filter(|change| change.index > after);
-                    changes.extend(change);
+                    let Some(change) = change else { return Ok(()) };
+                    bytes += encoded_bytes(&change);
+                    if bytes > REPLAY_BYTES_MAX {
+                        return Err(too_many_changes_error(run));
+                    }
+                    reserve(bytes)?;
+                    changes.push(change);
                 }
                 RunLogEntry::Node(_) | RunLogEntry::Repeated(_) => {}
             }
@@ -45,6 +57,17 @@ pub fn missed_changes(
         }
     }
     Ok(changes)
+}
+
+fn encoded_bytes(change: &StepChange) -> u64 {
+    let last_line = change.ended.as_ref().map_or(0, |end| end.last_line.len());
+    CHANGE_BYTES + (change.path.len() + change.reason.len() + change.item.len() + last_line) as u64
+}
+
+fn too_many_changes_error(run: &RunRecord) -> Error {
+    let (id, limit) = (&run.run_id, REPLAY_BYTES_MAX >> 20);
+    let message = format!("the missed changes of run {id} exceed the limit of {limit} MiB");
+    Error::new(Code::Usage, message).with_help(format!("dagmar wait {id}"))
 }
 
 fn is_selected(node: &NodeRecord, detail: WatchDetail) -> bool {
@@ -115,7 +138,8 @@ mod tests {
                 ended("waits", NodeStatus::Waiting, 9),
             ];
             let entries = Box::new(entries.into_iter());
-            let changes = missed_changes(entries, detail, LogIndex(after), &run).unwrap();
+            let changes =
+                missed_changes(entries, detail, LogIndex(after), &run, &|_| Ok(())).unwrap();
             assert!(changes.iter().all(|change| change.at == WallTime(5)));
             changes.iter().map(|change| change.path.to_string()).collect::<Vec<_>>()
         };
@@ -125,5 +149,17 @@ mod tests {
             replayed(WatchDetail::AllChanges, 0),
             ["early", "map.1.bad", "map.0.fine", "late"]
         );
+    }
+
+    #[test]
+    fn a_replay_is_counted_and_bounded() {
+        let replay = |reserve: &dyn Fn(u64) -> Result<(), Error>| {
+            let step = node(&"s".repeat(1 << 20), NodeStatus::Succeeded);
+            let step = NodeRecord { end_index: Some(LogIndex(9)), ..step };
+            let entries = Box::new(std::iter::repeat_n(RunLogEntry::Node(step), 100).map(Ok));
+            missed_changes(entries, WatchDetail::Steps, LogIndex(0), &record(), reserve)
+        };
+        assert_eq!(replay(&|_| Ok(())).unwrap_err().code, Code::Usage);
+        assert_eq!(replay(&|_| Err(Error::new(Code::Busy, "busy"))).unwrap_err().code, Code::Busy);
     }
 }

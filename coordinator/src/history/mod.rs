@@ -348,6 +348,10 @@ impl RunHistory for ClusterHistory {
         let (index, unreadable) = (self.index().runs().clone(), self.0.rounds.unreadable());
         Ok(IndexedHistory { index, unreadable })
     }
+
+    fn reserve(&self, bytes: u64) -> Result<(), Error> {
+        memory::after_loading(bytes)
+    }
 }
 
 fn removed_error(run: &RunId) -> Error {

@@ -15,6 +15,7 @@ use dagmar_daemon::panics::isolate;
 use dagmar_daemon::spawn_thread;
 use dagmar_runs::catch_up::{attempt_end, missed_changes};
 
+use crate::grpc::memory;
 use crate::live_runs::{LiveRuns, run_log_of};
 use crate::raft::handle::{HoldGuard, WatchFilter, WatchItem};
 
@@ -55,9 +56,10 @@ pub fn watch_after(
     let mut watcher = Watcher::new(live.clone(), run.clone(), number, detail, changes);
     let (state, running_trials) = live.copy_of_run(run)?;
     watcher.sent_until = state.last_applied();
-    let run_log = run_log_of(state, running_trials, run)?;
+    let run_log = run_log_of(state, running_trials, run, None)?;
     let end = end_of(&run_log.record);
-    let replayed = missed_changes(run_log.entries, detail, after, &run_log.record)?;
+    let replayed =
+        missed_changes(run_log.entries, detail, after, &run_log.record, &memory::after_loading)?;
     let work = move || {
         if replayed.into_iter().all(|change| watcher.send(RunChange::Step(change))) {
             watcher.run_unless_ended(end, &events);

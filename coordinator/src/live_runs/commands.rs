@@ -232,7 +232,8 @@ impl LiveRuns {
 impl RunAccess for LiveRuns {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let (state, running_trials) = self.copy_of_run(run)?;
-        run_log_of(state, running_trials, run)
+        let hold = self.handle.hold(copied_run(&state, run)?.number());
+        run_log_of(state, running_trials, run, Some(hold))
     }
 
     fn initial_parameters(&self, run: &RunId) -> Result<Vec<(Arc<str>, Value)>, Error> {

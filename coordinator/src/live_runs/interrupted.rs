@@ -87,7 +87,7 @@ impl RunAccess for InterruptedRuns {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone_runs(&Namespace::DEFAULT, runs);
-        let mut run_log = run_log_of(copy, self.running_trials.clone(), run)?;
+        let mut run_log = run_log_of(copy, self.running_trials.clone(), run, None)?;
         run_log.record.hold = Some(RunHold::Interrupted);
         Ok(run_log)
     }

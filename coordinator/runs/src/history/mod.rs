@@ -27,6 +27,11 @@ pub trait RunHistory: Send + Sync {
     fn bytes_of(&self, run: &RunId) -> Result<u64, Error>;
 
     fn indexed(&self) -> Result<IndexedHistory, Error>;
+
+    /// Counts data that the current call has collected from an archive against that call.
+    fn reserve(&self, _bytes: u64) -> Result<(), Error> {
+        Ok(())
+    }
 }
 
 /// Runs queries on the index, and again on a rebuilt one if they find it corrupt.
