@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
 use std::fs;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, lchown};
 use std::path::{Path, PathBuf};
@@ -375,7 +375,7 @@ impl Environments {
         }
         if let Some(preceding) = &start.preceding_steps {
             let failures = failures_path(&file);
-            write_once(&failures, &preceding.failures)?;
+            create_shared(&failures)?.write_all(preceding.failures.as_bytes())?;
             entries.push_entry("DAGMAR_STATE", preceding.state.as_bytes());
             entries.push_entry("DAGMAR_FAILURES", failures.as_os_str().as_bytes());
         }
