@@ -32,7 +32,7 @@ pub const STEP_DESCRIPTION_BYTES_MAX: usize = 1 << 10;
 pub const RESULT_BYTES_MAX: usize = 1 << 20;
 /// The memory of one evaluation of untrusted text on a coordinator: compiling a pipeline or a
 /// section, a condition, the items of a map, or a diagram. Beyond it, the request or the step fails.
-pub const EVALUATION_MEMORY_BYTES_MAX: u64 = 448 << 20;
+pub const EVALUATION_MEMORY_BYTES_MAX: u64 = 512 << 20;
 /// The CPU time of one evaluation, with the same consequence.
 pub const EVALUATION_CPU_SECONDS_MAX: u64 = 60;
 /// The CPU time of one evaluation of a condition.

@@ -11,7 +11,7 @@ use crate::support::project::{CommandOutput, TestProject};
 
 const DAEMON_BYTES: u64 = 1_000_000_000;
 const TEXT_BYTES: usize = 12_000_000;
-const MEMORY_LIMIT: &str = "exceeds the limit of 448 MiB of memory";
+const MEMORY_LIMIT: &str = "exceeds the limit of 512 MiB of memory";
 const VALUES_LIMIT: &str = "exceed the limit of 256 MiB";
 
 fn small_cluster(project: TestProject) -> Cluster {
@@ -52,9 +52,10 @@ fn a_pipeline_that_multiplies_is_refused() {
     );
     let steps: String =
         (0..20_000).map(|step| format!("  s{step}: {{command: x{step}}}\n")).collect();
-    let defaults = format!("env: {{A: {text}}}\nsteps:\n{steps}");
+    let inherited = format!("working_dir: {text}\nsteps:\n{steps}");
 
-    for (pipeline, limit) in [(aliases, "64 MiB after expanding aliases"), (defaults, MEMORY_LIMIT)]
+    for (pipeline, limit) in
+        [(aliases, "64 MiB after expanding aliases"), (inherited, MEMORY_LIMIT)]
     {
         let request = json!({"submission": {"pipeline": pipeline}});
         let response = call(&cluster, "RunService/PlanRun", &request);
