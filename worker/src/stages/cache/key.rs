@@ -95,6 +95,8 @@ const INJECTED_VARIABLES: [&str; 3] = ["MLFLOW_RUN_ID", "MLFLOW_DAGMAR_RUN", PIN
 
 /// Stands for a missing value, since no JSON text has this hash.
 const ABSENT: Digest = Digest([0; 32]);
+/// Stands for the secrets of a step that cannot start, which must not reuse a result without them.
+const UNREADABLE: Digest = Digest([1; 32]);
 
 pub struct FixedKey {
     task: Arc<Task>,
@@ -184,10 +186,11 @@ impl<'a> Trial<'a> {
         }
         let secret_cache = workspaces.secret_caches.for_trial(start);
         let found = secrets::look_up(task, environment, &secret_cache, [project, &workspaces.root]);
+        let missing = if found.is_ok() { ABSENT } else { UNREADABLE };
         let found = found.unwrap_or_default().variables;
         for name in secrets_in_key(task) {
             let value = found.iter().find(|(found, _)| found == name);
-            let hash = value.map_or(ABSENT, |(_, value)| salt.hash(value));
+            let hash = value.map_or(missing, |(_, value)| salt.hash(value));
             parts.insert(KeyPart::Secret(name.clone()), hash);
         }
 
