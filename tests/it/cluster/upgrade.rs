@@ -58,7 +58,7 @@ fn an_interrupted_run_of_0_1_0_is_refused_and_hinders_no_other() {
         );
     }
 
-    project.write("other.yaml", "steps: {one: {command: echo one}}");
-    assert_success(project.dagmar(&["run", "other.yaml", "--run-id", "other"]));
-    assert!(project.dagmar(&["ls"]).out.contains("other"));
+    project.write("later.yaml", "steps: {one: {command: echo one}}");
+    assert_success(project.dagmar(&["run", "later.yaml", "--run-id", "later"]));
+    assert!(project.dagmar(&["ls"]).out.contains("later"));
 }
