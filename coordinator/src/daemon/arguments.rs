@@ -77,9 +77,10 @@ pub struct CoordinatorArguments {
     #[arg(long, value_name = "SIZE", env = "DAGMAR_CACHE_SIZE", global = true)]
     #[arg(value_parser = dagmar_daemon::config::parse_size)]
     pub cache_size: Option<u64>,
-    /// Memory that the runs of each namespace may take, such as 2GB [default: 400MB]
+    /// Memory that the runs of each namespace may take, such as 4GB
     ///
-    /// Use the same value on every host, and give each host twice that for every busy namespace.
+    /// The default is a quarter of the memory, from 400MB to 2GB. Set it if the hosts differ, and
+    /// give each host twice that for every busy namespace.
     #[arg(long, value_name = "SIZE", env = "DAGMAR_STATE_LIMIT", global = true)]
     #[arg(value_parser = parse_state_limit)]
     pub state_limit: Option<u64>,

@@ -2,6 +2,7 @@
 
 mod arguments;
 mod file_ownership;
+mod host_memory;
 mod members;
 mod recovery;
 
@@ -17,7 +18,7 @@ use std::time::Duration;
 pub use arguments::{CoordinatorAction, CoordinatorArguments};
 use dagmar_client::connection::{Address, DEFAULT_PORT, install_crypto_provider};
 use dagmar_common::error::{Code, Error, describe_io_error};
-use dagmar_common::limits::{CACHE_BYTES_DEFAULT, NAMESPACE_STATE_BYTES_DEFAULT};
+use dagmar_common::limits::CACHE_BYTES_DEFAULT;
 use dagmar_daemon::systemd;
 use dagmar_monitoring::Recorder;
 use dagmar_proto::DESCRIPTORS;
@@ -163,7 +164,7 @@ fn run_daemon(
         election_timeout: Some(arguments.elect_after),
         local_worker: None,
         lost_after: arguments.lost_after,
-        state_limit: arguments.state_limit.unwrap_or(NAMESPACE_STATE_BYTES_DEFAULT),
+        state_limit: arguments.state_limit.unwrap_or_else(host_memory::default_state_limit),
         tasks: Box::new(task_sender),
         run_sinks: run_sinks.clone(),
     };

@@ -51,7 +51,9 @@ impl Arena {
     pub fn start() -> Arena {
         require_root();
         let alone = oom_killer();
-        let cluster = cluster(&["--task-user", "65534"], &[("PATH", "/usr/bin:/bin")]);
+        // The default of a coordinator that has its memory limit from the start.
+        let variables = [("PATH", "/usr/bin:/bin"), ("DAGMAR_STATE_LIMIT", "400MB")];
+        let cluster = cluster(&["--task-user", "65534"], &variables);
 
         let cgroups = ["coordinator", "worker"].map(|daemon| {
             let cgroup = MemoryCgroup::with_limit(daemon, MEMORY_BYTES);
