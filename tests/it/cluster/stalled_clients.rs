@@ -141,7 +141,11 @@ fn uploads(project: &TestProject) -> usize {
 
 #[test]
 fn unread_downloads_of_a_viewer_block_no_other_client() {
-    let cluster = Cluster::with("steps: {a: {command: cat pipeline.yaml}}");
+    // On a slow machine, the default would end the first downloads before the last one starts.
+    let variables = vec![("DAGMAR_STALL_TIMEOUT".to_owned(), "1h".to_owned())];
+    let settings = ClusterSettings { variables, ..ClusterSettings::default() };
+    let project = TestProject::with("steps: {a: {command: cat pipeline.yaml}}");
+    let cluster = Cluster::with_settings(project, settings);
     let [eve, anna] =
         ["eve", "anna"].map(|name| create_viewer_token(|line| cluster.dagmar(line), name));
     let grpc = GrpcClient::new(&cluster.address);
