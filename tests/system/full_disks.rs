@@ -101,7 +101,9 @@ fn a_worker_reports_a_full_disk_and_continues_later() {
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
     wait_until("`why` names the full disk", || {
         let why = cluster.dagmar(&["why", "r"]);
-        why.out.contains("No space left").then_some(())
+        // The health check may notice it before the step arrives.
+        let reasons = ["No space left", "free on the disk"];
+        reasons.iter().any(|reason| why.out.contains(reason)).then_some(())
     });
     cluster.project.remove("w/filler");
     assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).out, "one | said\n");
