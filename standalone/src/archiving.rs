@@ -8,6 +8,7 @@ use dagmar_api::{CompletedRun, RunLog};
 use dagmar_common::error::Error;
 use dagmar_common::record::RunSummary;
 use dagmar_runs::archive::{self, Archive, ArchiveExtras};
+use dagmar_storage::files;
 
 use crate::live_directory::{self, LiveRun, RunPresence};
 use crate::stamp::Stamp;
@@ -63,7 +64,10 @@ fn keep_origin(project: &Project, live: &LiveRun) -> Result<(), Error> {
     if !Stamp::Own.is_on(live.dir()) {
         return Ok(());
     }
-    Stamp::Own.put_on(&project.history().run_directory(live.run())?)
+    let directory = project.history().run_directory(live.run())?;
+    Stamp::Own.put_on(&directory)?;
+    // The other stamp is about to be removed with the live directory.
+    files::sync(&directory)
 }
 
 pub fn undelivered_warning(reason: impl std::fmt::Display) -> String {
