@@ -27,7 +27,7 @@ impl SubmissionBuilder<'_> {
             ..RunOptions::default()
         })?;
         let mut source = match file {
-            Some(file) => self.pipeline_like(record, &self.origin(record)?, file, overrides),
+            Some(file) => self.pipeline_like(record, &self.origin(record)?, file, overrides)?,
             None => self.pipeline_of_run(record, overrides)?,
         };
         source::inherit_parameters(&mut source, record, |_, _| true);

@@ -191,7 +191,7 @@ impl SubmissionBuilder<'_> {
             is_isolated: context.code_snapshot.is_some(),
             is_interactive: false,
         })?;
-        let mut source = self.pipeline_like(record, origin, file, options.overrides.clone());
+        let mut source = self.pipeline_like(record, origin, file, options.overrides.clone())?;
         source.is_traced = context.is_traced;
         // A value that came from a default follows the pipeline's current default.
         let declared = recorded.decode_graph()?.parameters;

@@ -134,7 +134,7 @@ impl SubmissionBuilder<'_> {
         let run = &record.run_id;
         let origin = self.origin(record)?;
         if let Some(file) = PipelineFile::of_run(self.project.root(), record, &origin) {
-            return Ok(self.pipeline_like(record, &origin, file, overrides));
+            return self.pipeline_like(record, &origin, file, overrides);
         }
 
         let error = match origin {
@@ -162,13 +162,16 @@ impl SubmissionBuilder<'_> {
     }
 
     /// The pipeline in `file`. What the caller has left open comes from the caller's own run.
+    ///
+    /// Fails if the run had a configuration that its record may not name, and the caller names none.
+    /// Without it, the steps could succeed with other secrets or against other services.
     pub(crate) fn pipeline_like(
         &self,
         record: &RunRecord,
         origin: &Origin<'_>,
         mut file: PipelineFile,
         mut overrides: Overrides,
-    ) -> PipelineSource {
+    ) -> Result<PipelineSource, Error> {
         let recorded = &record.context.configuration_file;
         let lacks_configuration = overrides.configuration_file.is_none() && !recorded.is_empty();
         if let Some(own) = origin.own() {
@@ -179,15 +182,15 @@ impl SubmissionBuilder<'_> {
         }
 
         let source = pipeline(self.project, file, overrides);
-        let files = &source.configuration.files;
-        if lacks_configuration && !files.iter().any(|file| file == Path::new(recorded)) {
-            self.notices.warn(format!(
-                "{} used the configuration {recorded}, which is read only if you name it\n  \
-                 use --config FILE, or set DAGMAR_CONFIGURATION_FILE",
-                record.run_id
-            ));
+        let is_used = source.configuration.files.iter().any(|file| file == Path::new(recorded));
+        if lacks_configuration && !is_used && setting("CONFIGURATION_FILE").is_none() {
+            let run = &record.run_id;
+            let message = format!("{run} used a configuration that is read only if you name it");
+            return Err(Error::new(Code::Usage, message)
+                .with_detail(format!("its record names {recorded}"))
+                .with_help("--config FILE    with that file or another one"));
         }
-        source
+        Ok(source)
     }
 
     pub(crate) fn origin<'r>(&self, record: &'r RunRecord) -> Result<Origin<'r>, Error> {
