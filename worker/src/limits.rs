@@ -10,6 +10,9 @@ pub const TENANT_STALLED_AFTER: Span = Span::from_secs(10);
 /// Its processes are killed, and its trials are returned.
 pub const TENANT_LOST_AFTER: Span = LOST_AFTER;
 
+/// The large values of a step, counted for each reference after the first. More fails the step.
+pub const REPEATED_VALUES_BYTES_MAX: usize = 512 << 20;
+
 /// Connections to one socket that have not sent their request. The oldest is told to try again.
 pub const IDLE_CONNECTIONS_MAX: usize = 32;
 /// One request on such a socket; a longer one is refused.

@@ -85,7 +85,7 @@ fn references_that_multiply_fail_only_their_step() {
         for (step, expected) in [
             ("over_budget", VALUES_LIMIT),
             ("out_of_memory", MEMORY_LIMIT),
-            ("too_much", VALUES_LIMIT),
+            ("too_much", "repeat beyond the limit of 512 MiB"),
             ("ordinary", "\"SUCCESS\""),
         ] {
             let record = log["steps"][step].to_string();

@@ -3,15 +3,20 @@
 //! A value with its references resolved can be any multiple of its own size, so it is never in
 //! memory as a whole, and no part of it stays there.
 
+use std::cell::RefCell;
+use std::collections::HashSet;
+
 use dagmar_common::data::{self, DataRef};
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::large_value::{self, Part, ValueBudget};
+use dagmar_common::large_value::{self, Part};
 use dagmar_common::lease::StartTrial;
 use dagmar_common::limits::ENVIRONMENT_VALUE_BYTES_MAX;
 use dagmar_common::namespace::Namespace;
 use dagmar_common::value::Value;
 use dagmar_daemon::turns::{Turn, Turns};
+
+use crate::limits::REPEATED_VALUES_BYTES_MAX;
 
 /// The right to have a stored text in memory. Its holder waits for neither a step nor the network.
 static STORED_TEXT: Turns = Turns::new(1);
@@ -23,12 +28,41 @@ const SHORT_LIST_BYTES_MAX: usize = 256 << 10;
 /// Changes a stored text into what the step sees of it.
 pub type Convert<'a> = &'a dyn Fn(&Value) -> Value;
 
-/// One pass over the values of a step, which fails beyond the limit on their size.
+/// One pass over the values of a step, which fails if their references repeat too much.
 pub struct ValueReader<'a> {
     namespace: Namespace,
     /// Reads from the local store only.
     read: Box<dyn Fn(Digest) -> Result<String, Error> + 'a>,
-    budget: ValueBudget,
+    budget: RefCell<RepeatBudget>,
+}
+
+/// Limits what references multiply. A text that is read once exists in the store at that size, and
+/// is never in memory together with another, so it needs no limit.
+struct RepeatBudget {
+    seen: HashSet<Digest>,
+    repeated_bytes: usize,
+    max_bytes: usize,
+}
+
+impl RepeatBudget {
+    fn new(max_bytes: usize) -> RefCell<Self> {
+        RefCell::new(RepeatBudget { seen: HashSet::new(), repeated_bytes: 0, max_bytes })
+    }
+
+    /// `bytes` is what was really read, since a reference can claim any size.
+    fn charge(&mut self, digest: Digest, bytes: usize) -> Result<(), Error> {
+        if !self.seen.insert(digest) {
+            self.repeated_bytes += bytes;
+        }
+        if self.repeated_bytes <= self.max_bytes {
+            return Ok(());
+        }
+
+        let limit = self.max_bytes >> 20;
+        let message = format!("the values that this step sees repeat beyond the limit of {limit} MiB");
+        Err(Error::new(Code::BadProject, message)
+            .with_help("return large data as files, or pass only the needed values with `with`"))
+    }
 }
 
 /// The references to data in one part of a value.
@@ -40,14 +74,16 @@ pub struct DataList {
 impl<'a> ValueReader<'a> {
     pub fn new(start: &StartTrial, read: impl Fn(Digest) -> Result<String, Error> + 'a) -> Self {
         let namespace = start.name.namespace.clone();
-        ValueReader { namespace, read: Box::new(read), budget: ValueBudget::default() }
+        let budget = RepeatBudget::new(REPEATED_VALUES_BYTES_MAX);
+        ValueReader { namespace, read: Box::new(read), budget }
     }
 
     /// `visit` must not block, nor read another text.
     fn with_text<T>(&self, digest: Digest, visit: impl FnOnce(&Value) -> T) -> Result<T, Error> {
         let _turn = STORED_TEXT.wait(&self.namespace);
-        let text = Value::from_raw_json(self.budget.read(digest, &*self.read)?);
-        Ok(visit(&text))
+        let text = (self.read)(digest)?;
+        self.budget.borrow_mut().charge(digest, text.len())?;
+        Ok(visit(&Value::from_raw_json(text)))
     }
 
     /// Visits the text of a value in order, until `visit` returns false. Returns whether it never did.
@@ -135,7 +171,7 @@ mod tests {
         ValueReader {
             namespace: Namespace::DEFAULT,
             read: Box::new(move |_| Ok(text.to_owned())),
-            budget: ValueBudget::new(max_bytes),
+            budget: RepeatBudget::new(max_bytes),
         }
     }
 
@@ -146,10 +182,19 @@ mod tests {
 
     #[test]
     fn only_stored_texts_are_converted_and_the_limit_ends_the_pass() {
-        let reader = reader_of("12345", 10);
+        let reader = reader_of("12345", 5);
         let converted = reader.read_short(&list_of_references(2), &|_| Value::text("x"));
         assert_eq!(converted, Ok(Some(Value::infer(r#"["x", "x"]"#))));
         assert!(reader.read_short(&list_of_references(1), &Value::clone).is_err());
+    }
+
+    #[test]
+    fn distinct_texts_have_no_limit() {
+        let reader = reader_of("12345", 0);
+        for byte in 0..3 {
+            let value = large_value::reference(Digest([byte; 32]), 5);
+            assert_eq!(reader.read_short(&value, &Value::clone), Ok(Some(Value::infer("12345"))));
+        }
     }
 
     #[test]
