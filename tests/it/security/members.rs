@@ -155,7 +155,7 @@ fn a_fleet_token_bounds_its_workers_and_ends_with_a_revoked_one() {
     });
     wait_for_log("honest", "name=\"honest\"");
     succeed(&cluster, "token revoke --worker stolen");
-    wait_for_log("stolen", "you were removed");
+    wait_for_log("stolen", "the worker was removed or revoked");
     start("fresh", "zone=a").wait();
     wait_for_log("fresh", "the token was revoked");
     succeed(&cluster, "run");

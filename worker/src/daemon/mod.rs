@@ -399,8 +399,8 @@ impl Daemon {
                     let message = "the coordinator rejected this worker";
                     return Err(Error::new(Code::Forbidden, message)
                         .with_detail(
-                            "the worker was removed, or a newer copy of its --data directory \
-                             is in use",
+                            "the worker was removed or revoked, or a newer copy of its --data \
+                             directory is in use",
                         )
                         .with_help("an empty --data directory, to join as a new worker"));
                 }
