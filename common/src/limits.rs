@@ -117,6 +117,8 @@ pub const WILDCARD_PATTERNS_MAX: usize = 256;
 pub const SHOWN_FILES_MAX: usize = 20;
 /// The text that the templates of one step may produce, and the largest value that they may use.
 pub const SUBSTITUTED_BYTES_MAX: usize = 96 << 10;
+/// What the placeholders of one step may read: each value once, and each part that they select.
+pub const TEMPLATE_READ_BYTES_MAX: usize = 512 << 10;
 
 /// Suffixes tried for a generated run id that is taken; the last resort derives from the run's number.
 pub const RUN_ID_SUFFIXES_MAX: u64 = 64;
@@ -202,7 +204,7 @@ pub const VALUES_BYTES_MAX: usize = 64 << 20;
 pub const ARGUMENTS_BYTES_MAX: usize = VALUES_BYTES_MAX;
 /// The values that a `type: run` step passes to its child, without large ones; more fails the step.
 pub const CHILD_PARAMETERS_BYTES_MAX: usize = 2 << 20;
-/// The large values that one step or condition sees, each counted as often as it is referred to;
+/// The large values that one condition or query reads, each counted as often as it is referred to;
 /// more fails the step.
 pub const RESOLVED_BYTES_MAX: usize = 256 << 20;
 /// A reference to a file, a directory or a Python object, as JSON. A longer object is plain data.

@@ -4,16 +4,20 @@
 //! for `${`. Everything else, such as `$name` or `${name:-x}`, is literal text.
 
 use std::borrow::Cow;
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt;
+use std::rc::Rc;
 
+use serde_json::Value as Json;
 use thiserror::Error;
 
 use crate::artifact::{self, PathPattern};
 use crate::data::{self, DataRef, display_path};
 use crate::error::sanitize;
 use crate::large_value;
-use crate::limits::{LARGE_VALUE_BYTES, SUBSTITUTED_BYTES_MAX};
+use crate::limits::{LARGE_VALUE_BYTES, SUBSTITUTED_BYTES_MAX, TEMPLATE_READ_BYTES_MAX};
 use crate::python_objects;
 use crate::value::Value;
 
@@ -22,6 +26,20 @@ const ESCAPED_OPEN: &str = "$${";
 
 /// Finds the value of a parameter.
 pub type ValueLookup<'a> = &'a dyn Fn(&str) -> Option<Value>;
+
+/// The values for all templates of one step. The state machine substitutes them, so each value is
+/// parsed once, and the bytes that are read are limited.
+pub struct TemplateValues<'a> {
+    lookup: ValueLookup<'a>,
+    found: RefCell<BTreeMap<String, Rc<FoundValue>>>,
+    read_bytes: Cell<usize>,
+}
+
+struct FoundValue {
+    value: Value,
+    is_reference: bool,
+    json: OnceCell<Json>,
+}
 
 /// Every text is a valid template.
 #[derive(Clone, Copy, Debug)]
@@ -55,8 +73,38 @@ pub enum TemplateError {
     NotPassed(String),
     #[error("the result is longer than {} KiB", SUBSTITUTED_BYTES_MAX >> 10)]
     TooLong,
+    #[error("the step's placeholders read more than {} KiB", TEMPLATE_READ_BYTES_MAX >> 10)]
+    ReadsTooMuch,
     #[error("the result `{result}` is invalid: {reason}")]
     Pattern { result: String, reason: String },
+}
+
+impl<'a> TemplateValues<'a> {
+    pub fn new(lookup: ValueLookup<'a>) -> Self {
+        TemplateValues { lookup, found: RefCell::default(), read_bytes: Cell::new(0) }
+    }
+
+    fn find(&self, name: &str) -> Result<Rc<FoundValue>, TemplateError> {
+        if let Some(found) = self.found.borrow().get(name) {
+            return Ok(Rc::clone(found));
+        }
+        let value = (self.lookup)(name);
+        let value = value.ok_or_else(|| TemplateError::NoParameter { name: name.into() })?;
+        if value.raw_json().len() > SUBSTITUTED_BYTES_MAX {
+            return Err(TemplateError::TooLong);
+        }
+        let value = python_objects::with_views(&self.counted(value)?);
+        let is_reference = large_value::as_reference(&value).is_some();
+        let found = Rc::new(FoundValue { value, is_reference, json: OnceCell::new() });
+        self.found.borrow_mut().insert(name.to_owned(), Rc::clone(&found));
+        Ok(found)
+    }
+
+    fn counted(&self, value: Value) -> Result<Value, TemplateError> {
+        let bytes = self.read_bytes.get() + value.raw_json().len();
+        self.read_bytes.set(bytes);
+        if bytes > TEMPLATE_READ_BYTES_MAX { Err(TemplateError::ReadsTooMuch) } else { Ok(value) }
+    }
 }
 
 impl<'t> Template<'t> {
@@ -87,7 +135,7 @@ impl<'t> Template<'t> {
     }
 
     /// A text for people. A file or directory stands for its name.
-    pub fn to_message(self, values: ValueLookup<'_>) -> Result<String, TemplateError> {
+    pub fn to_message(self, values: &TemplateValues<'_>) -> Result<String, TemplateError> {
         self.substitute(|placeholder| {
             let describe = |data: &DataRef| match data {
                 DataRef::Object { type_name, .. } => Some(Value::text(type_name)),
@@ -99,7 +147,7 @@ impl<'t> Template<'t> {
 
     /// A [`PathPattern`] in which each value matches only itself. A file or directory stands for
     /// its name.
-    pub fn to_pattern(self, values: ValueLookup<'_>) -> Result<String, TemplateError> {
+    pub fn to_pattern(self, values: &TemplateValues<'_>) -> Result<String, TemplateError> {
         let pattern = self.substitute(|placeholder| {
             let value = placeholder.select(values)?;
             match DataRef::from_value(&value).as_ref().map(DataRef::name) {
@@ -119,7 +167,7 @@ impl<'t> Template<'t> {
 
     /// The value of an environment variable; None if it needs a value that only a worker can
     /// provide, such as the path of a file.
-    pub fn to_variable(self, values: ValueLookup<'_>) -> Result<Option<String>, TemplateError> {
+    pub fn to_variable(self, values: &TemplateValues<'_>) -> Result<Option<String>, TemplateError> {
         let mut is_complete = true;
         let text = self.substitute(|placeholder| {
             let text = placeholder.variable_text(values)?;
@@ -136,6 +184,7 @@ impl<'t> Template<'t> {
         values: ValueLookup<'_>,
         delivered: ValueLookup<'_>,
     ) -> Result<String, TemplateError> {
+        let (values, delivered) = (&TemplateValues::new(values), &TemplateValues::new(delivered));
         self.substitute(|placeholder| match placeholder.variable_text(values)? {
             Some(text) => Ok(text),
             None => placeholder.text_without_nul(&placeholder.select(delivered)?),
@@ -217,7 +266,7 @@ impl<'t> Placeholder<'t> {
     }
 
     /// The parameter or its field. A number selects an element of a list.
-    fn select(self, values: ValueLookup<'_>) -> Result<Value, TemplateError> {
+    fn select(self, values: &TemplateValues<'_>) -> Result<Value, TemplateError> {
         let value = self.select_stored(values)?;
         if large_value::references_in(&value).is_empty() {
             Ok(value)
@@ -227,21 +276,15 @@ impl<'t> Placeholder<'t> {
     }
 
     /// Like [`Self::select`], but stops at a reference to a large value, and returns that.
-    fn select_stored(self, values: ValueLookup<'_>) -> Result<Value, TemplateError> {
+    fn select_stored(self, values: &TemplateValues<'_>) -> Result<Value, TemplateError> {
         let name = self.name();
-        let value = values(name).ok_or_else(|| TemplateError::NoParameter { name: name.into() })?;
-        // The state machine must not parse values of any size.
-        if value.raw_json().len() > SUBSTITUTED_BYTES_MAX {
-            return Err(TemplateError::TooLong);
+        let found = values.find(name)?;
+        if name == self.0 || found.is_reference {
+            return values.counted(found.value.clone());
         }
-        let value = python_objects::with_views(&value);
-        if name == self.0 || large_value::as_reference(&value).is_some() {
-            return Ok(value);
-        }
-        let root = value.to_json();
-        let (mut json, mut parent) = (&root, name);
+        let (mut json, mut parent) = (found.json.get_or_init(|| found.value.to_json()), name);
         for field in self.fields() {
-            let data = DataRef::from_json(json).filter(|_| field == "name");
+            let data = (field == "name").then(|| DataRef::from_json(json)).flatten();
             if data.as_ref().and_then(DataRef::name).is_some_and(|name| name.to_str().is_none()) {
                 return Err(TemplateError::NotText(self.to_string()));
             }
@@ -252,11 +295,11 @@ impl<'t> Placeholder<'t> {
             })?;
             parent = &self.0[..parent.len() + 1 + field.len()];
         }
-        Ok(Value::from_json(json))
+        values.counted(Value::from_json(json))
     }
 
     /// None if the value refers to a file, a directory or a large value.
-    fn variable_text(self, values: ValueLookup<'_>) -> Result<Option<String>, TemplateError> {
+    fn variable_text(self, values: &TemplateValues<'_>) -> Result<Option<String>, TemplateError> {
         let value = self.select_stored(values)?;
         if data::references_in(&value).any(|data| data.name().is_none()) {
             return Err(TemplateError::Object(self.to_string()));
@@ -314,25 +357,38 @@ mod tests {
             ("$${city} $$${city} $$ $", "${city} $${city} $$ $"),
             ("${image} ${image.size}", "cats/1.jpg 1"),
         ] {
-            assert_eq!(Template(text).to_message(&values).as_deref(), Ok(expected));
+            assert_eq!(
+                Template(text).to_message(&TemplateValues::new(&values)).as_deref(),
+                Ok(expected)
+            );
         }
         for text in ["$city ${city", "${city:-x} ${a-b} ${#city}", "${{ city }} ${} ${1} ${city.}"]
         {
-            assert_eq!(Template(text).to_message(&values).as_deref(), Ok(text));
+            assert_eq!(
+                Template(text).to_message(&TemplateValues::new(&values)).as_deref(),
+                Ok(text)
+            );
         }
     }
 
     #[test]
     fn an_escaped_text_stands_for_itself() {
         for text in ["${city}", "$${city}", "$$${a}${", "a$"] {
-            assert_eq!(Template(&Template::escape(text)).to_message(&values).as_deref(), Ok(text));
+            assert_eq!(
+                Template(&Template::escape(text))
+                    .to_message(&TemplateValues::new(&values))
+                    .as_deref(),
+                Ok(text)
+            );
         }
     }
 
     #[test]
     fn a_value_in_a_pattern_matches_only_itself() {
         let pattern = |text: &str, value: &str| {
-            let text = Template(text).to_pattern(&|_| Some(Value::text(value))).unwrap();
+            let text = Template(text)
+                .to_pattern(&TemplateValues::new(&|_| Some(Value::text(value))))
+                .unwrap();
             PathPattern::new(&text).unwrap()
         };
         for value in ["*", "?", "[b]", "{b,c}", "\\b", "**"] {
@@ -343,7 +399,7 @@ mod tests {
             assert!(literal.matches(format!("{own}/inner")), "{value}");
             assert_eq!(literal.base(), own);
         }
-        let odd = Template("out/${odd}.json").to_pattern(&values).unwrap();
+        let odd = Template("out/${odd}.json").to_pattern(&TemplateValues::new(&values)).unwrap();
         let output = OsStr::from_bytes(b"out/caf\xe9\n[1].jpg.json");
         assert!(PathPattern::new(&odd).unwrap().matches(output));
     }
@@ -351,26 +407,47 @@ mod tests {
     #[test]
     fn a_pattern_cannot_leave_the_working_directory() {
         for value in ["../x", "/etc/passwd", "a/../..", "", "a\n"] {
-            let result = Template("${x}").to_pattern(&|_| Some(Value::text(value)));
+            let result =
+                Template("${x}").to_pattern(&TemplateValues::new(&|_| Some(Value::text(value))));
             assert!(matches!(result, Err(TemplateError::Pattern { .. })), "{value:?}");
         }
     }
 
     #[test]
     fn errors_name_the_value() {
-        let error = |text| Template(text).to_pattern(&values).unwrap_err().to_string();
+        let error = |text| {
+            Template(text).to_pattern(&TemplateValues::new(&values)).unwrap_err().to_string()
+        };
         assert_eq!(error("${town}"), "parameter `town` not found");
         assert_eq!(error("${item.tags.2}"), "the value of `item.tags` has no field `2`");
         assert_eq!(error("${large.id}"), "the value of `large` is larger than 16 KiB");
         assert!(error("${item}").starts_with("`item` is a list or a mapping"));
         let long = Value::text(&"x".repeat(SUBSTITUTED_BYTES_MAX / 2 + 1));
-        let result = Template("${x}${x}").to_message(&|_| Some(long.clone()));
+        let result = Template("${x}${x}").to_message(&TemplateValues::new(&|_| Some(long.clone())));
         assert_eq!(result, Err(TemplateError::TooLong));
     }
 
     #[test]
+    fn a_value_is_read_once_and_all_reading_is_limited() {
+        let list = format!("[[{}], {}]", "[0], ".repeat(15_000) + "1", file(b"f").raw_json());
+        let (list, lookups) = (Value::from_raw_json(list), Cell::new(0));
+        let lookup = |_: &str| {
+            lookups.set(lookups.get() + 1);
+            Some(list.clone())
+        };
+        let variable = |text: String| Template(&text).to_variable(&TemplateValues::new(&lookup));
+
+        assert_eq!(variable("${p.0.0.0}".repeat(12_000)), Ok(Some("0".repeat(12_000))));
+        assert_eq!(lookups.get(), 1);
+        // Neither of these produces much text.
+        assert_eq!(variable("${p}".repeat(100)), Err(TemplateError::ReadsTooMuch));
+        let distinct = (0..100).map(|number| format!("${{p{number}.0.0.0}}")).collect();
+        assert_eq!(variable(distinct), Err(TemplateError::ReadsTooMuch));
+    }
+
+    #[test]
     fn only_a_worker_knows_the_path_of_a_file() {
-        let variable = |text| Template(text).to_variable(&values);
+        let variable = |text| Template(text).to_variable(&TemplateValues::new(&values));
         assert_eq!(variable("${city}/${image.name}"), Ok(Some("Oslo/cats/1.jpg".to_owned())));
         assert_eq!((variable("${city} ${image}"), variable("${large}")), (Ok(None), Ok(None)));
         let delivered = |_: &str| Some(Value::text("/inputs/cats/1.jpg"));

@@ -9,7 +9,7 @@ use super::Task;
 use crate::error::sanitize;
 use crate::limits::{ARGUMENTS_BYTES_MAX, SUBSTITUTED_BYTES_MAX};
 use crate::scope::ValueView;
-use crate::template::{Template, TemplateError, ValueLookup};
+use crate::template::{Template, TemplateError, TemplateValues, ValueLookup};
 use crate::value::Value;
 
 /// One entry of `with`: a literal, or a parameter of the step's scope.
@@ -125,6 +125,7 @@ impl Task {
             Some((_, value)) => Some(value.clone()),
             None => scope(name),
         };
+        let values = TemplateValues::new(&values);
         let (mut task, mut budget) = (Task::clone(self), SUBSTITUTED_BYTES_MAX);
         let patterns = task.catalog.get.iter_mut().chain(&mut task.catalog.put);
         let variables = task.environment.env.iter_mut().map(|(_, value)| value);
@@ -141,7 +142,11 @@ impl Task {
     }
 
     /// Leaves a template that needs a worker as it is. The worker has only the step's parameters.
-    fn bind_variable(&self, text: &str, values: ValueLookup<'_>) -> Result<String, TemplateError> {
+    fn bind_variable(
+        &self,
+        text: &str,
+        values: &TemplateValues<'_>,
+    ) -> Result<String, TemplateError> {
         if let Some(value) = Template(text).to_variable(values)? {
             return Ok(Template::escape(&value));
         }
@@ -154,6 +159,7 @@ impl Task {
 
     /// The patterns of the files that an attempt may have found, given its recorded parameters.
     pub fn recorded_input_patterns(&self, recorded: ValueLookup<'_>) -> Vec<String> {
+        let recorded = &TemplateValues::new(recorded);
         let patterns = self.catalog.get.iter().chain(&self.catalog.requested);
         let patterns = patterns.filter_map(|text| match Template(text) {
             template if template.is_plain() => Some(text.clone()),
@@ -162,7 +168,8 @@ impl Task {
         patterns.collect()
     }
 
-    fn templates(&self) -> impl Iterator<Item = Template<'_>> {
+    /// The texts that can have placeholders.
+    pub fn templates(&self) -> impl Iterator<Item = Template<'_>> {
         let variables = self.environment.env.iter().map(|(_, value)| value);
         self.catalog.get.iter().chain(&self.catalog.put).chain(variables).map(|it| Template(it))
     }

@@ -22,6 +22,7 @@ impl State {
         run: RunNo,
         (row, ticket): (u32, u64),
         decision: NodeDecision,
+        units: &mut u32,
         out: &mut ApplyOutput,
     ) -> Reply {
         let slot = self.runs.slot(run);
@@ -44,6 +45,15 @@ impl State {
                 _ => Reply::Dropped,
             };
         };
+        if matches!(decision, NodeDecision::True) {
+            let binding = self.runs.get(slot).binding_units(row, &self.ruleset);
+            if binding > self.ruleset.turn_units && *units > self.ruleset.entry_units {
+                // An entry can have any number of decisions, so a costly node asks again.
+                self.turn(slot, entry, out).request_decision(row);
+                return Reply::Done;
+            }
+            *units += binding;
+        }
         // Another run may have taken a staged payload. With `True`, the node then asks again.
         let result = match decision {
             NodeDecision::Items(payload) => match self.take_payload(namespace, payload) {

@@ -142,7 +142,7 @@ impl State {
             Command::RemoveWorker { worker } => self.on_remove_worker(entry, worker, units, out),
             Command::Restored { cluster } => self.on_restored(entry, cluster, units, out),
             Command::Decided { run, node, ticket, decision } => {
-                self.on_decided(entry, run, (node, ticket), decision, out)
+                self.on_decided(entry, run, (node, ticket), decision, units, out)
             }
             Command::Pipeline { namespace, name, change } => {
                 self.on_pipeline_change(entry, &namespace, &name, *change)

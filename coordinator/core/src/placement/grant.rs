@@ -248,7 +248,7 @@ impl State {
         let allowed = allowed.unwrap_or(u32::MAX).min(self.ruleset.grants - round.grants);
         let capacity = local_worker.map_or(capacity.min(allowed), |_| 1);
         let target = (local_worker.unwrap_or(search.worker), capacity, is_charged);
-        round.grants += self.grant_run((class, trial), target, is_only_class, round.entry, out);
+        round.grants += self.grant_run((class, trial), target, is_only_class, round, out);
         true
     }
 
@@ -414,30 +414,36 @@ impl State {
     }
 
     /// Grants leases to the run of `first`: one, or many if no other run or class waits. Returns
-    /// how many.
+    /// how many, where a task that is costly to bind for its worker counts as several.
     fn grant_run(
         &mut self,
         (number, first): (u32, ReadyTrial),
         (worker, capacity, is_charged): (WorkerNo, u32, bool),
         is_only_class: bool,
-        entry: EntryContext,
+        round: &Round<'_>,
         out: &mut ApplyOutput,
     ) -> u32 {
+        let entry = round.entry;
+        let weight_of = |state: &State, trial: ReadyTrial| {
+            1 + state.runs.get(trial.slot).binding_units(trial.row, &state.ruleset)
+        };
         let class = &mut self.scheduler.classes[number as usize];
         let is_uncontended = is_only_class && class.waiting.len() == 1 && class.pool.is_none();
         class.blocked_since = entry.now;
         self.unreserve(number);
         let count = if is_uncontended { capacity } else { 1 };
         self.grant(first, number, worker, is_charged, entry, out);
-        let mut granted = 1;
+        let (mut granted, mut weight) = (1, weight_of(self, first));
         while granted < count
+            && round.grants + weight < self.ruleset.grants
             && let Ok(trial) = self.next_trial(number, worker)
         {
             self.grant(trial, number, worker, is_charged, entry, out);
             granted += 1;
+            weight += weight_of(self, trial);
         }
         self.requeue_run(first.slot, entry);
-        granted
+        weight
     }
 
     /// Grants one lease.

@@ -9,7 +9,7 @@ use dagmar_common::ids::RunNo;
 use dagmar_common::member::Role;
 use dagmar_common::record::{ApprovalDecision, ApprovalPrompt, ShowRequest, display};
 use dagmar_common::step_path::format_step_reference;
-use dagmar_common::template::Template;
+use dagmar_common::template::{Template, TemplateValues};
 
 use super::scope;
 use crate::command::{Command, NodeDecision};
@@ -129,8 +129,10 @@ impl RunRow {
 
     /// The entries of `show` with the values of the node's scope.
     pub(super) fn bind_show(&self, row: u32, wait: &Wait) -> Result<Vec<String>, BindError> {
+        let find = |name: &str| scope::find(self, row, name);
+        let values = TemplateValues::new(&find);
         let bind = |entry: &String| {
-            let pattern = Template(entry).to_pattern(&|name| scope::find(self, row, name));
+            let pattern = Template(entry).to_pattern(&values);
             pattern.map_err(|error| BindError::in_template("show", entry, error))
         };
         wait.show().iter().map(bind).collect()

@@ -5,15 +5,92 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::{BindError, BoundTask, Function, NodeKind, Task, TaskCommand};
-use dagmar_common::limits::LARGE_VALUE_BYTES;
+use dagmar_common::graph::{
+    BindError, BoundTask, Composite, CompositeMode, DimensionValues, Function, ItemSource,
+    NodeKind, Task, TaskCommand,
+};
+use dagmar_common::limits::{LARGE_VALUE_BYTES, TEMPLATE_READ_BYTES_MAX};
 use dagmar_common::scope::ValueView;
 use dagmar_common::template::Template;
 
 use super::scope;
+use crate::ruleset::Ruleset;
 use crate::state::run::RunRow;
 
+/// Parsing this many bytes takes about as long as following an edge, and so does scanning the others.
+const PARSED_BYTES_PER_EDGE: usize = 4;
+const SCANNED_BYTES_PER_EDGE: usize = 32;
+/// Finding a name in a scope takes about as long as following this many edges.
+const LOOKUP_EDGES: usize = 4;
+
 impl RunRow {
+    /// The units that it takes to read what the node at `row` names, which is 0 for most nodes.
+    pub(crate) fn binding_units(&self, row: u32, ruleset: &Ruleset) -> u32 {
+        let graph = &self.graph.graph;
+        let edges = match self.kind(row) {
+            NodeKind::Task(task) if graph.task(task).needs_binding() => {
+                let task = graph.task(task);
+                let arguments = task.arguments.as_ref().map_or(0, Vec::len);
+                arguments * LOOKUP_EDGES + self.template_work(row, task.templates())
+            }
+            NodeKind::Wait(wait) => {
+                let wait = graph.wait(wait);
+                let text = wait.template().map(|(_, template)| template);
+                let templates = wait.show().iter().map(|entry| Template(entry)).chain(text);
+                wait.arguments().len() * LOOKUP_EDGES + self.template_work(row, templates)
+            }
+            NodeKind::Composite(composite) => self.composite_work(row, graph.composite(composite)),
+            _ => return 0,
+        };
+        (edges / ruleset.edges_per_unit as usize) as u32
+    }
+
+    /// An upper bound for substituting these templates, in edges.
+    fn template_work<'t>(&self, row: u32, templates: impl Iterator<Item = Template<'t>>) -> usize {
+        let (mut text, mut read) = (0, 0);
+        for template in templates {
+            text += template.0.len();
+            for placeholder in template.placeholders() {
+                if read >= TEMPLATE_READ_BYTES_MAX {
+                    break;
+                }
+                read += self.value_bytes(row, placeholder.name());
+            }
+        }
+        (text + read.min(TEMPLATE_READ_BYTES_MAX)) / PARSED_BYTES_PER_EDGE
+    }
+
+    /// A composite scans or hashes the values that choose its frames.
+    fn composite_work(&self, row: u32, composite: &Composite) -> usize {
+        let (arguments, mut bytes) = match &composite.mode {
+            CompositeMode::Nested { arguments, .. } => (arguments.len(), 0),
+            CompositeMode::Dynamic { arguments, .. } => {
+                (arguments.len(), self.section_source(row).map_or(0, |it| it.raw_json().len()))
+            }
+            CompositeMode::Conditional { parameter, branches, .. } => {
+                (branches.len(), self.value_bytes(row, parameter))
+            }
+            _ => (0, 0),
+        };
+        match composite.items().map(|items| &items.source) {
+            Some(ItemSource::Parameter(name)) => bytes += self.value_bytes(row, name),
+            Some(ItemSource::Matrix(dimensions)) => {
+                for dimension in dimensions {
+                    bytes += match &dimension.values {
+                        DimensionValues::Parameter(name) => self.value_bytes(row, name),
+                        DimensionValues::List(list) => list.raw_json().len(),
+                    };
+                }
+            }
+            None => {}
+        }
+        arguments * LOOKUP_EDGES + bytes / SCANNED_BYTES_PER_EDGE
+    }
+
+    fn value_bytes(&self, row: u32, name: &str) -> usize {
+        scope::find(self, row, name).map_or(0, |value| value.raw_json().len())
+    }
+
     /// Whether a node of this kind always becomes ready when it starts.
     pub(crate) fn is_plain_task(&self, kind: NodeKind) -> bool {
         matches!(kind, NodeKind::Task(task) if !self.graph.graph.task(task).needs_binding())

@@ -49,9 +49,11 @@ fn find_inherited<'a>(run: &'a RunRow, mut frame: &'a FrameRow, name: &str) -> O
 /// The value that a frame gives to its steps under this name.
 fn frame_value(run: &RunRow, group: &GroupRow, frame: &FrameRow, name: &str) -> Option<Value> {
     let (items, index_name) = item_names(run, group, frame);
-    let mut bindings = item_bindings(items, group, frame).enumerate();
-    if let Some((position, (_, text))) = bindings.find(|(_, (key, _))| *key == name) {
-        return Some(item_value(frame, position, text));
+    // A long item has its values at hand, and is not scanned for each name.
+    if let Some(position) = items.and_then(|items| items.item_names().position(|key| key == name)) {
+        let scanned = || item_bindings(items, group, frame).nth(position);
+        let value = frame.item_values.get(position).cloned();
+        return value.or_else(|| scanned().map(|(_, text)| Value::from_raw_json(text)));
     }
     if index_name == Some(name) {
         return Some(Value::from_raw_json(frame.item.to_string()));

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use dagmar_common::context::{ParentRun, Partition, Submitter};
 use dagmar_common::graph::{BindError, Wait};
 use dagmar_common::record::{RunStatus, child_run, display};
+use dagmar_common::template::TemplateValues;
 use dagmar_common::value::Value;
 
 use super::decision::DecisionKind;
@@ -34,7 +35,8 @@ impl RunRow {
     /// The text of a wait with the values of its scope; empty if it has none.
     pub(super) fn bind_text(&self, row: u32, wait: &Wait) -> Result<String, BindError> {
         let Some((key, template)) = wait.template() else { return Ok(String::new()) };
-        let result = template.to_message(&|name| scope::find(self, row, name));
+        let result =
+            template.to_message(&TemplateValues::new(&|name| scope::find(self, row, name)));
         result.map_err(|error| BindError::in_template(key, template.0, error))
     }
 

@@ -51,7 +51,7 @@ impl RunTurn<'_> {
         self.request_decision(row);
     }
 
-    pub(super) fn request_decision(&mut self, row: u32) {
+    pub fn request_decision(&mut self, row: u32) {
         *self.ready_sequence += 1;
         let node = self.run.nodes.get_mut(row);
         node.flags.set(NodeFlags::DECIDING);

@@ -162,6 +162,7 @@ impl RunTurn<'_> {
 
     /// Starts a node whose condition holds.
     pub(super) fn start_node(&mut self, row: u32) {
+        self.units += self.run.binding_units(row, self.ruleset);
         if let Err(error) = self.run.check_binding(row) {
             self.record_reason(row, error.to_string().into());
             return self.end_node(row, NodeStatus::Failed, EndReason::BindError, NONE);

@@ -9,7 +9,7 @@ use dagmar_common::record::retry::RetrySelection;
 use super::builder::{Mode, Step, composite, graph, map, stub, task};
 use super::harness::Harness;
 use super::retry::imported_steps;
-use crate::command::{Command, ImportRun, Payload, StagedPart, SubmitRun};
+use crate::command::{Command, ImportRun, NodeDecision, Payload, StagedPart, SubmitRun};
 use crate::effect::{Refusal, Reply};
 use crate::exceeded::NamespaceLimit;
 use crate::namespaces::NamespaceSetting;
@@ -329,4 +329,46 @@ fn a_full_queue_refuses_a_run_until_it_has_room() {
     assert_eq!(refused_limit(try_submit(&mut harness, &submit)), NamespaceLimit::QueuedRuns(2));
     harness.succeed("a", &[]);
     assert!(matches!(try_submit(&mut harness, &submit), Reply::Submitted { .. }));
+}
+
+#[test]
+fn an_entry_binds_and_grants_only_a_few_costly_steps() {
+    let value = format!("[0, \"{}\"]", "x".repeat(90_000));
+    for step in [task("t"), task("t").when("go")] {
+        let mut graph = graph(&[map("m", "xs", &[step.cpus(1)])]);
+        let variable = ("X".to_owned(), "${p.0}".repeat(10));
+        graph.tasks.iter_mut().for_each(|task| task.environment.env.push(variable.clone()));
+        let mut harness = Harness::new(16);
+        harness.submit(&graph, &[("go", "true"), ("p", &value), ("xs", &list(30))]);
+
+        assert_eq!(harness.running.len(), 30);
+        let grants = Vec::from_iter(harness.running.values().map(|start| start.name.granted));
+        assert!(grants.chunk_by(|a, b| a == b).all(|in_entry| in_entry.len() <= 3), "{grants:?}");
+    }
+}
+
+#[test]
+fn a_costly_step_asks_again_if_its_decision_comes_in_a_full_entry() {
+    let mut graph = graph(&numbered(20, |name| task(name).needs(&[]).when("go")));
+    let variable = ("X".to_owned(), "${p.0}".repeat(10));
+    graph.tasks.iter_mut().for_each(|task| task.environment.env.push(variable.clone()));
+    let value = format!("[0, \"{}\"]", "x".repeat(90_000));
+    let mut harness = Harness::new(1);
+    harness.expect_run(&graph);
+    let submit = harness.submission("r", &graph, &[("go", "true"), ("p", &value)]);
+    harness.apply(vec![Command::Submit(submit)]);
+    let deciding = |harness: &Harness| {
+        harness.state.runs.get(harness.state.runs.slot(RunNo(1)).unwrap()).deciding.clone()
+    };
+    let decide = |node| {
+        let ticket = harness.state.decision_request(RunNo(1), node).unwrap().ticket;
+        Command::Decided { run: RunNo(1), node, ticket, decision: NodeDecision::True }
+    };
+
+    let decisions = deciding(&harness).into_iter().map(decide).collect();
+    harness.apply(decisions);
+    assert!((16..20).contains(&deciding(&harness).len()));
+
+    harness.settle();
+    assert!(deciding(&harness).is_empty());
 }
