@@ -59,7 +59,8 @@ impl RepeatBudget {
         }
 
         let limit = self.max_bytes >> 20;
-        let message = format!("the values that this step sees repeat beyond the limit of {limit} MiB");
+        let message =
+            format!("the values that this step sees repeat beyond the limit of {limit} MiB");
         Err(Error::new(Code::BadProject, message)
             .with_help("return large data as files, or pass only the needed values with `with`"))
     }
