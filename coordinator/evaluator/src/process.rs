@@ -70,7 +70,7 @@ impl Process {
     }
 
     fn spawn() -> io::Result<Process> {
-        let (socket, childs_socket) = UnixStream::pair()?;
+        let (socket, child_socket) = UnixStream::pair()?;
         socket.set_read_timeout(Some(SILENCE_TIMEOUT))?;
         socket.set_write_timeout(Some(SILENCE_TIMEOUT))?;
         let child = Command::new(PROGRAM.get().map_or(Path::new(THIS_PROGRAM), PathBuf::as_path))
@@ -80,7 +80,7 @@ impl Process {
             .env_remove("RUST_BACKTRACE")
             // Ctrl-C is for the daemon, which may still have conditions of finalizers to evaluate.
             .process_group(0)
-            .stdin(OwnedFd::from(childs_socket))
+            .stdin(OwnedFd::from(child_socket))
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()?;
