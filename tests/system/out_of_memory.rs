@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::support::docs::{Terminal, block};
@@ -23,7 +24,9 @@ impl MemoryCgroup {
     }
 
     pub fn with_limit(name: &str, bytes: u64) -> MemoryCgroup {
-        let name = format!("dagmar-test-{}-{name}", std::process::id());
+        static CREATED: AtomicU32 = AtomicU32::new(0);
+        let number = CREATED.fetch_add(1, Ordering::Relaxed);
+        let name = format!("dagmar-test-{}-{number}-{name}", std::process::id());
         let mut created = [("memory", "memory.limit_in_bytes"), ("", "memory.max")].into_iter();
         let created = created.find_map(|(controller, limit)| {
             let group = PathBuf::from("/sys/fs/cgroup").join(controller).join(&name);
@@ -46,8 +49,12 @@ impl MemoryCgroup {
 
 impl Drop for MemoryCgroup {
     fn drop(&mut self) {
-        // A test that fails may leave processes in it.
-        let _ = fs::remove_dir(&self.0);
+        // A worker creates groups below its own. A test that fails may leave processes in them.
+        for entry in walkdir::WalkDir::new(&self.0).contents_first(true).into_iter().flatten() {
+            if entry.file_type().is_dir() {
+                let _ = fs::remove_dir(entry.path());
+            }
+        }
     }
 }
 
