@@ -139,7 +139,7 @@ steps:
     assert_eq!((fetched.code, fetched.out.as_str()), (Some(0), "r\n"), "{}", fetched.err);
     assert_eq!(project.dagmar(&["import", "-c", "argo.yaml"]).out, "");
     project.remove("broken");
-    let retried = project.dagmar(&["retry", "r", "pipeline.yaml"]);
+    let retried = project.dagmar(&["retry", "r", "pipeline.yaml", "-c", "argo.yaml"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
     assert!(retried.err.contains("1 step keeps its result"), "{}", retried.err);
 }

@@ -77,17 +77,15 @@ fn the_record_of_another_user_names_no_local_file() {
     submit(&["other.yaml", "-c", "config.yaml", "--run-id", "files"]);
     cluster.project.write("config.yaml", "[the-config-canary");
     assert_exit(cluster.dagmar(&["run", "--from", "files"]), 2, &["you must name its pipeline"]);
-    let again = ["run", "other.yaml", "--from", "files"];
-    assert_exit(cluster.dagmar(&again), 2, &["its record names config.yaml", "--config FILE"]);
-    cluster.project.write("mine.yaml", "{}");
-    assert_success(cluster.dagmar(&[&again[..], &["-c", "mine.yaml"]].concat()));
+    assert_success(cluster.dagmar(&["run", "other.yaml", "--from", "files"]));
 }
 
 #[test]
 fn a_run_is_never_repeated_without_its_configuration() {
     let cluster = Cluster::with("steps: {a: {command: exit 1}}");
-    let outside = cluster.project.sibling_path("production.yaml");
-    std::fs::write(&outside, "{}").unwrap();
+    let elsewhere = TestProject::new();
+    elsewhere.write("production.yaml", "{}");
+    let outside = elsewhere.sibling_path("production.yaml");
     assert_exit(cluster.dagmar(&["run", "-c", &outside, "--run-id", "r"]), 1, &[]);
 
     cluster.project.write("pipeline.yaml", ONE_STEP);
