@@ -40,9 +40,12 @@ impl GraphAssembler {
         }
     }
 
-    /// Rejects a graph that needs a higher rule level. Programs of that level reject it at the same
-    /// byte, so call this after each push.
-    pub fn check_level(&self, level: u32) -> Result<(), DecodeError> {
+    /// Rejects a graph that can be read, but not run at this rule level. Programs of a lower level
+    /// reject a later key at its byte, so call this after each push.
+    pub fn check_runnable(&self, level: u32) -> Result<(), DecodeError> {
+        if self.reader.has_too_many_patterns {
+            return Err(DecodeError::TooManyPatterns);
+        }
         self.reader.required_level.check(level)
     }
 

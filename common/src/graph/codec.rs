@@ -14,6 +14,7 @@ use super::{
     TaskCommand, TaskEnvironment, ValueConversion, ValueDefaults, secrets,
 };
 use crate::ids::{Digest, SectionNo};
+use crate::limits::WILDCARD_PATTERNS_MAX;
 use crate::plugin::Plugin;
 use crate::time::Span;
 use crate::value::Value;
@@ -40,6 +41,8 @@ pub enum DecodeError {
          then submit again"
     )]
     LevelTooLow { key: &'static str },
+    #[error("a step has more than {WILDCARD_PATTERNS_MAX} patterns with wildcards in one list")]
+    TooManyPatterns,
     #[error("the graph takes at least {footprint} bytes of memory, which is too much")]
     TooLarge { footprint: u64 },
     #[error("invalid graph: {0}")]
@@ -61,14 +64,8 @@ pub fn encode(graph: &Graph) -> Vec<u8> {
 /// Decodes a graph. Rejects bytes that [`encode`] would not have written and graphs that do not
 /// verify.
 pub fn decode(bytes: &[u8]) -> Result<Graph, DecodeError> {
-    decode_at_level(u32::MAX, bytes)
-}
-
-/// Like [`decode`], but also rejects a graph that needs a rule level above `level`.
-pub fn decode_at_level(level: u32, bytes: &[u8]) -> Result<Graph, DecodeError> {
     let mut assembler = GraphAssembler::default();
     assembler.push(bytes)?;
-    assembler.check_level(level)?;
     assembler.finish().map(|(graph, _)| graph)
 }
 

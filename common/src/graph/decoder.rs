@@ -9,7 +9,8 @@ use super::codec::{self, DecodeError, composite_from_wire, malformed, wire};
 use super::condition::condition_from_wire;
 use super::meter::Meter;
 use super::required_level::RequiredLevel;
-use super::{EdgeKind, Graph, NodeKind, Section, StepDescription};
+use super::{EdgeKind, Graph, NodeKind, Section, StepDescription, Task};
+use crate::artifact;
 use crate::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo, WaitNo};
 use crate::limits::SECTION_NODES_MAX;
 use crate::time::Span;
@@ -32,6 +33,8 @@ pub(super) struct StreamingDecoder {
     section: Option<OpenSection>,
     /// The highest level needed by what was read so far.
     pub required_level: RequiredLevel,
+    /// Whether a task has more patterns than a worker compiles. Recorded graphs of 0.1.0 may.
+    pub has_too_many_patterns: bool,
     pub meter: Meter,
 }
 
@@ -45,6 +48,11 @@ struct OpenSection {
     column_remaining: usize,
     /// The first node that may still lack its reference.
     next_unresolved: usize,
+}
+
+fn can_compile_patterns(task: &Task) -> bool {
+    let lists = [&task.catalog.get, &task.catalog.put, &task.varies, &task.keep];
+    lists.into_iter().all(|patterns| artifact::can_compile_all(patterns))
 }
 
 impl StreamingDecoder {
@@ -145,6 +153,7 @@ impl StreamingDecoder {
             5 => {
                 let task = codec::task_from_wire(decode_canonical(body)?)?;
                 self.required_level = self.required_level.max(RequiredLevel::of_task(&task));
+                self.has_too_many_patterns |= !can_compile_patterns(&task);
                 self.graph.tasks.push(task);
             }
             11 => self.graph.waits.push(super::Wait::from_wire(decode_canonical(body)?)?),

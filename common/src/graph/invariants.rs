@@ -8,7 +8,7 @@ use super::{
     CachePolicy, Composite, CompositeMode, Function, Notebook, PythonEnvironment, PythonFunction,
     Secrets, Section, Shell, StepArgument, Task, TaskCommand, TaskEnvironment, secrets,
 };
-use crate::artifact::{self, PathPattern};
+use crate::artifact::PathPattern;
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use crate::limits::{
     ATTEMPTS_MAX, COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, ENV_BYTES_MAX, IMAGE_BYTES_MAX,
@@ -190,10 +190,6 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
         return Err("invalid name in `returns`");
     }
     let catalog = &task.catalog;
-    let lists = [&catalog.get, &catalog.put, &task.varies, &task.keep];
-    if !lists.into_iter().all(|patterns| artifact::can_compile_all(patterns)) {
-        return Err("a list has too many patterns with wildcards");
-    }
     let patterns = catalog.get.iter().chain(&catalog.put).chain(&catalog.requested);
     let mut patterns = patterns.map(|it| Template(it).filled_with("x"));
     if patterns.any(|pattern| PathPattern::validate(&pattern).is_err()) {

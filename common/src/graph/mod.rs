@@ -36,8 +36,8 @@ pub use backoff::Backoff;
 pub use builder::SectionBuilder;
 pub use cache::{CacheDefaults, CachePolicy};
 pub use codec::{
-    DecodeError, decode, decode_at_level, decode_kinds, decode_parameters, decode_result,
-    decode_settings, decode_task, encode, encode_kinds, encode_task,
+    DecodeError, decode, decode_kinds, decode_parameters, decode_result, decode_settings,
+    decode_task, encode, encode_kinds, encode_task,
 };
 pub use composite::{Branch, Composite, CompositeMode, DynamicSection};
 pub use condition::{Condition, FinalizerKind};

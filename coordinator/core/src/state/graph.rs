@@ -63,7 +63,7 @@ impl DecodedGraph {
     pub fn decode(encoded: &[u8], level: u32) -> Result<Self, DecodeError> {
         let mut assembler = GraphAssembler::default();
         assembler.push(encoded)?;
-        assembler.check_level(level)?;
+        assembler.check_runnable(level)?;
         DecodedGraph::finish(assembler, encoded.len() as u64)
     }
 

@@ -198,7 +198,7 @@ impl StagedPayload {
         let result = match (self.part, &self.phase) {
             (StagedPart::Graph, StagingPhase::Receiving) => self.with_assembler(|assembler| {
                 assembler.limit_footprint(assembler.footprint() + room);
-                assembler.push(&bytes).and_then(|()| assembler.check_level(level))
+                assembler.push(&bytes).and_then(|()| assembler.check_runnable(level))
             }),
             _ => Ok(()),
         };
