@@ -107,10 +107,12 @@ pub const TREE_ENTRIES_MAX: usize = 1 << 20;
 pub const TREE_PATH_BYTES_MAX: usize = 4_095;
 /// All paths, link targets and URLs of one directory value, which are held in memory together.
 pub const TREE_NAMES_BYTES_MAX: usize = 256 << 20;
+/// The listing that several artifacts combine to. It holds the largest directory value.
+pub const TREE_MEMORY_BYTES_MAX: usize = 400 << 20;
 /// Longer patterns in the `catalog` of a step are rejected by the compiler.
 pub const PATH_PATTERN_BYTES_MAX: usize = 4 << 10;
 /// The patterns with wildcards or placeholders in one list of a step, each of which is compiled to a
-/// regular expression. More are rejected by the compiler and by verify.
+/// regular expression. More are rejected by the compiler and by the coordinator.
 pub const WILDCARD_PATTERNS_MAX: usize = 256;
 
 /// The most entries in the `show` of an approval, and the most files that it shows.

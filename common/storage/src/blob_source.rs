@@ -15,7 +15,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::limits::VALUES_BYTES_MAX;
 
 use crate::disk_space::{Disk, Footprint};
-use crate::regular_file;
+use crate::{LoadBudget, regular_file};
 
 pub trait BlobSource {
     /// Opens a blob whose content has been verified.
@@ -25,6 +25,11 @@ pub trait BlobSource {
     /// wait for that memory, or refuse.
     fn open_for_loading(&self, blob: Digest) -> Result<File, Error> {
         self.open_blob(blob)
+    }
+
+    /// What the trees and traces from this source may take in memory together. None: no limit.
+    fn load_budget(&self) -> Option<&Arc<LoadBudget>> {
+        None
     }
 
     /// Reads a part of a blob into memory. A source may skip verification, for which it would have

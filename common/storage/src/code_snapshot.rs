@@ -13,7 +13,7 @@ use dagmar_common::limits::{PROJECT_BYTES_MAX, PROJECT_FILES_MAX};
 use dagmar_common::record::display;
 
 use crate::credential_files::has_credential_name;
-use crate::tree::{self, ContentReader, EntryKind, Existing, Tree, Unpacker};
+use crate::tree::{ContentReader, EntryKind, Existing, Tree, Unpacker};
 use crate::{BlobSource, hash, regular_file};
 
 /// The mtime of project files in a workspace (the year 2000), which shows that a step has not
@@ -62,18 +62,18 @@ pub fn with_available_files(source: &dyn BlobSource, snapshot: Tree) -> Result<T
 }
 
 fn load_up_to(source: &dyn BlobSource, root: Digest, files_max: usize) -> Result<Tree, Error> {
-    let mut entries = Vec::new();
-    tree::for_each_entry(source, root, Path::new(""), &mut |entry| {
-        if entries.len() == files_max {
+    let mut files = 0;
+    Tree::load_checked(source, root, |entry| {
+        files += 1;
+        if files > files_max {
             return Err(invalid(format!("it has more than {files_max} files")));
         }
-        if entry.content().is_some_and(|it| matches!(it.location, FileLocation::Bucket(_))) {
+        let location = entry.content().map(|content| &content.location);
+        if matches!(location, Some(FileLocation::Bucket(_))) {
             return Err(invalid(format!("`{}` is in a bucket", display_path(&entry.path))));
         }
-        entries.push(entry);
         Ok(())
-    })?;
-    Tree::new(entries)
+    })
 }
 
 /// Writes a project into a new directory.

@@ -202,9 +202,9 @@ fn references_that_multiply_in_a_step_stop_no_daemon() {
     withstand_references("{command: 'true'}");
 }
 
-#[test]
-fn four_nested_maps_stop_no_daemon() {
-    let mut steps = "{leaf: {command: 'true'}}".to_owned();
+/// A submission of four nested maps, each over a thousand items.
+fn nested_maps(leaf: &str) -> Vec<u8> {
+    let mut steps = format!("{{leaf: {leaf}}}");
     for level in 0..4 {
         steps = format!(
             "{{map{level}: {{type: map, iterate_on: items, iterate_as: item{level}, \
@@ -213,8 +213,12 @@ fn four_nested_maps_stop_no_daemon() {
     }
     let pipeline = format!("parameters: {{items: []}}\nsteps: {steps}");
     let items = format!("{:?}", Vec::from_iter(0..1_000));
-    let request = submission("nested", &pipeline, "items", items).encode_to_vec();
+    submission("nested", &pipeline, "items", items).encode_to_vec()
+}
 
+#[test]
+fn four_nested_maps_stop_no_daemon() {
+    let request = nested_maps("{command: 'true'}");
     Arena::start().withstand(|arena| {
         let refusal = arena.call(&arena.connect(Some(&arena.attacker)), SUBMIT, &request);
         assert!(refusal.is_none(), "{refusal:?}");
@@ -222,5 +226,55 @@ fn four_nested_maps_stop_no_daemon() {
         for _ in 0..50 {
             arena.run_bystander();
         }
+    });
+}
+
+#[test]
+fn a_full_state_large_requests_and_a_large_evaluation_together_stop_no_daemon() {
+    Arena::start().withstand(|arena| {
+        let connection = arena.connect(Some(&arena.attacker));
+        let pipeline = "parameters: {text: ''}\nsteps: {ask: {type: approval}}";
+        let refusal = (0..1_000).find_map(|number| {
+            let text = format!("\"{number}{}\"", "x".repeat(LARGE_BYTES));
+            let request = submission(&format!("large-{number}"), pipeline, "text", text);
+            arena.call(&connection, SUBMIT, &request.encode_to_vec())
+        });
+        assert_refused(refusal, "limit");
+
+        let stalled = inputs::padding(LARGE_BYTES);
+        arena.stall(&create_token(&arena.cluster, "slow"), PLAN, &stalled, 150, 30);
+
+        let many_steps = field(1, &empty_steps(1 << 20));
+        let long_list = format!("parameters: {{list: [{}]}}", "[], ".repeat(200_000));
+        let long_list = submission("list", &long_list, "list", "[]".to_owned()).encode_to_vec();
+        std::thread::scope(|scope| {
+            scope.spawn(|| arena.flood(&connection, PLAN, &many_steps, 8));
+            scope.spawn(|| arena.flood(&connection, PLAN, &field(1, &long_list), 2));
+        });
+    });
+}
+
+/// Each pattern selects the same listing of 15 MB.
+#[test]
+fn patterns_that_multiply_a_directory_listing_stop_no_daemon() {
+    let directory = vec!["d".repeat(250); 12].join("/");
+    let patterns: Vec<String> = (0..100).map(|number| format!("'{{d*,{number}}}/**'")).collect();
+    let pipeline = format!(
+        "steps:
+  write:
+    command: mkdir -p {directory} && cd {directory} && seq 5000 | xargs touch
+    catalog: {{put: [{top}]}}
+  read:
+    needs: [write]
+    command: 'true'
+    catalog: {{get: [{patterns}]}}",
+        top = "d".repeat(250),
+        patterns = patterns.join(", "),
+    );
+    Arena::start().withstand(|arena| {
+        arena.cluster.project.write("listings.yaml", &pipeline);
+        let output = arena.dagmar(&["run", "listings.yaml"]);
+        assert_eq!(output.code, Some(1), "{output:?}");
+        assert!(format!("{output:?}").contains("exceed the limit of 400 MiB"), "{output:?}");
     });
 }

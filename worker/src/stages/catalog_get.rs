@@ -3,6 +3,7 @@
 use dagmar_common::artifact::{Artifact, PathPattern};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Catalog;
+use dagmar_common::limits::TREE_MEMORY_BYTES_MAX;
 use dagmar_common::record::display::artifact_name;
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{self, Tree};
@@ -18,15 +19,28 @@ pub fn select_artifacts(
     available: &[Artifact],
     exists_locally: &dyn Fn(&PathPattern) -> bool,
 ) -> Result<Vec<Tree>, Error> {
-    let select = |text: &String| {
+    let mut trees = Vec::new();
+    let mut memory_bytes = 0;
+    for text in &catalog.get {
         let pattern = parse_pattern(text)?;
         let selected = tree::select(source, available, &pattern)?;
         if selected.is_empty() && !catalog.is_optional && !exists_locally(&pattern) {
             return Err(not_found(text, available));
         }
-        Ok(selected)
-    };
-    catalog.get.iter().map(select).collect()
+
+        memory_bytes += selected.memory_bytes();
+        if memory_bytes > TREE_MEMORY_BYTES_MAX {
+            return Err(too_many_files());
+        }
+        trees.push(selected);
+    }
+    Ok(trees)
+}
+
+fn too_many_files() -> Error {
+    let limit = TREE_MEMORY_BYTES_MAX >> 20;
+    let message = format!("the lists of files for `catalog.get` exceed the limit of {limit} MiB");
+    Error::new(Code::BadProject, message).with_help("fewer patterns, or an archive of the files")
 }
 
 pub fn parse_pattern(text: &str) -> Result<PathPattern, Error> {

@@ -198,6 +198,7 @@ impl Workspaces {
         let artifacts =
             step.outputs.iter().filter_map(|it| Artifact::from_output(&it.key, &it.value));
         let entries = tree::overlay(self, &artifacts.collect::<Vec<_>>(), Path::new(""))?;
+        let _charge = entries.charge();
         let (stored, lost): (Vec<_>, Vec<_>) = entries
             .into_entries()
             .into_iter()

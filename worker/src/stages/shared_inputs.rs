@@ -400,6 +400,7 @@ impl Workspaces {
         staging: &Path,
     ) -> Result<FileTime, Error> {
         let (tree, into) = self.layout(reference, staging)?;
+        let _charge = tree.charge();
         let has_bucket_files = tree.files().any(|(_, content)| is_in_bucket(content));
         let is_small = input.bytes < SMALL_INPUT_BYTES && !has_bucket_files;
         let tree = if is_small { tree } else { self.start_from_spare(reference, tree, staging)? };

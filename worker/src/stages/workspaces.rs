@@ -20,7 +20,9 @@ use dagmar_common::output::OutputKind;
 use dagmar_storage::bucket::BucketReader;
 use dagmar_storage::disk_space::Footprint;
 use dagmar_storage::tree::{ContentReader, Existing, Tree, Unpacker, stays_inside};
-use dagmar_storage::{BlobSource, BlobStore, Download, StoredItems, artifact_mtime, code_snapshot};
+use dagmar_storage::{
+    BlobSource, BlobStore, Download, LoadBudget, StoredItems, artifact_mtime, code_snapshot,
+};
 use dagmar_supervisor::sync::lock;
 use tracing::warn;
 
@@ -40,6 +42,7 @@ use super::{
     EndedTrial, RemoteStore, Workspace, catalog_put, large_values, returned_data, select_artifacts,
     task_directory, unstored_files,
 };
+use crate::limits::{LOAD_TIMEOUT, LOADED_BYTES_MAX};
 use crate::remove_dir::remove_all;
 use crate::run_as;
 use crate::task::secret_cache::SecretCaches;
@@ -84,6 +87,8 @@ pub struct Workspaces {
     pub(super) replays: super::replay::Replays,
     pub(super) buckets: BucketReader,
     fetches: Fetches,
+    /// None in a local run, which shares its memory with no other user.
+    load_budget: Option<Arc<LoadBudget>>,
     pub(super) cache: CacheState,
     pub(super) attempts: AttemptTable,
     pub(super) inputs: SharedInputs,
@@ -119,6 +124,7 @@ impl Workspaces {
             replays: Default::default(),
             buckets: BucketReader::new(settings.allowed_inputs),
             fetches: Fetches::default(),
+            load_budget: None,
             cache: CacheState::default(),
             attempts: AttemptTable::new(workspaces.with_file_name("scratch")),
             inputs: SharedInputs::new(
@@ -144,7 +150,8 @@ impl Workspaces {
         settings: StorageSettings,
     ) -> Result<Workspaces, Error> {
         let workspaces = Workspaces::new(workspaces, workspaces, blobs, settings);
-        let workspaces = Workspaces { remote: Some(remote), ..workspaces };
+        let load_budget = Some(LoadBudget::new(LOADED_BYTES_MAX, LOAD_TIMEOUT.as_std()));
+        let workspaces = Workspaces { remote: Some(remote), load_budget, ..workspaces };
         workspaces.store()?;
         Ok(workspaces)
     }
@@ -521,6 +528,10 @@ impl BlobSource for Workspaces {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         self.ensure_local([blob])?;
         self.store()?.read(blob)
+    }
+
+    fn load_budget(&self) -> Option<&Arc<LoadBudget>> {
+        self.load_budget.as_ref()
     }
 
     fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {

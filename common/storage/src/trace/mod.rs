@@ -30,11 +30,14 @@ pub use live_files::{FileHashes, LiveFiles, list_directory};
 pub use path::{EntryName, TracedPath};
 pub use restore::{Conflict, Restoration};
 
+use crate::load_budget::Load;
 use crate::tree::Tree;
 use crate::{BlobSource, regular_file};
 
 const VERSION: u16 = 1;
 const TRACE_BYTES_MAX: u64 = 512 << 20;
+/// A trace is in memory as it was read, and decoded to about twice that size.
+const TRACE_COPIES: usize = 3;
 
 /// Python's bytecode stands for its source, so this directory is neither an input nor an output.
 pub const BYTECODE_DIR: &str = "__pycache__";
@@ -274,7 +277,9 @@ where
         Error::new(Code::BadProject, format!("blob {blob} is not a valid trace"))
             .with_detail(reason.to_string())
     };
-    let bytes = regular_file::read(source.open_for_loading(blob)?, TRACE_BYTES_MAX);
+    let file = source.open_for_loading(blob)?;
+    let _charge = Load::for_file(source.load_budget(), &file, TRACE_COPIES)?;
+    let bytes = regular_file::read(file, TRACE_BYTES_MAX);
     let bytes = bytes.map_err(|error| match error.kind() {
         std::io::ErrorKind::FileTooLarge => invalid(&error),
         _ => Error::storage("read", blob.to_string().as_ref(), &error),

@@ -20,6 +20,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::limits::TREE_ENTRIES_MAX;
 
 use super::{Entry, EntryKind, Validator, invalid};
+use crate::load_budget::{Charge, Load};
 use crate::references::BlobUse;
 use crate::{BlobSource, regular_file};
 
@@ -31,6 +32,8 @@ const LEAF_ENTRIES_MAX: usize = 4_096;
 const BRANCH_LEAVES_MAX: usize = TREE_ENTRIES_MAX.div_ceil(LEAF_ENTRIES_MIN);
 /// More than the largest leaf or branch of a valid tree.
 const NODE_BYTES_MAX: u64 = 64 << 20;
+/// A node is in memory as it was read, and decoded.
+const NODE_COPIES: usize = 2;
 
 #[derive(Encode, Decode)]
 enum Node {
@@ -119,6 +122,8 @@ pub(super) struct EntryReader {
     entries: vec::IntoIter<Entry>,
     /// The number of entries that are in memory.
     pub loaded: usize,
+    /// For the leaf that is in memory.
+    charge: Charge,
     validator: Validator,
 }
 
@@ -130,11 +135,12 @@ impl EntryReader {
             is_prefetched: false,
             entries: vec::IntoIter::default(),
             loaded: 0,
+            charge: Charge::default(),
             validator: Validator::default(),
         };
         let leaves = match read_node(source, root)? {
-            Node::Leaf(leaf) => return reader.load(leaf).map(|()| reader),
-            Node::Branch(leaves) => leaves,
+            (Node::Leaf(leaf), charge) => return reader.load(leaf, charge).map(|()| reader),
+            (Node::Branch(leaves), _) => leaves,
         };
         let is_needed = |index: &usize| {
             let (first, next) = (path_of(&leaves[*index].0), leaves.get(index + 1));
@@ -152,18 +158,21 @@ impl EntryReader {
             if let Some(entry) = self.entries.next() {
                 return Ok(Some(entry));
             }
+            self.charge = Charge::default();
             if !std::mem::replace(&mut self.is_prefetched, true) && self.leaves.len() > 0 {
                 source.prefetch(self.leaves.as_slice())?;
             }
             let Some(blob) = self.leaves.next() else { return Ok(None) };
             match read_node(source, blob)? {
-                Node::Leaf(leaf) if !leaf.entries.is_empty() => self.load(leaf)?,
+                (Node::Leaf(leaf), charge) if !leaf.entries.is_empty() => {
+                    self.load(leaf, charge)?
+                }
                 _ => return Err(invalid(format!("blob {blob} is not a part of a listing"))),
             }
         }
     }
 
-    fn load(&mut self, leaf: Leaf) -> Result<(), Error> {
+    fn load(&mut self, leaf: Leaf, charge: Charge) -> Result<(), Error> {
         let mut related = Vec::new();
         for entry in leaf.into_entries() {
             let entry = entry?;
@@ -172,7 +181,9 @@ impl EntryReader {
                 related.push(entry);
             }
         }
-        (self.loaded, self.entries) = (related.len(), related.into_iter());
+        self.loaded = related.len();
+        self.entries = related.into_iter();
+        self.charge = charge;
         Ok(())
     }
 }
@@ -183,7 +194,8 @@ pub(crate) fn visit_node(
     blob: Digest,
     visit: &mut dyn FnMut(BlobUse),
 ) -> Result<Vec<Digest>, Error> {
-    match read_node(source, blob)? {
+    let (node, _charge) = read_node(source, blob)?;
+    match node {
         Node::Branch(leaves) => Ok(leaves.into_iter().map(|(_, leaf)| leaf).collect()),
         Node::Leaf(leaf) => {
             for entry in leaf.into_entries() {
@@ -194,9 +206,11 @@ pub(crate) fn visit_node(
     }
 }
 
-fn read_node(source: &dyn BlobSource, blob: Digest) -> Result<Node, Error> {
+fn read_node(source: &dyn BlobSource, blob: Digest) -> Result<(Node, Charge), Error> {
     let malformed = |reason: &dyn std::fmt::Display| invalid(format!("listing {blob}: {reason}"));
-    let bytes = regular_file::read(source.open_for_loading(blob)?, NODE_BYTES_MAX);
+    let file = source.open_for_loading(blob)?;
+    let charge = Load::for_file(source.load_budget(), &file, NODE_COPIES)?;
+    let bytes = regular_file::read(file, NODE_BYTES_MAX);
     // Garbage collection skips a malformed listing, so a failed read must not look like one.
     let bytes = bytes.map_err(|error| match error.kind() {
         ErrorKind::FileTooLarge => malformed(&error),
@@ -207,7 +221,8 @@ fn read_node(source: &dyn BlobSource, blob: Digest) -> Result<Node, Error> {
     if !has_valid_lengths(body) {
         return Err(malformed(&"it has too many entries"));
     }
-    encoding::decode(body).map_err(|it| malformed(&it))
+    let node = encoding::decode(body).map_err(|error| malformed(&error))?;
+    Ok((node, charge))
 }
 
 /// Checks the lengths of the lists in an encoded [`Node`] before they are allocated: an entry takes
@@ -227,7 +242,7 @@ fn has_valid_lengths(body: &[u8]) -> bool {
 
 /// The files of a blob that is a leaf; none for any other blob.
 pub(super) fn files_in_leaf(source: &dyn BlobSource, blob: Digest) -> Vec<FileContent> {
-    let Ok(Node::Leaf(leaf)) = read_node(source, blob) else { return Vec::new() };
+    let Ok((Node::Leaf(leaf), _charge)) = read_node(source, blob) else { return Vec::new() };
     leaf.into_entries().filter_map(|entry| entry.ok()?.content().cloned()).collect()
 }
 

@@ -19,6 +19,7 @@ mod walk;
 mod write;
 
 use std::collections::{BTreeSet, HashMap};
+use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
@@ -26,7 +27,10 @@ pub use contents::{ContentReader, StoredContents};
 use dagmar_common::data::{FileContent, FileLocation, TreeRef, display_path, is_plain_path};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::limits::{TREE_ENTRIES_MAX, TREE_NAMES_BYTES_MAX, TREE_PATH_BYTES_MAX};
+use dagmar_common::limits::{
+    TREE_ENTRIES_MAX, TREE_MEMORY_BYTES_MAX, TREE_NAMES_BYTES_MAX, TREE_PATH_BYTES_MAX,
+};
+use format::EntryReader;
 pub use format::for_each_entry;
 pub(crate) use format::visit_node;
 pub use layers::{Layer, LayerContent, Overlay};
@@ -40,13 +44,29 @@ pub use write::{
 };
 
 use crate::BlobSource;
+use crate::load_budget::{Charge, Load};
 
 /// The number of links that one lookup follows, as in Linux.
 pub const LINKS_MAX: usize = 40;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default)]
 pub struct Tree {
     entries: Vec<Entry>,
+    charge: Charge,
+}
+
+impl PartialEq for Tree {
+    fn eq(&self, other: &Tree) -> bool {
+        self.entries == other.entries
+    }
+}
+
+impl Eq for Tree {}
+
+impl fmt::Debug for Tree {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Tree").field(&self.entries).finish()
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,6 +96,23 @@ impl Entry {
             EntryKind::Link(_) | EntryKind::EmptyDir => None,
         }
     }
+
+    fn memory_bytes(&self) -> usize {
+        size_of::<Entry>() + self.name_bytes()
+    }
+
+    /// The length of its path, and of its link target or the names of its object in a bucket.
+    fn name_bytes(&self) -> usize {
+        let other_names = match &self.kind {
+            EntryKind::Link(target) => target.as_os_str().len(),
+            EntryKind::File(FileContent { location: FileLocation::Bucket(object), .. }) => {
+                let texts = [Some(&object.url), object.e_tag.as_ref(), object.version.as_ref()];
+                texts.into_iter().flatten().map(String::len).sum()
+            }
+            EntryKind::File(_) | EntryKind::EmptyDir => 0,
+        };
+        self.path.as_os_str().len() + other_names
+    }
 }
 
 impl Tree {
@@ -84,17 +121,48 @@ impl Tree {
         entries.sort_unstable_by(|a, b| a.path.cmp(&b.path));
         let mut validator = Validator::default();
         entries.iter().try_for_each(|entry| validator.check(entry))?;
-        Ok(Tree { entries })
+        Ok(Tree { entries, charge: Charge::default() })
     }
 
     /// Loads the tree whose listing is the blob `root`.
     pub fn load_root(source: &dyn BlobSource, root: Digest) -> Result<Tree, Error> {
+        Tree::load_checked(source, root, |_| Ok(()))
+    }
+
+    /// Like [`Self::load_root`], but stops at the first entry that `check` rejects.
+    pub(crate) fn load_checked(
+        source: &dyn BlobSource,
+        root: Digest,
+        mut check: impl FnMut(&Entry) -> Result<(), Error>,
+    ) -> Result<Tree, Error> {
+        let mut reader = EntryReader::open(source, root, Path::new(""))?;
+        Tree::collect(source, || {
+            let entry = reader.next(source)?;
+            if let Some(entry) = &entry {
+                check(entry)?;
+            }
+            Ok(entry)
+        })
+    }
+
+    /// Collects entries that are sorted and valid, within the budget of their source.
+    fn collect(
+        source: &dyn BlobSource,
+        mut next: impl FnMut() -> Result<Option<Entry>, Error>,
+    ) -> Result<Tree, Error> {
+        let mut load = Load::start(source.load_budget());
         let mut entries = Vec::new();
-        for_each_entry(source, root, Path::new(""), &mut |entry| {
+        let mut bytes = 0;
+        while let Some(entry) = next()? {
+            let entry_bytes = entry.memory_bytes();
+            bytes += entry_bytes;
+            if bytes > TREE_MEMORY_BYTES_MAX {
+                return Err(too_large());
+            }
+            load.grow(entry_bytes)?;
             entries.push(entry);
-            Ok(())
-        })?;
-        Ok(Tree { entries })
+        }
+        Ok(Tree { entries, charge: load.finish() })
     }
 
     /// Loads a tree, and checks that it is what the reference claims.
@@ -108,6 +176,15 @@ impl Tree {
 
     pub fn entries(&self) -> &[Entry] {
         &self.entries
+    }
+
+    pub fn memory_bytes(&self) -> usize {
+        self.entries.iter().map(Entry::memory_bytes).sum()
+    }
+
+    /// Keeps the tree's memory reserved, for a caller that takes it apart.
+    pub fn charge(&self) -> Charge {
+        self.charge.clone()
     }
 
     pub fn into_entries(self) -> Vec<Entry> {
@@ -235,7 +312,8 @@ struct Validator {
 }
 
 impl Validator {
-    fn check(&mut self, Entry { path, kind }: &Entry) -> Result<(), Error> {
+    fn check(&mut self, entry: &Entry) -> Result<(), Error> {
+        let Entry { path, kind } = entry;
         let reject = |reason: &str| Err(invalid(format!("`{}` {reason}", display_path(path))));
         if !is_plain_path(path) {
             return reject("is not a plain relative path");
@@ -245,18 +323,11 @@ impl Validator {
         if self.previous.as_ref().is_some_and(|it| **path < **it || path.starts_with(it)) {
             return reject("is out of order, repeated, or below a file or link");
         }
-        self.name_bytes += path.as_os_str().len();
-        match kind {
-            EntryKind::Link(target) if !stays_inside(path, target) => {
-                return reject("is a link that points outside the directory");
-            }
-            EntryKind::Link(target) => self.name_bytes += target.as_os_str().len(),
-            EntryKind::File(FileContent { location: FileLocation::Bucket(object), .. }) => {
-                let texts = [Some(&object.url), object.e_tag.as_ref(), object.version.as_ref()];
-                self.name_bytes += texts.into_iter().flatten().map(String::len).sum::<usize>();
-            }
-            EntryKind::File(_) | EntryKind::EmptyDir => {}
+        if matches!(kind, EntryKind::Link(target) if !stays_inside(path, target)) {
+            return reject("is a link that points outside the directory");
         }
+
+        self.name_bytes += entry.name_bytes();
         self.entries += 1;
         if self.entries > TREE_ENTRIES_MAX || self.name_bytes > TREE_NAMES_BYTES_MAX {
             return Err(too_large());

@@ -17,9 +17,7 @@ pub fn overlay(
     artifacts: &[Artifact],
     path: &Path,
 ) -> Result<Tree, Error> {
-    let mut tree = combine(source, artifacts, path)?;
-    tree.entries.retain(|entry| entry.path.starts_with(path));
-    Ok(tree)
+    combine(source, artifacts, path, &|entry| entry.path.starts_with(path))
 }
 
 /// The entries that a pattern matches. A link whose target is not among them becomes a copy of that
@@ -29,8 +27,9 @@ pub fn select(
     artifacts: &[Artifact],
     pattern: &PathPattern,
 ) -> Result<Tree, Error> {
-    let mut tree = combine(source, artifacts, Path::new(pattern.base()))?;
-    tree.entries.retain(|entry| pattern.matches(&entry.path));
+    let base = Path::new(pattern.base());
+    let mut tree = combine(source, artifacts, base, &|entry| pattern.matches(&entry.path))?;
+
     let is_dangling = |entry: &Entry| {
         matches!(entry.kind, EntryKind::Link(_))
             && tree.follow_links(&entry.path).is_some_and(|it| tree.below(&it).is_empty())
@@ -38,7 +37,7 @@ pub fn select(
     let dangling: Vec<usize> =
         (0..tree.entries.len()).filter(|index| is_dangling(&tree.entries[*index])).collect();
     if !dangling.is_empty() {
-        let all = combine(source, artifacts, Path::new(""))?;
+        let all = overlay(source, artifacts, Path::new(""))?;
         for index in dangling {
             let entry = &mut tree.entries[index];
             if let Some(content) = all.resolve_file(&entry.path) {
@@ -49,9 +48,20 @@ pub fn select(
     Ok(tree)
 }
 
-/// The visible entries at, above or below `path`.
-fn combine(source: &dyn BlobSource, artifacts: &[Artifact], path: &Path) -> Result<Tree, Error> {
+/// Of the visible entries at, above or below `path`, those that are wanted.
+fn combine(
+    source: &dyn BlobSource,
+    artifacts: &[Artifact],
+    path: &Path,
+    is_wanted: &dyn Fn(&Entry) -> bool,
+) -> Result<Tree, Error> {
     let mut overlay = Overlay::new(source, artifacts.iter().map(Layer::from), path)?;
-    let entries = std::iter::from_fn(|| overlay.next(source).transpose());
-    Ok(Tree { entries: entries.collect::<Result<_, _>>()? })
+    Tree::collect(source, || {
+        while let Some(entry) = overlay.next(source)? {
+            if is_wanted(&entry) {
+                return Ok(Some(entry));
+            }
+        }
+        Ok(None)
+    })
 }

@@ -210,7 +210,8 @@ fn trees_that_would_escape_are_rejected_when_built_and_when_loaded() {
     ] {
         assert!(Tree::new(entries.clone()).is_err(), "{entries:?}");
         let mut writer = fixture.store.writer().unwrap();
-        let root = Tree { entries }.store_listing(&mut writer).unwrap().reference.root;
+        let root =
+            Tree { entries, ..Tree::default() }.store_listing(&mut writer).unwrap().reference.root;
         writer.commit().unwrap();
         assert_eq!(Tree::load_root(&fixture.store, root).unwrap_err().code, Code::BadProject);
     }

@@ -1,0 +1,209 @@
+//! Bounds the memory of the listings and traces that the threads of one tenant have loaded.
+//!
+//! What is loaded carries its [`Charge`], and releases it when it is dropped. The size of a tree is
+//! known only once it is loaded, so two large loads could each hold half of the budget and wait for
+//! the rest. They therefore take turns.
+
+use std::fs::File;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, ThreadId};
+use std::time::Duration;
+
+use dagmar_common::error::{Code, Error};
+
+/// A load needs the turn to grow beyond this.
+const SMALL_LOAD_BYTES_MAX: usize = 1 << 20;
+
+pub struct LoadBudget {
+    bytes_max: usize,
+    /// How long a load waits for memory that others hold.
+    timeout: Duration,
+    usage: Mutex<Usage>,
+    released: Condvar,
+}
+
+#[derive(Default)]
+struct Usage {
+    bytes: usize,
+    /// The thread that has the turn for large loads.
+    large_loader: Option<ThreadId>,
+}
+
+impl LoadBudget {
+    pub fn new(bytes_max: usize, timeout: Duration) -> Arc<LoadBudget> {
+        Arc::new(LoadBudget {
+            bytes_max,
+            timeout,
+            usage: Mutex::default(),
+            released: Condvar::new(),
+        })
+    }
+
+    fn usage(&self) -> MutexGuard<'_, Usage> {
+        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn limit_error(&self, code: Code) -> Error {
+        let message = format!(
+            "the directory listings and traces of this namespace exceed the limit of {} MiB of \
+             memory on a worker",
+            self.bytes_max >> 20
+        );
+        Error::new(code, message).with_help("pass fewer files to each step, or archive them")
+    }
+}
+
+/// Memory that stays reserved until the last clone is dropped.
+#[derive(Clone, Default)]
+pub struct Charge {
+    _reservation: Option<Arc<Reservation>>,
+}
+
+struct Reservation {
+    budget: Arc<LoadBudget>,
+    bytes: usize,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.budget.usage().bytes -= self.bytes;
+        self.budget.released.notify_all();
+    }
+}
+
+/// A load in progress. It must end on the thread on which it has started.
+pub(crate) struct Load {
+    reservation: Option<Reservation>,
+    /// None also if a load around this one has the turn.
+    turn: Option<Turn>,
+}
+
+struct Turn(Arc<LoadBudget>);
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        self.0.usage().large_loader = None;
+        self.0.released.notify_all();
+    }
+}
+
+impl Load {
+    /// Without a budget, nothing is counted.
+    pub fn start(budget: Option<&Arc<LoadBudget>>) -> Load {
+        let reservation = budget.map(|budget| Reservation { budget: budget.clone(), bytes: 0 });
+        Load { reservation, turn: None }
+    }
+
+    /// Reserves a multiple of the size of a file that is about to be read.
+    pub fn for_file(
+        budget: Option<&Arc<LoadBudget>>,
+        file: &File,
+        copies: usize,
+    ) -> Result<Charge, Error> {
+        let mut load = Load::start(budget);
+        // Reading the file reports what is wrong with it.
+        if let Ok(metadata) = file.metadata() {
+            load.grow((metadata.len() as usize).saturating_mul(copies))?;
+        }
+        Ok(load.finish())
+    }
+
+    /// Reserves more memory. The error is transient if it would fit once others have released theirs.
+    pub fn grow(&mut self, bytes: usize) -> Result<(), Error> {
+        let Some(Reservation { budget, bytes: reserved }) = &mut self.reservation else {
+            return Ok(());
+        };
+        let total = reserved.saturating_add(bytes);
+        if total > budget.bytes_max {
+            return Err(budget.limit_error(Code::BadProject));
+        }
+
+        let needs_turn = total > SMALL_LOAD_BYTES_MAX;
+        let this_thread = thread::current().id();
+        let must_wait = |usage: &mut Usage| {
+            let is_turn_taken = usage.large_loader.is_some_and(|loader| loader != this_thread);
+            (needs_turn && is_turn_taken) || usage.bytes + bytes > budget.bytes_max
+        };
+        let (mut usage, wait) = budget
+            .released
+            .wait_timeout_while(budget.usage(), budget.timeout, must_wait)
+            .unwrap_or_else(PoisonError::into_inner);
+        if wait.timed_out() {
+            return Err(budget.limit_error(Code::Busy));
+        }
+
+        if needs_turn && usage.large_loader.is_none() {
+            usage.large_loader = Some(this_thread);
+            self.turn = Some(Turn(budget.clone()));
+        }
+        usage.bytes += bytes;
+        *reserved = total;
+        Ok(())
+    }
+
+    pub fn finish(self) -> Charge {
+        Charge { _reservation: self.reservation.map(Arc::new) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn charge(budget: &Arc<LoadBudget>, bytes: usize) -> Result<Charge, Code> {
+        let mut load = Load::start(Some(budget));
+        load.grow(bytes).map_err(|error| error.code)?;
+        Ok(load.finish())
+    }
+
+    #[test]
+    fn memory_is_held_until_the_last_clone_of_a_charge_is_dropped() {
+        let budget = LoadBudget::new(10 * MIB, Duration::ZERO);
+        assert_eq!(charge(&budget, 11 * MIB).err(), Some(Code::BadProject));
+
+        let first = charge(&budget, 6 * MIB).unwrap();
+        let clone = first.clone();
+        drop(first);
+        assert_eq!(charge(&budget, 6 * MIB).err(), Some(Code::Busy));
+
+        drop(clone);
+        assert!(charge(&budget, 10 * MIB).is_ok());
+    }
+
+    #[test]
+    fn only_large_loads_of_other_threads_wait_for_the_turn() {
+        let budget = LoadBudget::new(10 * MIB, Duration::ZERO);
+        let charge_elsewhere = |bytes| {
+            thread::scope(|scope| scope.spawn(|| charge(&budget, bytes).err()).join().unwrap())
+        };
+        let mut large = Load::start(Some(&budget));
+        large.grow(2 * MIB).unwrap();
+
+        assert!(charge(&budget, 2 * MIB).is_ok());
+        assert_eq!(charge_elsewhere(MIB), None);
+        assert_eq!(charge_elsewhere(2 * MIB), Some(Code::Busy));
+
+        let _loaded = large.finish();
+        assert_eq!(charge_elsewhere(2 * MIB), None);
+    }
+
+    #[test]
+    fn loads_that_do_not_fit_together_all_succeed() {
+        let budget = LoadBudget::new(20 * MIB, Duration::from_secs(600));
+        let load_tree = || {
+            let mut load = Load::start(Some(&budget));
+            for _ in 0..12 {
+                load.grow(MIB).unwrap();
+                thread::yield_now();
+            }
+            load.finish()
+        };
+        thread::scope(|scope| {
+            for _ in 0..8 {
+                scope.spawn(|| drop(load_tree()));
+            }
+        });
+    }
+}
