@@ -13,7 +13,13 @@ use flate2::write::ZlibEncoder;
 const ICF_FLAG: &str = "-Wl,--icf=all";
 
 /// The directories of `docs` that `dagmar help` shows.
-const CHAPTERS: [&str; 5] = ["get-started", "guides", "concepts", "operations", "reference"];
+const CHAPTERS: [&str; 5] = [
+    "get-started",
+    "guides",
+    "concepts",
+    "operations",
+    "reference",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     if std::env::var("PROFILE")? == "release" && linker_supports(ICF_FLAG)? {
@@ -41,7 +47,9 @@ fn linker_supports(option: &str) -> Result<bool, Box<dyn Error>> {
     let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
     fs::write(out_dir.join("empty.rs"), "fn main() {}")?;
     let mut rustc = Command::new(std::env::var("RUSTC")?);
-    rustc.current_dir(out_dir).args(["empty.rs", "--target", &std::env::var("TARGET")?]);
+    rustc
+        .current_dir(out_dir)
+        .args(["empty.rs", "--target", &std::env::var("TARGET")?]);
     if let Ok(linker) = std::env::var("RUSTC_LINKER") {
         rustc.arg(format!("-Clinker={linker}"));
     }

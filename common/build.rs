@@ -10,7 +10,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         "context",
         prost_build::Config::new()
             .btree_map(["."])
-            .enum_attribute(".dagmar.v1.TriggerKind", "#[derive(bincode::Encode, bincode::Decode)]")
+            .enum_attribute(
+                ".dagmar.v1.TriggerKind",
+                "#[derive(bincode::Encode, bincode::Decode)]",
+            )
             .extern_path(".dagmar.v1.CodeIdentity", "crate::record::CodeIdentity")
             .extern_path(".dagmar.v1.Digest", "crate::ids::Digest")
             .extern_path(".google.protobuf.Timestamp", "crate::time::WallTime"),
@@ -25,5 +28,7 @@ fn generate(name: &str, config: &mut prost_build::Config) -> Result<(), Box<dyn 
     println!("cargo::rerun-if-changed={}", file.display());
     let out = PathBuf::from(env::var("OUT_DIR")?).join(name);
     fs::create_dir_all(&out)?;
-    Ok(config.out_dir(out).compile_fds(protox::compile([&file], [&root])?)?)
+    Ok(config
+        .out_dir(out)
+        .compile_fds(protox::compile([&file], [&root])?)?)
 }

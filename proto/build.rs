@@ -38,17 +38,33 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("cargo::rerun-if-changed={file}");
     }
     let mut compiler = protox::Compiler::new(["."])?;
-    compiler.include_imports(true).include_source_info(true).open_files(FILES)?;
+    compiler
+        .include_imports(true)
+        .include_source_info(true)
+        .open_files(FILES)?;
     // Clients without these files ask the server for them, with their comments.
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
-    std::fs::write(out.join("rules.rs"), rule_table(&compiler.descriptor_pool())?)?;
+    std::fs::write(
+        out.join("descriptors.bin"),
+        compiler.encode_file_descriptor_set(),
+    )?;
+    std::fs::write(
+        out.join("rules.rs"),
+        rule_table(&compiler.descriptor_pool())?,
+    )?;
     let mut descriptors = compiler.file_descriptor_set();
     // prost drops unknown fields, which a submitted context must not have. So the generated request
     // keeps it as bytes, which is the same on the wire, for `convert::submitted_context`.
-    let messages = descriptors.file.iter_mut().flat_map(|file| &mut file.message_type);
+    let messages = descriptors
+        .file
+        .iter_mut()
+        .flat_map(|file| &mut file.message_type);
     for message in messages.filter(|message| message.name() == "SubmitRunRequest") {
-        for field in message.field.iter_mut().filter(|field| field.name() == "context") {
+        for field in message
+            .field
+            .iter_mut()
+            .filter(|field| field.name() == "context")
+        {
             field.set_type(Type::Bytes);
             field.type_name = None;
         }
@@ -58,8 +74,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".dagmar.v1.SubmitRunRequest.context")
         .bytes(".dagmar.v1.SendRaftMessagesRequest.data");
     // `dagmar-common` has the types of `context.proto`.
-    let shared = descriptors.file.iter().filter(|file| file.name() == "dagmar/v1/context.proto");
-    for name in shared.flat_map(|file| &file.message_type).map(|message| message.name()) {
+    let shared = descriptors
+        .file
+        .iter()
+        .filter(|file| file.name() == "dagmar/v1/context.proto");
+    for name in shared
+        .flat_map(|file| &file.message_type)
+        .map(|message| message.name())
+    {
         let module = match name {
             "CodeIdentity" => "record",
             "Digest" => "ids",
@@ -70,22 +92,29 @@ fn main() -> Result<(), Box<dyn Error>> {
             format!("::dagmar_common::{module}::{name}"),
         );
     }
-    builder =
-        builder.extern_path(".dagmar.v1.TriggerKind", "::dagmar_common::context::TriggerKind");
+    builder = builder.extern_path(
+        ".dagmar.v1.TriggerKind",
+        "::dagmar_common::context::TriggerKind",
+    );
     builder.compile_fds(descriptors)?;
     Ok(())
 }
 
 /// The source of `rules::METHODS`. Fails for a method that does not say who may call it.
 fn rule_table(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
-    let option = pool.get_extension_by_name("dagmar.v1.rule").ok_or("rule.proto is missing")?;
+    let option = pool
+        .get_extension_by_name("dagmar.v1.rule")
+        .ok_or("rule.proto is missing")?;
     let mut rows = Vec::new();
     for service in pool.services() {
         for method in service.methods() {
             let rule = method.options().get_extension(&option).into_owned();
             let row = rule.as_message().and_then(|rule| rule_row(&method, rule));
             rows.push(row.ok_or_else(|| {
-                format!("{} needs `option (rule)` with a scope; see rule.proto", method.full_name())
+                format!(
+                    "{} needs `option (rule)` with a scope; see rule.proto",
+                    method.full_name()
+                )
             })?);
         }
     }
@@ -99,7 +128,13 @@ fn rule_row(method: &MethodDescriptor, rule: &DynamicMessage) -> Option<String> 
     let role = variant(rule, "role").map_or("None".into(), |role| format!("Some(Role::{role})"));
     let is_stream = method.is_client_streaming() || method.is_server_streaming();
     let flags: String = (rule.descriptor().fields())
-        .filter_map(|it| Some(format!(", {}: {}", it.name(), rule.get_field(&it).as_bool()?)))
+        .filter_map(|it| {
+            Some(format!(
+                ", {}: {}",
+                it.name(),
+                rule.get_field(&it).as_bool()?
+            ))
+        })
         .collect();
     Some(format!(
         "MethodRule {{ path: {path:?}, scope: Scope::{scope}, role: {role}, \
@@ -109,8 +144,18 @@ fn rule_row(method: &MethodDescriptor, rule: &DynamicMessage) -> Option<String> 
 
 /// The value of an enum field as Rust names it, such as `Admin` for `ROLE_ADMIN`.
 fn variant(rule: &DynamicMessage, field: &str) -> Option<String> {
-    let field = rule.descriptor().get_field_by_name(field).filter(|it| rule.has_field(it))?;
-    let value = field.kind().as_enum()?.get_value(rule.get_field(&field).as_enum_number()?)?;
+    let field = rule
+        .descriptor()
+        .get_field_by_name(field)
+        .filter(|it| rule.has_field(it))?;
+    let value = field
+        .kind()
+        .as_enum()?
+        .get_value(rule.get_field(&field).as_enum_number()?)?;
     let words = value.name().split('_').skip(1);
-    Some(words.map(|word| word[..1].to_owned() + &word[1..].to_lowercase()).collect())
+    Some(
+        words
+            .map(|word| word[..1].to_owned() + &word[1..].to_lowercase())
+            .collect(),
+    )
 }

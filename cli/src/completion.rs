@@ -33,9 +33,15 @@ pub fn runs_and_files() -> ArgValueCompleter {
 pub fn pipelines() -> ArgValueCompleter {
     ArgValueCompleter::new(|current: &OsStr| {
         let all = session().and_then(|session| session.pipelines("completion")?.list_pipelines());
-        let names = all.unwrap_or_default().into_iter().map(|pipeline| pipeline.name);
+        let names = all
+            .unwrap_or_default()
+            .into_iter()
+            .map(|pipeline| pipeline.name);
         let names = names.filter(|name| is_candidate(name, &current.to_string_lossy()));
-        names.take(CANDIDATES_MAX).map(CompletionCandidate::new).collect::<Vec<_>>()
+        names
+            .take(CANDIDATES_MAX)
+            .map(CompletionCandidate::new)
+            .collect::<Vec<_>>()
     })
 }
 
@@ -45,11 +51,17 @@ fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
     let is_bash = std::env::var_os("_CLAP_COMPLETE_COMP_TYPE").is_some();
     let escape = |character: char| {
         let is_plain = character.is_alphanumeric() || "-_./@%[]".contains(character);
-        (is_bash && !is_plain).then_some('\\').into_iter().chain([character])
+        (is_bash && !is_plain)
+            .then_some('\\')
+            .into_iter()
+            .chain([character])
     };
     // A shell shows only candidates, so errors are dropped.
     let names = names(&text).unwrap_or_default();
-    let names = names.iter().filter(|name| is_candidate(name, &text)).take(CANDIDATES_MAX);
+    let names = names
+        .iter()
+        .filter(|name| is_candidate(name, &text))
+        .take(CANDIDATES_MAX);
     names
         .map(|it| CompletionCandidate::new(it.chars().flat_map(escape).collect::<String>()))
         .collect()
@@ -64,7 +76,9 @@ fn is_candidate(name: &str, typed: &str) -> bool {
 fn session() -> Result<Session, Error> {
     let on = flag_value("--on").or_else(|| std::env::var("DAGMAR_ADDR").ok());
     let (on, token_file) = (on.filter(|on| !on.is_empty()), flag_value("--token-file"));
-    let namespace = flag_value("--namespace").map(|name| name.parse()).transpose()?;
+    let namespace = flag_value("--namespace")
+        .map(|name| name.parse())
+        .transpose()?;
     let session = BaseSession::new(ColorChoice::Never, namespace)?;
     session.select(on.as_deref(), token_file.as_deref().map(Path::new))
 }
@@ -75,14 +89,24 @@ fn names(text: &str) -> Result<Vec<String>, Error> {
     let Some((run, path)) = text.split_once('/') else {
         let (runs, _) = dagmar_api::list_runs(&*session.service, Default::default(), usize::MAX)?;
         let names = runs.iter().map(|run| run.run_id.as_str());
-        return Ok(names.chain(["@latest", "@failed"]).map(str::to_owned).collect());
+        return Ok(names
+            .chain(["@latest", "@failed"])
+            .map(str::to_owned)
+            .collect());
     };
     let (part, _) = path.rsplit_once(['.', '[']).unwrap_or_default();
     let target = session.resolve(&format!("{run}/{part}"))?;
     let path = target.path.unwrap_or_default();
-    let query = TimelineQuery { path, limit: STEPS_MAX, ..TimelineQuery::default() };
+    let query = TimelineQuery {
+        path,
+        limit: STEPS_MAX,
+        ..TimelineQuery::default()
+    };
     let rows = session.service.timeline(&target.run, &query)?.rows;
-    Ok(rows.iter().map(|row| format!("{run}/{}", format_step_path(&row.path))).collect())
+    Ok(rows
+        .iter()
+        .map(|row| format!("{run}/{}", format_step_path(&row.path)))
+        .collect())
 }
 
 /// The words of the line. Bash splits `--on HOST:PORT` at the colon, and names the current word by
@@ -103,7 +127,10 @@ pub fn words() -> Vec<OsString> {
 
 /// The last value of a flag on the line.
 fn flag_value(flag: &str) -> Option<String> {
-    let words: Vec<String> = words().into_iter().flat_map(OsString::into_string).collect();
+    let words: Vec<String> = words()
+        .into_iter()
+        .flat_map(OsString::into_string)
+        .collect();
     words.windows(2).rev().find_map(|pair| {
         if pair[0] == flag {
             return Some(pair[1].clone());

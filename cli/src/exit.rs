@@ -23,7 +23,10 @@ pub enum Exit {
 /// The text of `dagmar help exit-codes`.
 pub fn help() -> String {
     let lines = Exit::ALL.map(|exit| format!("{:>5}  {}\n", exit as u8, exit.meaning()));
-    format!("Exit codes\n\n{}\nA failed run never exits with 0.\n", lines.concat())
+    format!(
+        "Exit codes\n\n{}\nA failed run never exits with 0.\n",
+        lines.concat()
+    )
 }
 
 impl Exit {

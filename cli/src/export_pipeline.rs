@@ -43,22 +43,32 @@ pub fn export(
         };
         return Err(Error::new(Code::Usage, message)
             .with_detail("exporting requires an executor that specifies where steps run")
-            .with_help(format!("executor: {{{settings}}}    in the configuration file"))
+            .with_help(format!(
+                "executor: {{{settings}}}    in the configuration file"
+            ))
             .into());
     };
     let Some(store) = compiled.configuration.shared_store() else {
-        return Err(Error::new(Code::Usage, "the configuration has no shared store")
-            .with_detail("steps run in separate containers and exchange results through a bucket")
-            .with_help("run_log_store: {type: s3, bucket: NAME}    in the configuration file")
-            .into());
+        return Err(
+            Error::new(Code::Usage, "the configuration has no shared store")
+                .with_detail(
+                    "steps run in separate containers and exchange results through a bucket",
+                )
+                .with_help("run_log_store: {type: s3, bucket: NAME}    in the configuration file")
+                .into(),
+        );
     };
     let decoded = graph::decode(&compiled.graph);
     let mut decoded = decoded.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let is_scheduled = decoded.settings.triggers.schedule.is_some();
     // Each run of the workflow has its own logical time, unless the user has chosen a partition.
     let is_chosen = compiled.context.partition.is_some() && compiled.partition_notice.is_none();
-    let chosen =
-        decoded.settings.partition.as_ref().filter(|_| is_chosen).map(|it| it.name.clone());
+    let chosen = decoded
+        .settings
+        .partition
+        .as_ref()
+        .filter(|_| is_chosen)
+        .map(|it| it.name.clone());
     if let Some(name) = chosen.as_ref().filter(|_| is_scheduled) {
         let message = format!("{name} cannot be set: each scheduled run has its own partition");
         return Err(Error::new(Code::Usage, message).into());
@@ -68,7 +78,10 @@ pub fn export(
             set_default(&mut decoded, name, value);
         }
     }
-    let missing = decoded.parameters.iter().find(|it| it.default.is_none() && !it.is_bound);
+    let missing = decoded
+        .parameters
+        .iter()
+        .find(|it| it.default.is_none() && !it.is_bound);
     if let Some(missing) = missing.filter(|_| is_scheduled) {
         let message = format!(
             "parameter `{}` needs a default because the pipeline has a schedule",
@@ -85,7 +98,12 @@ pub fn export(
     } else {
         decoded.name.clone()
     };
-    let request = ExportRequest { graph: &decoded, name: &name, store, plan };
+    let request = ExportRequest {
+        graph: &decoded,
+        name: &name,
+        store,
+        plan,
+    };
     let workflow = exporter(engine).export(request);
     let workflow =
         workflow.map_err(|unsupported| unsupported_error(source, engine, &unsupported))?;
@@ -95,7 +113,11 @@ pub fn export(
             "`cache` has no effect on {engine}: its steps are traced, and always run"
         ));
     }
-    if decoded.tasks.iter().any(|task| task.resident_function().is_some()) {
+    if decoded
+        .tasks
+        .iter()
+        .any(|task| task.resident_function().is_some())
+    {
         let engine = engine.name();
         session.notices().info(format!(
             "`reuse` has no effect on {engine}: each item runs in a container of its own"
@@ -104,13 +126,19 @@ pub fn export(
     let output = output.unwrap_or(Path::new(engine.output_file()));
     files::replace(&session.project.root().join(output), workflow.as_bytes())?;
     let (name, steps) = (output.display().to_string(), compiled.step_count as u64);
-    let line = format!("{}: {}", escaped(&name), display::format_count(steps, "step"));
+    let line = format!(
+        "{}: {}",
+        escaped(&name),
+        display::format_count(steps, "step")
+    );
 
     match format {
         OutputFormat::Table => print_line(line)?,
         OutputFormat::Json => {
             session.hint(&line);
-            session.response.print(&format!("{:#}\n", json!({ "written": name })))?;
+            session
+                .response
+                .print(&format!("{:#}\n", json!({ "written": name })))?;
         }
     }
 
@@ -126,14 +154,28 @@ fn unsupported_error(
     unsupported: &[Unsupported],
 ) -> Error {
     let file = source.file.display().to_string();
-    let text = source.text.clone().or_else(|| std::fs::read_to_string(&source.file).ok());
-    let message = format!("{} cannot run all steps of {}", engine.name(), sanitize(&file));
+    let text = source
+        .text
+        .clone()
+        .or_else(|| std::fs::read_to_string(&source.file).ok());
+    let message = format!(
+        "{} cannot run all steps of {}",
+        engine.name(),
+        sanitize(&file)
+    );
     let mut error = Error::new(Code::Usage, message);
-    for Unsupported { element, limitation: Limitation { reason, help } } in unsupported {
+    for Unsupported {
+        element,
+        limitation: Limitation { reason, help },
+    } in unsupported
+    {
         let location = text.as_ref().and_then(|text| element.location(&file, text));
         let location = location.map(|it| format!("{}:{}:{}: ", it.file, it.line, it.column));
-        let detail =
-            format!("{}`{}` {reason}", location.unwrap_or_default(), sanitize(element.name()));
+        let detail = format!(
+            "{}`{}` {reason}",
+            location.unwrap_or_default(),
+            sanitize(element.name())
+        );
         error = error.with_detail(detail);
         if !error.help.iter().any(|other| other == help) {
             error = error.with_help(*help);
@@ -145,7 +187,11 @@ fn unsupported_error(
 /// Makes a command-line value the default of the workflow's input.
 fn set_default(graph: &mut Graph, name: &str, value: &Value) {
     let default = Some(value.clone());
-    match graph.parameters.iter_mut().find(|parameter| parameter.name == name) {
+    match graph
+        .parameters
+        .iter_mut()
+        .find(|parameter| parameter.name == name)
+    {
         Some(declared) => declared.default = default,
         None => graph.parameters.push(Parameter {
             name: name.to_owned(),
@@ -169,15 +215,26 @@ fn upload_plan(
     let started_at = dagmar_daemon::clock::wall();
     let snapshot = CodeSnapshot::list(project, &compiled.graph, &context)?;
     check_secrets(decoded, &snapshot)?;
-    snapshot.exclusion_notice().inspect(|line| session.hint(line));
-    snapshot.credentials_warning().inspect(|line| session.notices().warn(line));
+    snapshot
+        .exclusion_notice()
+        .inspect(|line| session.hint(line));
+    snapshot
+        .credentials_warning()
+        .inspect(|line| session.notices().warn(line));
     let mut writer = export_store.cache.writer()?;
     let stored = snapshot.write(&mut writer)?;
     writer.commit()?;
     let blobs = Vec::from_iter(stored.blobs);
     export_store.block_on(export_store.shared.upload(&export_store.cache, &blobs))?;
     let root = stored.reference.root;
-    code_snapshot::set_code(project, decoded, &mut context, root, stored.tree, started_at);
+    code_snapshot::set_code(
+        project,
+        decoded,
+        &mut context,
+        root,
+        stored.tree,
+        started_at,
+    );
     context.export_time = Some(dagmar_daemon::clock::wall());
     // Uses the given values as defaults, since not every parameter is an input of the other engine.
     let graph = export_store.put(&graph_file::seal(&graph::encode(decoded)))?;
@@ -187,12 +244,20 @@ fn upload_plan(
 /// Rejects steps that need a secret file which is not uploaded. A file with an absolute path may be
 /// in the image or on a volume.
 fn check_secrets(graph: &Graph, snapshot: &CodeSnapshot) -> Result<(), Error> {
-    for task in graph.tasks.iter().filter(|task| !task.secrets.names.is_empty()) {
-        let SecretSource::Dotenv { file } = &task.secrets.source else { continue };
+    for task in graph
+        .tasks
+        .iter()
+        .filter(|task| !task.secrets.names.is_empty())
+    {
+        let SecretSource::Dotenv { file } = &task.secrets.source else {
+            continue;
+        };
         let path = Path::new(file.trim_start_matches("./"));
         if path.is_relative() && !snapshot.paths().any(|uploaded| path.starts_with(uploaded)) {
-            let message =
-                format!("steps need secrets from `{}`, which is not uploaded", sanitize(file));
+            let message = format!(
+                "steps need secrets from `{}`, which is not uploaded",
+                sanitize(file)
+            );
             return Err(Error::new(Code::Usage, message)
                 .with_help(
                     "secrets: {type: env}    in the configuration file, to use container variables",

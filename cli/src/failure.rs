@@ -54,7 +54,10 @@ impl Failure {
     /// Adapts the commands in the help to the session.
     pub fn suggesting(mut self, session: &BaseSession) -> Failure {
         if let Failure::Error(error) = &mut self {
-            error.help.iter_mut().for_each(|help| *help = session.suggesting(help));
+            error
+                .help
+                .iter_mut()
+                .for_each(|help| *help = session.suggesting(help));
         }
         self
     }
@@ -79,12 +82,14 @@ impl Failure {
             Failure::Error(error) if as_json => {
                 (format!("{:#}\n", error.to_json()), Exit::from_error(error))
             }
-            Failure::Error(error) => {
-                (error::lines(error, screen).join("\n") + "\n", Exit::from_error(error))
-            }
-            Failure::Rejected(diagnostics) if as_json => {
-                (format!("{:#}\n", error::rejection_json(diagnostics)), Exit::Usage)
-            }
+            Failure::Error(error) => (
+                error::lines(error, screen).join("\n") + "\n",
+                Exit::from_error(error),
+            ),
+            Failure::Rejected(diagnostics) if as_json => (
+                format!("{:#}\n", error::rejection_json(diagnostics)),
+                Exit::Usage,
+            ),
             Failure::Rejected(diagnostics) => (
                 terminal::colored(screen.has_color, |color| diagnostics.render(color)),
                 Exit::Usage,

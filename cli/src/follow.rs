@@ -65,7 +65,11 @@ impl Verbosity {
     }
 
     pub fn detail(self) -> WatchDetail {
-        if self == Verbosity::Verbose { WatchDetail::AllChanges } else { WatchDetail::Steps }
+        if self == Verbosity::Verbose {
+            WatchDetail::AllChanges
+        } else {
+            WatchDetail::Steps
+        }
     }
 }
 
@@ -88,7 +92,10 @@ pub struct FollowOptions<'a> {
 
 impl FollowOptions<'_> {
     pub fn from_flags(flags: VerbosityArguments, format: OutputFormat) -> Self {
-        FollowOptions { format, ..FollowOptions::new(Verbosity::from_flags(flags)) }
+        FollowOptions {
+            format,
+            ..FollowOptions::new(Verbosity::from_flags(flags))
+        }
     }
 
     pub fn new(verbosity: Verbosity) -> Self {
@@ -103,12 +110,18 @@ impl FollowOptions<'_> {
 
     /// Prints nothing, not even the ID of the run.
     pub fn silent() -> Self {
-        FollowOptions { has_result: false, ..FollowOptions::new(Verbosity::Quiet) }
+        FollowOptions {
+            has_result: false,
+            ..FollowOptions::new(Verbosity::Quiet)
+        }
     }
 
     /// The start mode that these options require.
     pub fn start_mode(self) -> StartMode {
-        StartMode::Attached { detail: self.verbosity.detail(), terminal: None }
+        StartMode::Attached {
+            detail: self.verbosity.detail(),
+            terminal: None,
+        }
     }
 }
 
@@ -117,21 +130,41 @@ impl FollowOptions<'_> {
 /// If this process executes the run, Ctrl-C cancels it and a second one kills its steps. Otherwise
 /// Ctrl-C only stops following.
 pub fn to_end(session: &Session, started: StartedRun, options: FollowOptions<'_>) -> CommandResult {
-    let StartedRun { run, foreground, .. } = started;
-    let Some(foreground) = foreground else { return wait(session, &run, options, None) };
+    let StartedRun {
+        run, foreground, ..
+    } = started;
+    let Some(foreground) = foreground else {
+        return wait(session, &run, options, None);
+    };
     session.set_quiet(options.verbosity == Verbosity::Quiet);
     let mut display = ProgressDisplay::new(session, &run);
     show(&mut display, options, Some(&*foreground), None)?;
-    report_end(session, foreground.finish()?, options, display.has_listed_failures)
+    report_end(
+        session,
+        foreground.finish()?,
+        options,
+        display.has_listed_failures,
+    )
 }
 
 /// Like [`to_end`], but leaves stdout to the caller, and suggests no further commands.
 pub fn on_stderr(session: &Session, started: StartedRun) -> Result<RunStatus, Failure> {
-    let StartedRun { run, foreground, .. } = started;
+    let StartedRun {
+        run, foreground, ..
+    } = started;
     let options = FollowOptions::new(Verbosity::Normal);
-    show(&mut ProgressDisplay::new(session, &run), options, foreground.as_deref(), None)?;
+    show(
+        &mut ProgressDisplay::new(session, &run),
+        options,
+        foreground.as_deref(),
+        None,
+    )?;
     if let Some(foreground) = foreground {
-        foreground.finish()?.warnings.iter().for_each(|warning| session.notices().warn(warning));
+        foreground
+            .finish()?
+            .warnings
+            .iter()
+            .for_each(|warning| session.notices().warn(warning));
     }
     let (summary, mut failures) = (session.service.summary(&run)?, Failures::default());
     session.hint(&progress::end_line(&summary, &session.err));
@@ -140,7 +173,10 @@ pub fn on_stderr(session: &Session, started: StartedRun) -> Result<RunStatus, Fa
             failures.push(&entry?);
         }
     }
-    failures.lines(run.as_str(), &session.err).iter().for_each(|line| session.hint(line));
+    failures
+        .lines(run.as_str(), &session.err)
+        .iter()
+        .for_each(|line| session.hint(line));
     Ok(summary.status)
 }
 
@@ -171,7 +207,10 @@ pub fn report_start(session: &Session, started: &StartedRun) {
     for line in started.plan.iter().flat_map(render::plan::lines) {
         notices.info(format!("  {line}"));
     }
-    started.warnings.iter().for_each(|warning| notices.info(warning));
+    started
+        .warnings
+        .iter()
+        .for_each(|warning| notices.info(warning));
 }
 
 /// Prints the result of a dry run.
@@ -199,7 +238,12 @@ pub fn detach_hint(run: &RunId) -> String {
 
 fn show(
     display: &mut ProgressDisplay<'_>,
-    FollowOptions { verbosity, has_output, earlier, .. }: FollowOptions<'_>,
+    FollowOptions {
+        verbosity,
+        has_output,
+        earlier,
+        ..
+    }: FollowOptions<'_>,
     foreground: Option<&dyn ForegroundRun>,
     deadline: Option<Instant>,
 ) -> Result<(), Failure> {
@@ -207,21 +251,39 @@ fn show(
     let service = &*session.service;
     let (interrupts, changes, mut notices) = match foreground {
         Some(run) => (run.interrupts(), run.changes(), run.notices()),
-        None => (signals::listen(), service.watch(run, verbosity.detail())?, never()),
+        None => (
+            signals::listen(),
+            service.watch(run, verbosity.detail())?,
+            never(),
+        ),
     };
     let is_drawn = verbosity == Verbosity::Normal && session.err.is_live;
     let has_lines = verbosity != Verbosity::Quiet && !is_drawn;
-    let is_queued = || service.summary(run).is_ok_and(|it| it.state() == RunState::Queued);
+    let is_queued = || {
+        service
+            .summary(run)
+            .is_ok_and(|it| it.state() == RunState::Queued)
+    };
     if has_lines && foreground.is_none() && is_queued() {
-        session.hint(&format!("{run} is queued behind other runs: dagmar why {run}"));
+        session.hint(&format!(
+            "{run} is queued behind other runs: dagmar why {run}"
+        ));
     }
     // The display shows the progress bars of steps above its own lines.
-    let mode = if is_drawn { RedrawMode::Never } else { RedrawMode::of(session.out) };
+    let mode = if is_drawn {
+        RedrawMode::Never
+    } else {
+        RedrawMode::of(session.out)
+    };
     let mut output = StepOutput::open(service, run, has_output, earlier, mode)?;
     let timeout = deadline.map_or_else(never, at);
     let mut interrupt_count = 0;
     loop {
-        let tick = if is_drawn { after(display.until_next()) } else { never() };
+        let tick = if is_drawn {
+            after(display.until_next())
+        } else {
+            never()
+        };
         select! {
             recv(changes) -> change => {
                 let Ok(change) = change else {
@@ -296,7 +358,9 @@ fn stop(
     if kills {
         session.hint("killing the running steps");
     } else {
-        session.hint(&format!("cancelling {run}; press Ctrl-C again to kill its steps"));
+        session.hint(&format!(
+            "cancelling {run}; press Ctrl-C again to kill its steps"
+        ));
     }
     // Recorded before the kill, so that `resume` does not start the cleanup steps again.
     let reason = Cancellation::by(dagmar_daemon::user::name(), "");
@@ -327,7 +391,13 @@ fn report_end(
     options: FollowOptions<'_>,
     has_listed_failures: bool,
 ) -> CommandResult {
-    let CompletedRun { summary, has_output, ran_in_place, may_use_cache, warnings } = completion;
+    let CompletedRun {
+        summary,
+        has_output,
+        ran_in_place,
+        may_use_cache,
+        warnings,
+    } = completion;
     let (run, is_quiet) = (&summary.run_id, options.verbosity == Verbosity::Quiet);
     // The run has ended whether or not anyone reads stdout.
     let printed = match options.format {
@@ -361,9 +431,15 @@ fn report_end(
         let failures = failures.lines(run.as_str(), &session.err);
         let show = (!failures.is_empty()).then(|| format!("  show   dagmar show {run}"));
         // Without a trace, the advice is only less specific.
-        let cache = cache.lines(run, |blob| step_trace::download(&*session.service, blob).ok());
-        for line in
-            cache.into_iter().chain(unstored.lines()).chain(failures).chain(show).chain(retry)
+        let cache = cache.lines(run, |blob| {
+            step_trace::download(&*session.service, blob).ok()
+        });
+        for line in cache
+            .into_iter()
+            .chain(unstored.lines())
+            .chain(failures)
+            .chain(show)
+            .chain(retry)
         {
             session.hint(&line);
         }
@@ -372,7 +448,9 @@ fn report_end(
     if exit == Exit::Success && has_output && options == FollowOptions::new(options.verbosity) {
         session.hint(&format!("  logs   dagmar logs {run}"));
     }
-    warnings.iter().for_each(|warning| session.notices().warn(warning));
+    warnings
+        .iter()
+        .for_each(|warning| session.notices().warn(warning));
     if options.format == OutputFormat::Json {
         session.print_run_log(&RunTarget::run(run.clone()))?;
     }
@@ -407,13 +485,22 @@ fn timeout_error(run: &RunId) -> Error {
 }
 
 fn killed_error(run: &RunId) -> Error {
-    Error::new(Code::Interrupted, format!("{run} was killed before its end was recorded"))
-        .with_help(format!("dagmar resume {run}    records the end without running any step"))
+    Error::new(
+        Code::Interrupted,
+        format!("{run} was killed before its end was recorded"),
+    )
+    .with_help(format!(
+        "dagmar resume {run}    records the end without running any step"
+    ))
 }
 
 /// The error of a stopped engine, with its cause, which is usually a failed disk write.
 fn engine_stopped(service: &dyn RunService, run: &RunId) -> Error {
-    let causes = service.summary(run).err().map(|error| error.details).unwrap_or_default();
+    let causes = service
+        .summary(run)
+        .err()
+        .map(|error| error.details)
+        .unwrap_or_default();
     let message = format!("{run} is interrupted: its engine stopped before the run ended");
     causes
         .into_iter()
@@ -440,18 +527,38 @@ impl StepOutput {
         earlier: Option<&LastAttempts>,
         mode: RedrawMode,
     ) -> Result<StepOutput, Error> {
-        let query = LogQuery { follow: true, ..LogQuery::default() };
-        let fragments = if is_enabled { runs.logs(run, query)? } else { never() };
+        let query = LogQuery {
+            follow: true,
+            ..LogQuery::default()
+        };
+        let fragments = if is_enabled {
+            runs.logs(run, query)?
+        } else {
+            never()
+        };
         let is_terminal = terminal::is_stdout_terminal();
-        let style = OutputStyle { is_terminal, ..OutputStyle::default() };
-        let (printer, out) =
-            (OutputPrinter::new(Vec::new(), style), LiveWriter::new(terminal::data_stdout(), mode));
+        let style = OutputStyle {
+            is_terminal,
+            ..OutputStyle::default()
+        };
+        let (printer, out) = (
+            OutputPrinter::new(Vec::new(), style),
+            LiveWriter::new(terminal::data_stdout(), mode),
+        );
         let earlier = earlier.cloned().unwrap_or_default();
-        Ok(StepOutput { fragments, is_open: is_enabled, earlier, printer, out })
+        Ok(StepOutput {
+            fragments,
+            is_open: is_enabled,
+            earlier,
+            printer,
+            out,
+        })
     }
 
     fn is_earlier(&self, fragment: &LogFragment) -> bool {
-        self.earlier.get(&fragment.path).is_some_and(|last| fragment.attempt <= *last)
+        self.earlier
+            .get(&fragment.path)
+            .is_some_and(|last| fragment.attempt <= *last)
     }
 
     /// Prints one fragment; None if there are no more. If stdout is closed, the run continues.
@@ -568,7 +675,10 @@ impl<'a> ProgressDisplay<'a> {
         let service = &self.session.service;
         let screen = self.screen();
         let mut lines = live_writer::fitted(self.bars.iter().cloned(), &screen);
-        let below = Screen { height: screen.height - lines.len(), ..screen };
+        let below = Screen {
+            height: screen.height - lines.len(),
+            ..screen
+        };
         let progress = match service.progress(self.run, progress::steps_that_fit(&below)) {
             // Keep the last display until the coordinator is back or the change stream ends.
             Err(error) if error.code == Code::Unreachable => return Ok(()),

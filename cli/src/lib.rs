@@ -41,14 +41,26 @@ pub fn main() -> ExitCode {
         }
     };
     // Daemons set up their own logging, even without DAGMAR_LOG.
-    if !matches!(arguments.command, Some(Command::Coordinator(_) | Command::Worker(_))) {
+    if !matches!(
+        arguments.command,
+        Some(Command::Coordinator(_) | Command::Worker(_))
+    ) {
         log_to_stderr();
     }
     dagmar_client::connection::install_crypto_provider();
-    let as_json = arguments.command.as_ref().is_some_and(Command::reports_json_errors);
-    let prints_run_log = arguments.command.as_ref().is_some_and(Command::prints_run_log);
+    let as_json = arguments
+        .command
+        .as_ref()
+        .is_some_and(Command::reports_json_errors);
+    let prints_run_log = arguments
+        .command
+        .as_ref()
+        .is_some_and(Command::prints_run_log);
     panics::install_panic_hook(as_json);
-    let (color, response) = (arguments.color, Response::new(arguments.response_file.clone()));
+    let (color, response) = (
+        arguments.color,
+        Response::new(arguments.response_file.clone()),
+    );
     let result = BaseSession::new(color, arguments.namespace.clone())
         .map(|session| session.with_response(response.clone()))
         .map_err(Failure::from)
@@ -58,9 +70,9 @@ pub fn main() -> ExitCode {
     match result {
         Ok(exit) => exit.into(),
         Err(failure) if prints_run_log => failure.respond(&response).into(),
-        Err(failure) => {
-            failure.print_to_stderr(&Screen::stderr(error_color(color, as_json)), as_json).into()
-        }
+        Err(failure) => failure
+            .print_to_stderr(&Screen::stderr(error_color(color, as_json)), as_json)
+            .into(),
     }
 }
 
@@ -74,7 +86,9 @@ const LIBRARY_LOG_LEVELS: &str = "h2=warn,hyper=warn,hyper_util=warn,tonic=warn,
 
 /// Sets up logging to stderr if DAGMAR_LOG is set.
 fn log_to_stderr() {
-    let Ok(filter) = std::env::var("DAGMAR_LOG") else { return };
+    let Ok(filter) = std::env::var("DAGMAR_LOG") else {
+        return;
+    };
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(tracing_subscriber::EnvFilter::new(format!(
             "{LIBRARY_LOG_LEVELS},{filter}"

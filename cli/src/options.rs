@@ -70,7 +70,11 @@ impl RunFilter {
     pub fn query(&self) -> ListRunsQuery {
         let states = |state: &StateChoice| match state {
             StateChoice::Running => {
-                vec![RunState::Running, RunState::Paused, RunState::AwaitingApproval]
+                vec![
+                    RunState::Running,
+                    RunState::Paused,
+                    RunState::AwaitingApproval,
+                ]
             }
             StateChoice::Queued => vec![RunState::Queued],
             StateChoice::Interrupted => vec![RunState::Interrupted],
@@ -103,8 +107,16 @@ pub enum StateChoice {
 
 pub fn parse_since(text: &str) -> Result<WallTime, String> {
     let now = jiff::Zoned::now();
-    let duration = text.parse::<jiff::Span>().ok().and_then(|span| now.checked_sub(span).ok());
-    let day = || text.parse::<jiff::civil::Date>().ok()?.to_zoned(now.time_zone().clone()).ok();
+    let duration = text
+        .parse::<jiff::Span>()
+        .ok()
+        .and_then(|span| now.checked_sub(span).ok());
+    let day = || {
+        text.parse::<jiff::civil::Date>()
+            .ok()?
+            .to_zoned(now.time_zone().clone())
+            .ok()
+    };
     let since = duration.or_else(day).map(|since| since.timestamp());
     let since = since.or_else(|| text.parse().ok());
     let since = since
@@ -115,7 +127,9 @@ pub fn parse_since(text: &str) -> Result<WallTime, String> {
 pub fn parse_duration(text: &str) -> Result<Span, String> {
     let duration = text.parse::<jiff::SignedDuration>().ok();
     let duration = duration.and_then(|duration| std::time::Duration::try_from(duration).ok());
-    duration.map(Span::from).ok_or_else(|| "expected a duration such as 90s, 10m or 2h".to_owned())
+    duration
+        .map(Span::from)
+        .ok_or_else(|| "expected a duration such as 90s, 10m or 2h".to_owned())
 }
 
 pub fn parse_size(text: &str) -> Result<u64, &'static str> {
@@ -134,7 +148,10 @@ mod tests {
         };
         assert_eq!((hours("12h"), hours("2 days 1h")), (12, 49));
         assert!(parse_since("2026-12-24").unwrap() < parse_since("2026-12-25").unwrap());
-        assert_eq!(parse_since("1970-01-02T00:00:00Z"), Ok(WallTime(86_400_000_000)));
+        assert_eq!(
+            parse_since("1970-01-02T00:00:00Z"),
+            Ok(WallTime(86_400_000_000))
+        );
         assert!(parse_since("yesterday-ish").is_err() && parse_since("").is_err());
         assert_eq!(parse_duration("90s"), Ok(Span::from_secs(90)));
         assert!(parse_duration("-1s").is_err() && parse_duration("soon").is_err());

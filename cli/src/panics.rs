@@ -39,11 +39,14 @@ fn panic_message(info: &PanicHookInfo<'_>) -> String {
 }
 
 fn internal_error(info: &PanicHookInfo<'_>) -> Error {
-    let location = info.location().map_or_else(String::new, ToString::to_string);
-    Error::new(Code::Internal, format!("internal error: {}", panic_message(info)))
-        .at(location)
-        .with_detail("all acknowledged data is safe on disk")
-        .with_help(
-            "report this error with the output of `dagmar version`, then run dagmar resume RUN",
-        )
+    let location = info
+        .location()
+        .map_or_else(String::new, ToString::to_string);
+    Error::new(
+        Code::Internal,
+        format!("internal error: {}", panic_message(info)),
+    )
+    .at(location)
+    .with_detail("all acknowledged data is safe on disk")
+    .with_help("report this error with the output of `dagmar version`, then run dagmar resume RUN")
 }

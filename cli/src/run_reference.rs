@@ -20,14 +20,21 @@ impl Reference {
             None => (text, None),
         };
         let invalid = |reason: &str| {
-            Error::new(Code::Usage, format!("invalid run or step {text:?}: {reason}"))
-                .with_help("RUN, RUN/STEP, RUN/MAP[INDEX], RUN/STEP:ATTEMPT, @latest or @failed")
+            Error::new(
+                Code::Usage,
+                format!("invalid run or step {text:?}: {reason}"),
+            )
+            .with_help("RUN, RUN/STEP, RUN/MAP[INDEX], RUN/STEP:ATTEMPT, @latest or @failed")
         };
         if run.is_empty() {
             return Err(invalid("the run ID is missing"));
         }
         let Some(rest) = rest.filter(|rest| !rest.is_empty()) else {
-            return Ok(Reference { run: run.to_owned(), path: None, attempt: None });
+            return Ok(Reference {
+                run: run.to_owned(),
+                path: None,
+                attempt: None,
+            });
         };
         // Step names contain no colon, so a non-numeric suffix is part of an unknown name.
         let (path, attempt) = match rest.rsplit_once(':') {
@@ -38,7 +45,11 @@ impl Reference {
             None => (rest, None),
         };
         let path = parse_step_path(path)?;
-        Ok(Reference { run: run.to_owned(), path: Some(path), attempt })
+        Ok(Reference {
+            run: run.to_owned(),
+            path: Some(path),
+            attempt,
+        })
     }
 
     /// Parses the argument of a command that takes whole runs only: `dagmar VERB RUN`.
@@ -48,8 +59,11 @@ impl Reference {
             None => Ok(reference),
             Some(path) => {
                 let (run, path) = (&reference.run, format_step_path(path));
-                Err(Error::new(Code::Usage, format!("expected a run, found the step {path}"))
-                    .with_help(format!("dagmar {verb} {run}")))
+                Err(Error::new(
+                    Code::Usage,
+                    format!("expected a run, found the step {path}"),
+                )
+                .with_help(format!("dagmar {verb} {run}")))
             }
         }
     }
@@ -66,14 +80,23 @@ pub fn find_by_name_or_id<'a, T>(
 ) -> Result<Option<&'a T>, Error> {
     let mut found: Vec<&T> = members.iter().filter(|member| has_name(member)).collect();
     if found.is_empty() && query.len() >= 4 {
-        found = members.iter().filter(|member| id_text(member).starts_with(query)).collect();
+        found = members
+            .iter()
+            .filter(|member| id_text(member).starts_with(query))
+            .collect();
     }
     if found.len() <= 1 {
         return Ok(found.pop());
     }
-    let ids: Vec<String> = found.iter().map(|member| id_text(member)[..8].to_owned()).collect();
-    Err(Error::new(Code::Ambiguous, format!("{} {ambiguity} {}", ids.len(), sanitize(query)))
-        .with_detail(format!("specify one by ID: {}", ids.join(", "))))
+    let ids: Vec<String> = found
+        .iter()
+        .map(|member| id_text(member)[..8].to_owned())
+        .collect();
+    Err(Error::new(
+        Code::Ambiguous,
+        format!("{} {ambiguity} {}", ids.len(), sanitize(query)),
+    )
+    .with_detail(format!("specify one by ID: {}", ids.join(", "))))
 }
 
 #[cfg(test)]
@@ -83,8 +106,11 @@ mod tests {
     #[test]
     fn references_are_parsed() {
         let check = |text: &str, run: &str, path: Option<&str>, attempt| {
-            let reference =
-                Reference { run: run.to_owned(), path: path.map(str::to_owned), attempt };
+            let reference = Reference {
+                run: run.to_owned(),
+                path: path.map(str::to_owned),
+                attempt,
+            };
             assert_eq!(Reference::parse(text), Ok(reference));
         };
         check("etl-42", "etl-42", None, None);
@@ -95,7 +121,11 @@ mod tests {
         check("etl/load: all", "etl", Some("load: all"), None);
         check("etl/p%3A1.a%5b0%5D:2", "etl", Some("p:1.a[0]"), Some(2));
         for bad in ["", "/a", "r/a[x]", "r/a[1", "r/[1]", "r/a[1]b", "r/a.1.b"] {
-            assert_eq!(Reference::parse(bad).map_err(|p| p.code), Err(Code::Usage), "{bad}");
+            assert_eq!(
+                Reference::parse(bad).map_err(|p| p.code),
+                Err(Code::Usage),
+                "{bad}"
+            );
         }
         assert!(Reference::parse_run("cancel", "etl/square").is_err());
     }

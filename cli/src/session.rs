@@ -116,7 +116,11 @@ pub struct RunTarget {
 
 impl RunTarget {
     pub fn run(run: RunId) -> Self {
-        RunTarget { run, path: None, attempt: None }
+        RunTarget {
+            run,
+            path: None,
+            attempt: None,
+        }
     }
 
     /// The dot path of the step, which `option` of `command` requires.
@@ -153,7 +157,10 @@ impl BaseSession {
             err: Screen::stderr(color),
             response: Response::default(),
             directory: Arc::default(),
-            stderr: Arc::new(Stderr { namespace, ..Stderr::default() }),
+            stderr: Arc::new(Stderr {
+                namespace,
+                ..Stderr::default()
+            }),
         })
     }
 
@@ -167,7 +174,9 @@ impl BaseSession {
             return Ok(directory);
         }
         let project = Project::open(self.project.clone())?;
-        Ok(self.directory.get_or_init(|| StandaloneBackend::new(project, self.notices())))
+        Ok(self
+            .directory
+            .get_or_init(|| StandaloneBackend::new(project, self.notices())))
     }
 
     /// The project with its checked state directory.
@@ -210,14 +219,21 @@ impl BaseSession {
 
     /// The same session for a cluster.
     pub fn on_cluster(&self, client: Arc<Client>) -> Session {
-        Session { pipelines: Some(client.clone()), ..self.with_services(client.clone(), client) }
+        Session {
+            pipelines: Some(client.clone()),
+            ..self.with_services(client.clone(), client)
+        }
     }
 
     /// The same session for the run in a bundle.
     pub fn on_bundle(&self, file: &str) -> Result<Session, Error> {
         let bundle = Arc::new(bundle::open(file, self.notices())?);
         let session = self.with_services(bundle.service.clone(), Arc::new(bundle.backend.clone()));
-        Ok(Session { ui: bundle.clone(), bundle: Some(bundle), ..session })
+        Ok(Session {
+            ui: bundle.clone(),
+            bundle: Some(bundle),
+            ..session
+        })
     }
 
     /// The same session for its project's directory.
@@ -283,19 +299,28 @@ impl Session {
 
     /// Builds submissions for the service from the project's working tree.
     pub fn submission_builder(&self) -> SubmissionBuilder<'_> {
-        SubmissionBuilder::new(&*self.service, &self.project, self.stderr.with_bar(self.err))
-            .with_python(&self.python)
+        SubmissionBuilder::new(
+            &*self.service,
+            &self.project,
+            self.stderr.with_bar(self.err),
+        )
+        .with_python(&self.python)
     }
 
     /// Resolves the argument of `dagmar VERB RUN`, which must name a whole run.
     pub fn resolve_run(&self, verb: &str, argument: &str) -> Result<RunId, Error> {
-        self.service.resolve(&Reference::parse_run(verb, argument)?.run)
+        self.service
+            .resolve(&Reference::parse_run(verb, argument)?.run)
     }
 
     /// Resolves an argument that may also name a step or an attempt.
     pub fn resolve(&self, argument: &str) -> Result<RunTarget, Error> {
         let Reference { run, path, attempt } = Reference::parse(argument)?;
-        Ok(RunTarget { run: self.service.resolve(&run)?, path, attempt })
+        Ok(RunTarget {
+            run: self.service.resolve(&run)?,
+            path,
+            attempt,
+        })
     }
 
     /// Prints a run log as JSON on stdout.
@@ -316,7 +341,11 @@ impl Session {
 impl Stderr {
     fn print(&self, text: &str) {
         self.was_written.store(true, Ordering::Relaxed);
-        let clear = if self.has_bar.swap(false, Ordering::Relaxed) { CLEAR_LINE } else { "" };
+        let clear = if self.has_bar.swap(false, Ordering::Relaxed) {
+            CLEAR_LINE
+        } else {
+            ""
+        };
         let clear = terminal::trusted(clear);
         let text = suggestions::in_namespace(text, self.namespace.as_ref());
         // One write, so that other processes cannot split the line. A closed stderr must not stop a
@@ -331,7 +360,11 @@ impl Stderr {
             let is_quiet = stderr.is_quiet.load(Ordering::Relaxed);
             let is_shown = screen.is_live && !is_quiet && !progress.has_ended;
             if stderr.has_bar.swap(is_shown, Ordering::Relaxed) || is_shown {
-                let line = if is_shown { progress_line(progress, &screen) } else { String::new() };
+                let line = if is_shown {
+                    progress_line(progress, &screen)
+                } else {
+                    String::new()
+                };
                 let text = terminal::trusted(CLEAR_LINE) + &line;
                 let _ = terminal::stderr().write_all(text.as_bytes());
             }
@@ -356,7 +389,10 @@ fn install_python(fallback: &Path) -> std::io::Result<PythonRuntime> {
     let environment: Vec<_> = std::env::vars_os().collect();
     let shared = shared_library_dir(&environment);
     let sdk = PythonSdk::install(fallback, shared.as_deref(), &environment)?;
-    Ok(PythonRuntime { interpreter: sdk.default_interpreter(), library: sdk.library().to_owned() })
+    Ok(PythonRuntime {
+        interpreter: sdk.default_interpreter(),
+        library: sdk.library().to_owned(),
+    })
 }
 
 /// Prints a text, which may have several lines.

@@ -19,7 +19,9 @@ pub fn function(text: &str) -> Option<InlinePipeline> {
         let step = json!({ "command_type": "notebook", "command": text });
         return Some(single(text, name, step));
     }
-    let (_, function) = text.split_once(':').filter(|_| PythonFunction::is_path(text))?;
+    let (_, function) = text
+        .split_once(':')
+        .filter(|_| PythonFunction::is_path(text))?;
     let step = json!({ "command_type": "python", "command": text });
     Some(single(text, &function.replace('.', " "), step))
 }
@@ -35,7 +37,10 @@ fn single(name: &str, step: &str, body: serde_json::Value) -> InlinePipeline {
     let is_valid = check_step_name(step).is_ok() && !["success", "fail"].contains(&step);
     let step = if is_valid { step } else { "command" };
     // JSON is YAML.
-    InlinePipeline { name: name.to_owned(), text: json!({ "steps": { step: body } }).to_string() }
+    InlinePipeline {
+        name: name.to_owned(),
+        text: json!({ "steps": { step: body } }).to_string(),
+    }
 }
 
 #[cfg(test)]
@@ -52,7 +57,10 @@ mod tests {
             assert_eq!(steps.keys().collect::<Vec<_>>(), [step]);
         }
         let argv = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        check(Some(command(&argv("/usr/bin/python3.11 fit.py"))), "python3");
+        check(
+            Some(command(&argv("/usr/bin/python3.11 fit.py"))),
+            "python3",
+        );
         check(Some(command(&argv("./.hidden"))), "command");
         check(Some(command(&argv("fail"))), "command");
         check(function("a.b:C.load"), "C load");

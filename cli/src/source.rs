@@ -19,13 +19,18 @@ pub fn read_stdin() -> Result<String, Error> {
     // The compiler rejects longer input.
     let max_bytes = PIPELINE_FILE_BYTES_MAX as u64 + 1;
     std::io::read_to_string(std::io::stdin().take(max_bytes)).map_err(|error| {
-        Error::new(Code::NoPipelineFile, format!("cannot read a pipeline from stdin: {error}"))
+        Error::new(
+            Code::NoPipelineFile,
+            format!("cannot read a pipeline from stdin: {error}"),
+        )
     })
 }
 
 /// The pipeline of one step that an argument such as `report:load` or `report.ipynb` stands for.
 pub fn function(session: &BaseSession, argument: &Path) -> Option<InlinePipeline> {
-    let is_notebook = argument.extension().is_some_and(|extension| extension == "ipynb");
+    let is_notebook = argument
+        .extension()
+        .is_some_and(|extension| extension == "ipynb");
     // Any other file is a pipeline, even if its name looks like a function.
     let is_pipeline =
         PipelineFile::python(argument).is_some() || session.project.root().join(argument).exists();
@@ -75,17 +80,27 @@ pub fn locate(
 }
 
 pub fn overrides(arguments: &ParameterArguments) -> Overrides {
-    let ParameterArguments { param: mut parameters, params, config } = arguments.clone();
+    let ParameterArguments {
+        param: mut parameters,
+        params,
+        config,
+    } = arguments.clone();
     // `-p FILE`, for compatibility with Magnus and runnable.
     let parameters_file = params.or_else(|| {
         let at = parameters.iter().position(|it| is_parameters_file(it))?;
         Some(parameters.remove(at).into())
     });
-    Overrides { parameters, parameters_file, configuration_file: config }
+    Overrides {
+        parameters,
+        parameters_file,
+        configuration_file: config,
+    }
 }
 
 fn is_parameters_file(argument: &str) -> bool {
-    let extension = Path::new(argument).extension().and_then(|extension| extension.to_str());
+    let extension = Path::new(argument)
+        .extension()
+        .and_then(|extension| extension.to_str());
     !argument.contains('=') && matches!(extension, Some("yaml" | "yml" | "json"))
 }
 
@@ -103,16 +118,19 @@ fn find_pipeline_file(
             let name = file.display();
             let error = Error::new(Code::NoPipelineFile, format!("file {name} not found"));
             Err(match similar(root, file) {
-                Some(similar) => {
-                    error.with_detail(format!("did you mean {}?", similar.display())).with_help(
-                        format!("dagmar {verb} {}", shell_quote(&similar.to_string_lossy())),
-                    )
-                }
+                Some(similar) => error
+                    .with_detail(format!("did you mean {}?", similar.display()))
+                    .with_help(format!(
+                        "dagmar {verb} {}",
+                        shell_quote(&similar.to_string_lossy())
+                    )),
                 None => error.with_help(format!("dagmar {verb} path/to/file.yaml")),
             })
         }
         None => {
-            let found = DEFAULT_PIPELINE_FILES.into_iter().find(|name| root.join(name).is_file());
+            let found = DEFAULT_PIPELINE_FILES
+                .into_iter()
+                .find(|name| root.join(name).is_file());
             found.map(PathBuf::from).ok_or_else(|| {
                 let searched = DEFAULT_PIPELINE_FILES.join(", ");
                 let dir = root.display();
@@ -131,7 +149,9 @@ fn similar(root: &Path, file: &Path) -> Option<PathBuf> {
     let requested = file.file_name()?.to_str()?;
     let parent = file.parent().unwrap_or(Path::new(""));
     let entries = std::fs::read_dir(root.join(parent)).ok()?;
-    let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    let names = entries
+        .flatten()
+        .filter_map(|entry| entry.file_name().into_string().ok());
     let candidates = names.filter_map(|name| {
         let distance = strsim::damerau_levenshtein(&name, requested);
         (distance <= 2).then_some((distance, name))

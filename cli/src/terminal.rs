@@ -30,12 +30,18 @@ pub fn stderr() -> Escaper<Stderr> {
 
 /// Stdout for the bytes of a log or a file, which are exact unless they go to a terminal.
 pub fn data_stdout() -> Output {
-    Escaper { is_exact: !is_stdout_terminal(), ..stdout() }
+    Escaper {
+        is_exact: !is_stdout_terminal(),
+        ..stdout()
+    }
 }
 
 /// Like [`data_stdout`].
 pub fn data_stderr() -> Escaper<Stderr> {
-    Escaper { is_exact: !io::stderr().is_terminal(), ..stderr() }
+    Escaper {
+        is_exact: !io::stderr().is_terminal(),
+        ..stderr()
+    }
 }
 
 pub fn is_stdout_terminal() -> bool {
@@ -58,7 +64,11 @@ pub fn trusted(text: &str) -> String {
 /// are all of its control characters.
 pub fn colored(has_color: bool, render: impl Fn(bool) -> String) -> String {
     let plain = render(false);
-    if has_color && !plain.contains(needs_escape) { trusted(&render(true)) } else { plain }
+    if has_color && !plain.contains(needs_escape) {
+        trusted(&render(true))
+    } else {
+        plain
+    }
 }
 
 /// Whether a character does something other than show itself: the C0 and C1 controls, the line
@@ -85,7 +95,11 @@ pub struct Escaper<W> {
 
 impl<W: Write> Escaper<W> {
     fn new(out: W) -> Self {
-        Escaper { out, is_exact: false, incomplete: Vec::new() }
+        Escaper {
+            out,
+            is_exact: false,
+            incomplete: Vec::new(),
+        }
     }
 
     fn escape(&mut self, bytes: &[u8]) -> String {
@@ -171,16 +185,26 @@ mod tests {
         let text = shown(&value.to_string());
 
         assert!(!text.contains(is_control), "{text}");
-        assert_eq!(serde_json::from_str::<serde_json::Value>(&text).unwrap(), value);
+        assert_eq!(
+            serde_json::from_str::<serde_json::Value>(&text).unwrap(),
+            value
+        );
     }
 
     #[test]
     fn only_trusted_controls_pass() {
-        assert_eq!(shown(&format!("{}\x1b[1m", trusted("\x1b[1m"))), "\x1b[1m\\u001b[1m");
+        assert_eq!(
+            shown(&format!("{}\x1b[1m", trusted("\x1b[1m"))),
+            "\x1b[1m\\u001b[1m"
+        );
 
         let bold = |text: &'static str| {
             shown(&colored(true, |has_color| {
-                if has_color { format!("\x1b[1m{text}") } else { text.to_owned() }
+                if has_color {
+                    format!("\x1b[1m{text}")
+                } else {
+                    text.to_owned()
+                }
             }))
         };
         assert_eq!(bold("a"), "\x1b[1ma");

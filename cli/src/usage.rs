@@ -13,12 +13,24 @@ use crate::terminal;
 
 /// Commands and flags of other tools, each with what to use instead.
 const EQUIVALENTS: &[(&[&str], &str)] = &[
-    (&["status", "describe"], "use `dagmar show RUN`, or `dagmar ls` to list runs"),
+    (
+        &["status", "describe"],
+        "use `dagmar show RUN`, or `dagmar ls` to list runs",
+    ),
     (&["trigger", "submit", "repro"], "use `dagmar run FILE`"),
-    (&["clear", "rerun"], "use `dagmar retry RUN`, with `--step NAME` to select steps"),
+    (
+        &["clear", "rerun"],
+        "use `dagmar retry RUN`, with `--step NAME` to select steps",
+    ),
     (&["kill", "terminate"], "use `dagmar cancel RUN`"),
-    (&["--conf", "--param"], "pass parameters with `-p NAME=VALUE` or `--params FILE`"),
-    (&["--task"], "use `--step NAME` with `run` and `retry`, and `RUN/STEP` with other commands"),
+    (
+        &["--conf", "--param"],
+        "pass parameters with `-p NAME=VALUE` or `--params FILE`",
+    ),
+    (
+        &["--task"],
+        "use `--step NAME` with `run` and `retry`, and `RUN/STEP` with other commands",
+    ),
 ];
 
 /// Reports a parse error; help and version texts go to stdout.
@@ -45,29 +57,43 @@ fn text(error: &clap::Error, arguments: impl Iterator<Item = OsString>) -> Strin
     }
     let has_color = Screen::stderr(ColorChoice::Auto).has_color;
     let rendered = terminal::colored(has_color, |color| {
-        if color { rendered.ansi().to_string() } else { rendered.to_string() }
+        if color {
+            rendered.ansi().to_string()
+        } else {
+            rendered.to_string()
+        }
     });
     rendered.replacen("error:", &format!("error[{}]:", Code::Usage), 1)
 }
 
 /// An unknown flag of `dagmar run` is probably meant for the pipeline.
 fn suggest_parameter(error: &mut clap::Error, mut arguments: impl Iterator<Item = OsString>) {
-    let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    let flag = error
+        .get(ContextKind::InvalidArg)
+        .map(ToString::to_string)
+        .unwrap_or_default();
     if let Some(name) = flag.strip_prefix("--")
         && error.kind() == ErrorKind::UnknownArgument
         && arguments.nth(1).is_some_and(|command| command == "run")
     {
         let name = name.replace('-', "_");
         let tip = format!("to set a parameter of the pipeline, use `-p {name}=VALUE`");
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+        error.insert(
+            ContextKind::Suggested,
+            ContextValue::StyledStrs(vec![tip.into()]),
+        );
     }
 }
 
 /// Replaces clap's suggestion of a similar spelling, such as `pause` for `status`.
 fn equivalent(error: &clap::Error) -> Option<(String, &'static str)> {
-    let word = error.get(ContextKind::InvalidSubcommand).or(error.get(ContextKind::InvalidArg));
+    let word = error
+        .get(ContextKind::InvalidSubcommand)
+        .or(error.get(ContextKind::InvalidArg));
     let word = word?.to_string();
-    let (_, tip) = EQUIVALENTS.iter().find(|(words, _)| words.contains(&word.as_str()))?;
+    let (_, tip) = EQUIVALENTS
+        .iter()
+        .find(|(words, _)| words.contains(&word.as_str()))?;
     Some((word, tip))
 }
 
@@ -85,7 +111,10 @@ fn requests_json(arguments: impl Iterator<Item = OsString>) -> bool {
 
 /// Converts clap's message: tips become help, all other lines become details.
 fn error_from_clap(rendered: &str) -> Error {
-    let mut lines = rendered.lines().map(str::trim).filter(|line| !line.is_empty());
+    let mut lines = rendered
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty());
     let first = lines.next().unwrap_or_default();
     let error = Error::new(Code::Usage, first.trim_start_matches("error: "));
     lines.fold(error, |error, line| match line.strip_prefix("tip: ") {
@@ -123,7 +152,11 @@ mod tests {
 
     #[test]
     fn usage_errors_are_json_if_requested() {
-        for line in ["ls -o json --bogus", "ls --bogus --output=json", "show -ojson"] {
+        for line in [
+            "ls -o json --bogus",
+            "ls --bogus --output=json",
+            "show -ojson",
+        ] {
             let json: serde_json::Value = serde_json::from_str(&rendered_error(line)).expect(line);
             assert_eq!(json["code"], "E0002", "{line}");
             assert_eq!(json["reason"], "USAGE", "{line}");

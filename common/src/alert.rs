@@ -98,9 +98,11 @@ impl StepFailures {
     pub fn find(entries: impl Iterator<Item = RunLogEntry>) -> StepFailures {
         let nodes = entries.flat_map(|entry| match entry {
             RunLogEntry::Node(node) => vec![node],
-            RunLogEntry::Repeated(repeated) if repeated.status == NodeStatus::Failed => {
-                repeated.unfold().take(LISTED_FAILURES_MAX).flat_map(|(_, nodes)| nodes).collect()
-            }
+            RunLogEntry::Repeated(repeated) if repeated.status == NodeStatus::Failed => repeated
+                .unfold()
+                .take(LISTED_FAILURES_MAX)
+                .flat_map(|(_, nodes)| nodes)
+                .collect(),
             _ => Vec::new(),
         });
         let (mut steps, mut composite) = (Vec::new(), None);
@@ -137,7 +139,10 @@ fn error_of(step: &NodeRecord) -> String {
 pub fn own_scheduled_time(context: &RunContext, generation: u32) -> Option<WallTime> {
     let is_repeated = generation > 0
         || context.original_run_id.is_some()
-        || context.deployment.as_ref().is_some_and(|it| it.backfill.is_some());
+        || context
+            .deployment
+            .as_ref()
+            .is_some_and(|it| it.backfill.is_some());
     context.scheduled_time.filter(|_| !is_repeated)
 }
 
@@ -150,7 +155,10 @@ pub fn run_deadline(
 ) -> Option<WallTime> {
     let limit = limit.filter(|_| is_real_run(context))?;
     // A copy of an old run, as `run --from` makes it, is not late from its start.
-    let is_triggered = context.deployment.as_ref().is_some_and(|it| it.ticket.is_some());
+    let is_triggered = context
+        .deployment
+        .as_ref()
+        .is_some_and(|it| it.ticket.is_some());
     let scheduled = own_scheduled_time(context, generation)
         .filter(|time| is_triggered || time.plus(limit) > submitted);
     Some(scheduled.unwrap_or(submitted).plus(limit))

@@ -26,7 +26,10 @@ const TREE_SEPARATOR: &str = "//";
 
 /// The cache status of a step that reuses the result of a step in another run.
 pub fn cache_hit_status(run: &RunId, step: &str) -> (Arc<str>, Value) {
-    let output = CacheStatus::Hit { from: format_step_reference(run, step) }.to_output();
+    let output = CacheStatus::Hit {
+        from: format_step_reference(run, step),
+    }
+    .to_output();
     (output.key, output.value)
 }
 
@@ -66,13 +69,20 @@ pub struct ArtifactFile {
 /// The output with which a step requests that a file be stored.
 pub fn file_request(path: &str) -> OutputValue {
     let key = OutputKind::FileRequest.key(path);
-    OutputValue { key, value: Value::from_raw_json("null"), source: OutputSource::File }
+    OutputValue {
+        key,
+        value: Value::from_raw_json("null"),
+        source: OutputSource::File,
+    }
 }
 
 /// The [path](Artifact::path) of the artifact in an output; None for other kinds of outputs.
 pub(crate) fn path_in_key(key: &str) -> Option<&str> {
     let name = OutputKind::File.name_in(key)?;
-    Some(name.split_once(TREE_SEPARATOR).map_or(name, |(base, _)| base))
+    Some(
+        name.split_once(TREE_SEPARATOR)
+            .map_or(name, |(base, _)| base),
+    )
 }
 
 /// True for a pattern without wildcards.
@@ -82,13 +92,19 @@ pub fn is_literal(pattern: &str) -> bool {
 
 /// Whether a list of patterns is short enough to be compiled. A placeholder counts as a wildcard.
 pub fn can_compile_all(patterns: &[String]) -> bool {
-    patterns.iter().filter(|pattern| !is_literal(pattern)).count() <= WILDCARD_PATTERNS_MAX
+    patterns
+        .iter()
+        .filter(|pattern| !is_literal(pattern))
+        .count()
+        <= WILDCARD_PATTERNS_MAX
 }
 
 /// The literal prefix of a pattern, up to its first wildcard.
 pub fn literal_prefix(pattern: &str) -> &str {
     let pattern = pattern.strip_prefix("./").unwrap_or(pattern);
-    pattern.find(WILDCARDS).map_or(pattern, |wildcard| &pattern[..wildcard])
+    pattern
+        .find(WILDCARDS)
+        .map_or(pattern, |wildcard| &pattern[..wildcard])
 }
 
 /// The pattern that matches exactly this text.
@@ -123,7 +139,11 @@ pub fn pattern_of_name(name: &Path) -> String {
 fn split_at_wildcard(pattern: &str) -> (String, &str) {
     let (mut literal, mut characters) = (String::new(), pattern.char_indices());
     while let Some((position, character)) = characters.next() {
-        let escaped = if character == '\\' { characters.next() } else { None };
+        let escaped = if character == '\\' {
+            characters.next()
+        } else {
+            None
+        };
         match escaped {
             // An escaped dot or slash could hide a `..` from `normalize`.
             Some((_, escaped)) if !matches!(escaped, '.' | '/') => literal.push(escaped),
@@ -138,23 +158,40 @@ impl ArtifactFile {
     /// The file as an output. In a map the last item that wrote a name wins.
     pub fn to_output(&self) -> OutputValue {
         let mut text = format!("{} {}", self.blob, self.size);
-        let flags = [(self.is_executable, EXECUTABLE_FLAG), (!self.is_stored, NOT_STORED_FLAG)];
+        let flags = [
+            (self.is_executable, EXECUTABLE_FLAG),
+            (!self.is_stored, NOT_STORED_FLAG),
+        ];
         for (_, flag) in flags.into_iter().filter(|(is_set, _)| *is_set) {
             text.push(' ');
             text.push_str(flag);
         }
         let key = OutputKind::File.key(&self.path);
-        OutputValue { key, value: Value::text(&text), source: OutputSource::Variable }
+        OutputValue {
+            key,
+            value: Value::text(&text),
+            source: OutputSource::Variable,
+        }
     }
 
     /// Reads one entry of a view; None for a parameter, or for a path that escapes the directory.
     pub fn from_output(name: &str, value: &Value) -> Option<ArtifactFile> {
-        let path = OutputKind::File.name_in(name).filter(|path| is_artifact_path(path))?;
+        let path = OutputKind::File
+            .name_in(name)
+            .filter(|path| is_artifact_path(path))?;
         let text = value.as_text()?;
         let mut words = text.split(' ');
-        let (blob, size) = (Digest::from_hex(words.next()?)?, words.next()?.parse().ok()?);
-        let mut file =
-            ArtifactFile { path: path.into(), blob, size, is_executable: false, is_stored: true };
+        let (blob, size) = (
+            Digest::from_hex(words.next()?)?,
+            words.next()?.parse().ok()?,
+        );
+        let mut file = ArtifactFile {
+            path: path.into(),
+            blob,
+            size,
+            is_executable: false,
+            is_stored: true,
+        };
         for word in words {
             match word {
                 EXECUTABLE_FLAG => file.is_executable = true,
@@ -167,7 +204,11 @@ impl ArtifactFile {
     }
 
     pub fn content(&self) -> FileContent {
-        let location = if self.is_stored { FileLocation::Blob } else { FileLocation::Unstored };
+        let location = if self.is_stored {
+            FileLocation::Blob
+        } else {
+            FileLocation::Unstored
+        };
         FileContent {
             hash: self.blob,
             size: self.size,
@@ -181,13 +222,22 @@ impl ArtifactTree {
     /// The tree as an output. `paths` is the hash of its paths. A tree with the same paths hides
     /// this one completely, so it may replace it; any other gets a different key.
     pub fn to_output(&self, paths: Digest) -> OutputValue {
-        let TreeRef { root, hash, files, size } = self.tree;
+        let TreeRef {
+            root,
+            hash,
+            files,
+            size,
+        } = self.tree;
         let mut text = format!("{root} {hash} {files} {size}");
         if !self.is_stored {
             text.extend([" ", NOT_STORED_FLAG]);
         }
         let key = OutputKind::File.key(&format!("{}{TREE_SEPARATOR}{paths:.32}", self.base));
-        OutputValue { key, value: Value::text(&text), source: OutputSource::Variable }
+        OutputValue {
+            key,
+            value: Value::text(&text),
+            source: OutputSource::Variable,
+        }
     }
 
     pub fn from_output(name: &str, value: &Value) -> Option<ArtifactTree> {
@@ -197,12 +247,20 @@ impl ArtifactTree {
         }
         let text = value.as_text()?;
         let mut words = text.split(' ');
-        let (root, hash) = (Digest::from_hex(words.next()?)?, Digest::from_hex(words.next()?)?);
+        let (root, hash) = (
+            Digest::from_hex(words.next()?)?,
+            Digest::from_hex(words.next()?)?,
+        );
         let (files, size) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
         let is_stored = !words.any(|word| word == NOT_STORED_FLAG);
         Some(ArtifactTree {
             base: base.into(),
-            tree: TreeRef { root, hash, files, size },
+            tree: TreeRef {
+                root,
+                hash,
+                files,
+                size,
+            },
             is_stored,
         })
     }
@@ -265,19 +323,34 @@ impl Artifact {
 /// All outputs of a composite get one rank. Trees with different keys can contain the same path, so
 /// their order must survive that. Values of other kinds are returned unchanged.
 pub fn nest(name: &str, value: &Value, position: &[u32]) -> Value {
-    let Some(text) = OutputKind::File.matches(name).then(|| value.as_text()).flatten() else {
+    let Some(text) = OutputKind::File
+        .matches(name)
+        .then(|| value.as_text())
+        .flatten()
+    else {
         return value.clone();
     };
     let mut numbers: Vec<String> = position.iter().map(u32::to_string).collect();
     let (artifact, inner) = text.split_once(POSITION_PREFIX).unwrap_or((&text, ""));
     numbers.extend((!inner.is_empty()).then(|| inner.to_owned()));
-    Value::text(&format!("{} {POSITION_PREFIX}{}", artifact.trim_end(), numbers.join(".")))
+    Value::text(&format!(
+        "{} {POSITION_PREFIX}{}",
+        artifact.trim_end(),
+        numbers.join(".")
+    ))
 }
 
 /// The position that [`nest`] has recorded. Among artifacts of one rank, the greater one wins.
 pub fn position(value: &Value) -> Vec<u32> {
-    let numbers = value.raw_json().split_once(POSITION_PREFIX).map_or("", |(_, numbers)| numbers);
-    numbers.trim_end_matches('"').split('.').filter_map(|number| number.parse().ok()).collect()
+    let numbers = value
+        .raw_json()
+        .split_once(POSITION_PREFIX)
+        .map_or("", |(_, numbers)| numbers);
+    numbers
+        .trim_end_matches('"')
+        .split('.')
+        .filter_map(|number| number.parse().ok())
+        .collect()
 }
 
 /// True for a valid artifact path: a plain relative path without control characters.
@@ -306,7 +379,11 @@ impl PathPattern {
     /// Validates a pattern. This is cheaper than [`PathPattern::new`].
     pub fn validate(text: &str) -> Result<(), String> {
         let text = normalize(text)?;
-        if text.contains(WILDCARDS) { parse_glob(&text).map(|_| ()) } else { Ok(()) }
+        if text.contains(WILDCARDS) {
+            parse_glob(&text).map(|_| ())
+        } else {
+            Ok(())
+        }
     }
 
     pub fn new(text: &str) -> Result<PathPattern, String> {
@@ -314,7 +391,10 @@ impl PathPattern {
         let (literal, rest) = split_at_wildcard(&text);
         let base = match rest {
             "" => literal.clone(),
-            _ => literal.rsplit_once('/').map_or("", |(base, _)| base).to_owned(),
+            _ => literal
+                .rsplit_once('/')
+                .map_or("", |(base, _)| base)
+                .to_owned(),
         };
         let matcher = match rest {
             "" => Matcher::Literal,
@@ -324,7 +404,11 @@ impl PathPattern {
                 Matcher::Glob(built.map_err(|error| error.kind().to_string())?)
             }
         };
-        Ok(PathPattern { text, base, matcher })
+        Ok(PathPattern {
+            text,
+            base,
+            matcher,
+        })
     }
 
     pub fn matches(&self, path: impl AsRef<Path>) -> bool {
@@ -362,7 +446,9 @@ fn normalize(text: &str) -> Result<String, String> {
         return Err("the path is empty or contains a control character".to_owned());
     }
     if text.len() > PATH_PATTERN_BYTES_MAX {
-        return Err(format!("the path is longer than {PATH_PATTERN_BYTES_MAX} bytes"));
+        return Err(format!(
+            "the path is longer than {PATH_PATTERN_BYTES_MAX} bytes"
+        ));
     }
     let mut components = Vec::new();
     for component in Path::new(text).components() {
@@ -372,7 +458,11 @@ fn normalize(text: &str) -> Result<String, String> {
             _ => return Err("the path is outside the step's working directory".to_owned()),
         }
     }
-    Ok(if components.is_empty() { "**".to_owned() } else { components.join("/") })
+    Ok(if components.is_empty() {
+        "**".to_owned()
+    } else {
+        components.join("/")
+    })
 }
 
 fn parse_glob(text: &str) -> Result<globset::Glob, String> {
@@ -396,19 +486,33 @@ mod tests {
         };
         let files = [
             plain.clone(),
-            ArtifactFile { is_executable: true, ..plain.clone() },
-            ArtifactFile { is_executable: true, is_stored: false, ..plain.clone() },
+            ArtifactFile {
+                is_executable: true,
+                ..plain.clone()
+            },
+            ArtifactFile {
+                is_executable: true,
+                is_stored: false,
+                ..plain.clone()
+            },
         ];
         for file in files {
             let output = file.to_output();
             assert!(OutputKind::File.matches(&output.key) && !parameter::is_name(&output.key));
-            assert_eq!(ArtifactFile::from_output(&output.key, &output.value), Some(file));
+            assert_eq!(
+                ArtifactFile::from_output(&output.key, &output.value),
+                Some(file)
+            );
         }
         let value = plain.to_output().value;
         assert_eq!(ArtifactFile::from_output("x", &value), None);
         let key = |path| OutputKind::File.key(path);
         for path in ["", "../x", "/x", "a/../../x", "a\n", "a/"] {
-            assert_eq!(ArtifactFile::from_output(&key(path), &value), None, "{path:?}");
+            assert_eq!(
+                ArtifactFile::from_output(&key(path), &value),
+                None,
+                "{path:?}"
+            );
         }
         for value in ["", "x 1", "1"] {
             assert_eq!(
@@ -424,25 +528,64 @@ mod tests {
         #[track_caller]
         fn check(pattern: &str, base: &str, matches: &[&str]) {
             let pattern = PathPattern::new(pattern).unwrap();
-            let all = ["a.csv", "data/a.csv", "data/b.txt", "data/raw/a.csv", "database"];
-            let found: Vec<&str> = all.into_iter().filter(|path| pattern.matches(path)).collect();
+            let all = [
+                "a.csv",
+                "data/a.csv",
+                "data/b.txt",
+                "data/raw/a.csv",
+                "database",
+            ];
+            let found: Vec<&str> = all
+                .into_iter()
+                .filter(|path| pattern.matches(path))
+                .collect();
             assert_eq!((pattern.base(), &*found), (base, matches));
         }
         check("*.csv", "", &["a.csv"]);
         check("data/*.csv", "data", &["data/a.csv"]);
         check("./data//?.csv", "data", &["data/a.csv"]);
         check("**/*.csv", "", &["a.csv", "data/a.csv", "data/raw/a.csv"]);
-        check("data/", "data", &["data/a.csv", "data/b.txt", "data/raw/a.csv"]);
-        check("data/{a.csv,raw/*}", "data", &["data/a.csv", "data/raw/a.csv"]);
+        check(
+            "data/",
+            "data",
+            &["data/a.csv", "data/b.txt", "data/raw/a.csv"],
+        );
+        check(
+            "data/{a.csv,raw/*}",
+            "data",
+            &["data/a.csv", "data/raw/a.csv"],
+        );
         check("data/a.csv", "data/a.csv", &["data/a.csv"]);
-        check("d\\ata", "data", &["data/a.csv", "data/b.txt", "data/raw/a.csv"]);
+        check(
+            "d\\ata",
+            "data",
+            &["data/a.csv", "data/b.txt", "data/raw/a.csv"],
+        );
         check("\\.\\./a.csv", "", &[]);
-        check(".", "", &["a.csv", "data/a.csv", "data/b.txt", "data/raw/a.csv", "database"]);
+        check(
+            ".",
+            "",
+            &[
+                "a.csv",
+                "data/a.csv",
+                "data/b.txt",
+                "data/raw/a.csv",
+                "database",
+            ],
+        );
     }
 
     #[test]
     fn invalid_and_escaping_patterns_are_rejected() {
-        for text in ["", "../x", "/etc/passwd", "a/../../b", "a\0", "a[", &"x".repeat(5_000)] {
+        for text in [
+            "",
+            "../x",
+            "/etc/passwd",
+            "a/../../b",
+            "a\0",
+            "a[",
+            &"x".repeat(5_000),
+        ] {
             assert!(PathPattern::validate(text).is_err(), "{text}");
             assert!(PathPattern::new(text).is_err(), "{text}");
         }

@@ -29,7 +29,11 @@ impl CacheStatus {
     pub fn to_json(&self) -> serde_json::Value {
         match self {
             CacheStatus::Hit { from } => json!({ "from": from }),
-            CacheStatus::Miss { since, reasons, not_stored } => {
+            CacheStatus::Miss {
+                since,
+                reasons,
+                not_stored,
+            } => {
                 json!({ "since": since, "reasons": reasons, "not_stored": not_stored })
             }
         }
@@ -37,7 +41,11 @@ impl CacheStatus {
 
     pub fn to_output(&self) -> OutputValue {
         let key = OutputKind::CacheStatus.key("");
-        OutputValue { key, value: Value::from_json(&self.to_json()), source: OutputSource::File }
+        OutputValue {
+            key,
+            value: Value::from_json(&self.to_json()),
+            source: OutputSource::File,
+        }
     }
 
     pub fn is_hit(&self) -> bool {
@@ -52,28 +60,39 @@ impl CacheStatus {
     /// A summary, and its details.
     pub fn explain(&self) -> (String, Vec<String>) {
         match self {
-            CacheStatus::Hit { from } => {
-                (format!("cache hit: reused the result of {from}"), Vec::new())
-            }
+            CacheStatus::Hit { from } => (
+                format!("cache hit: reused the result of {from}"),
+                Vec::new(),
+            ),
             CacheStatus::Miss { .. } => {
                 let (cause, details) = self.explain_miss();
-                (cause.map_or("cache miss".to_owned(), |it| format!("cache miss: {it}")), details)
+                (
+                    cause.map_or("cache miss".to_owned(), |it| format!("cache miss: {it}")),
+                    details,
+                )
             }
         }
     }
 
     /// The cause of a miss, unless its details say everything, and those details.
     pub fn explain_miss(&self) -> (Option<String>, Vec<String>) {
-        let CacheStatus::Miss { since, reasons, not_stored } = self else {
+        let CacheStatus::Miss {
+            since,
+            reasons,
+            not_stored,
+        } = self
+        else {
             return (None, Vec::new());
         };
         let cause = match since {
             Some(since) => Some(format!("cannot reuse the result of {since}")),
-            None => {
-                reasons.is_empty().then(|| "no earlier run has a result for this step".to_owned())
-            }
+            None => reasons
+                .is_empty()
+                .then(|| "no earlier run has a result for this step".to_owned()),
         };
-        let not_stored = not_stored.iter().map(|reason| format!("not stored: {reason}"));
+        let not_stored = not_stored
+            .iter()
+            .map(|reason| format!("not stored: {reason}"));
         (cause, reasons.iter().cloned().chain(not_stored).collect())
     }
 
@@ -87,10 +106,12 @@ impl CacheStatus {
 
     /// The status among the outputs of a step.
     pub fn find(outputs: &[(impl AsRef<str>, Value)]) -> Option<CacheStatus> {
-        let (_, value) =
-            outputs.iter().find(|it| OutputKind::CacheStatus.matches(it.0.as_ref()))?;
-        let (json, text) =
-            (value.to_json(), |json: &serde_json::Value| Some(json.as_str()?.to_owned()));
+        let (_, value) = outputs
+            .iter()
+            .find(|it| OutputKind::CacheStatus.matches(it.0.as_ref()))?;
+        let (json, text) = (value.to_json(), |json: &serde_json::Value| {
+            Some(json.as_str()?.to_owned())
+        });
         Some(match text(&json["from"]) {
             Some(from) => CacheStatus::Hit { from },
             None => CacheStatus::Miss {

@@ -20,5 +20,9 @@ pub const PINNED_IMAGE_VARIABLE: &str = "_DAGMAR_EARLIER_IMAGE";
 /// An identity as an output: its kind, and the text that identifies the code.
 pub fn output(kind: &str, identifier: &str) -> OutputValue {
     let key = OutputKind::CodeIdentity.key(kind);
-    OutputValue { key, value: Value::text(identifier), source: OutputSource::File }
+    OutputValue {
+        key,
+        value: Value::text(identifier),
+        source: OutputSource::File,
+    }
 }

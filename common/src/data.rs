@@ -186,17 +186,35 @@ impl DataRef {
         Some(match json["dagmar_data"].as_str()? {
             "file" => {
                 let (is_executable, location) = (json["executable"] == true, location_of(json)?);
-                let content = FileContent { hash, size, is_executable, location };
-                DataRef::File { name: name_from_json(&json["name"])?, content }
+                let content = FileContent {
+                    hash,
+                    size,
+                    is_executable,
+                    location,
+                };
+                DataRef::File {
+                    name: name_from_json(&json["name"])?,
+                    content,
+                }
             }
             "dir" => {
                 let (root, files) = (digest(&json["tree"])?, json["files"].as_u64()?);
-                let tree = TreeRef { root, hash, files, size };
-                DataRef::Dir { name: name_from_json(&json["name"])?, tree }
+                let tree = TreeRef {
+                    root,
+                    hash,
+                    files,
+                    size,
+                };
+                DataRef::Dir {
+                    name: name_from_json(&json["name"])?,
+                    tree,
+                }
             }
-            "object" => {
-                DataRef::Object { type_name: json["type"].as_str()?.to_owned(), blob: hash, size }
-            }
+            "object" => DataRef::Object {
+                type_name: json["type"].as_str()?.to_owned(),
+                blob: hash,
+                size,
+            },
             _ => return None,
         })
     }
@@ -207,10 +225,17 @@ fn location_of(file: &Json) -> Option<FileLocation> {
     let text = |json: &Json| json.as_str().map(str::to_owned);
     Some(if let Some(pack) = file.get("pack") {
         let (blob, size) = (Digest::from_hex(pack[0].as_str()?)?, number(&pack[1])?);
-        FileLocation::Packed { pack: Arc::new(Pack { blob, size }), offset: number(&pack[2])? }
+        FileLocation::Packed {
+            pack: Arc::new(Pack { blob, size }),
+            offset: number(&pack[2])?,
+        }
     } else if let Some(object) = file.get("bucket") {
         let (url, e_tag, version) = (text(&object[0])?, text(&object[1]), text(&object[2]));
-        FileLocation::Bucket(Arc::new(BucketObject { url, e_tag, version }))
+        FileLocation::Bucket(Arc::new(BucketObject {
+            url,
+            e_tag,
+            version,
+        }))
     } else if file["stored"] == false {
         FileLocation::Unstored
     } else {
@@ -220,7 +245,8 @@ fn location_of(file: &Json) -> Option<FileLocation> {
 
 /// A string, or a list of bytes for a name that is not UTF-8.
 fn name_to_json(name: &Path) -> Json {
-    name.to_str().map_or_else(|| json!(name.as_os_str().as_bytes()), |name| json!(name))
+    name.to_str()
+        .map_or_else(|| json!(name.as_os_str().as_bytes()), |name| json!(name))
 }
 
 fn name_from_json(json: &Json) -> Option<PathBuf> {
@@ -284,8 +310,13 @@ pub fn identity(value: &Value) -> Value {
     replace_references(value, |reference| {
         let is_executable =
             matches!(reference, DataRef::File { content, .. } if content.is_executable);
-        let (name, hash) = (reference.name().map(display_path), reference.hash().to_string());
-        Some(Value::from_json(&json!({ "dagmar_content": [name, hash, is_executable] })))
+        let (name, hash) = (
+            reference.name().map(display_path),
+            reference.hash().to_string(),
+        );
+        Some(Value::from_json(
+            &json!({ "dagmar_content": [name, hash, is_executable] }),
+        ))
     })
 }
 
@@ -301,9 +332,16 @@ mod tests {
     use super::*;
 
     fn file(name: &[u8], location: FileLocation) -> DataRef {
-        let content =
-            FileContent { hash: Digest::of(b"x"), size: 1, is_executable: true, location };
-        DataRef::File { name: OsStr::from_bytes(name).into(), content }
+        let content = FileContent {
+            hash: Digest::of(b"x"),
+            size: 1,
+            is_executable: true,
+            location,
+        };
+        DataRef::File {
+            name: OsStr::from_bytes(name).into(),
+            content,
+        }
     }
 
     #[test]
@@ -314,17 +352,35 @@ mod tests {
 
     #[test]
     fn references_round_trip() {
-        let pack = Arc::new(Pack { blob: Digest::of(b"pack"), size: 9 });
-        let object =
-            BucketObject { url: "s3://b/k".into(), e_tag: Some("\"1\"".into()), version: None };
-        let tree = TreeRef { root: Digest::of(b"r"), hash: Digest::of(b"h"), files: 2, size: 3 };
+        let pack = Arc::new(Pack {
+            blob: Digest::of(b"pack"),
+            size: 9,
+        });
+        let object = BucketObject {
+            url: "s3://b/k".into(),
+            e_tag: Some("\"1\"".into()),
+            version: None,
+        };
+        let tree = TreeRef {
+            root: Digest::of(b"r"),
+            hash: Digest::of(b"h"),
+            files: 2,
+            size: 3,
+        };
         for reference in [
             file(b"a/b.jpg", FileLocation::Blob),
             file(b"caf\xe9\n}", FileLocation::Packed { pack, offset: 4 }),
             file(b"k", FileLocation::Bucket(Arc::new(object))),
             file(b"empty", FileLocation::Unstored),
-            DataRef::Dir { name: "raw".into(), tree },
-            DataRef::Object { type_name: "numpy.ndarray".into(), blob: tree.root, size: 7 },
+            DataRef::Dir {
+                name: "raw".into(),
+                tree,
+            },
+            DataRef::Object {
+                type_name: "numpy.ndarray".into(),
+                blob: tree.root,
+                size: 7,
+            },
         ] {
             assert_eq!(DataRef::from_value(&reference.to_value()), Some(reference));
         }
@@ -332,7 +388,16 @@ mod tests {
 
     #[test]
     fn a_name_cannot_leave_its_directory() {
-        for name in ["", "/etc/passwd", "..", "a/../../b", "a//b", "./a", "a/", "a\0"] {
+        for name in [
+            "",
+            "/etc/passwd",
+            "..",
+            "a/../../b",
+            "a//b",
+            "./a",
+            "a/",
+            "a\0",
+        ] {
             let value = file(name.as_bytes(), FileLocation::Blob).to_value();
             assert_eq!(DataRef::from_value(&value), None, "{name}");
         }

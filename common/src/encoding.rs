@@ -33,7 +33,11 @@ pub fn encode_into(value: &impl Encode, out: &mut Vec<u8>) {
 /// Decodes the one value that fills `bytes` exactly.
 pub fn decode<'a, T: BorrowDecode<'a, ()>>(bytes: &'a [u8]) -> Result<T, EncodingError> {
     let (value, length) = decode_first(bytes)?;
-    if length == bytes.len() { Ok(value) } else { Err(EncodingError::TrailingBytes) }
+    if length == bytes.len() {
+        Ok(value)
+    } else {
+        Err(EncodingError::TrailingBytes)
+    }
 }
 
 /// Decodes the first value in `bytes`, and returns it with its length.

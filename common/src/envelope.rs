@@ -74,7 +74,10 @@ pub enum EnvelopeKind {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum EnvelopeError {
     #[error("is truncated after {actual_len} of {expected_len} bytes")]
-    Torn { actual_len: usize, expected_len: usize },
+    Torn {
+        actual_len: usize,
+        expected_len: usize,
+    },
     #[error("is not in a Dagmar format")]
     BadMagic,
     #[error("has checksum {found:08x}, expected {expected:08x}")]
@@ -84,7 +87,11 @@ pub enum EnvelopeError {
     #[error(
         "has version {found} of kind {kind}, but the newest supported version is {max_version}"
     )]
-    UnsupportedVersion { kind: u16, found: u16, max_version: u16 },
+    UnsupportedVersion {
+        kind: u16,
+        found: u16,
+        max_version: u16,
+    },
     #[error("was written by Dagmar 0.1.0, whose rules this version cannot replay")]
     Retired,
     #[error("was written by a pre-release build of Dagmar, whose formats are not supported")]
@@ -116,7 +123,11 @@ pub fn open(
     bytes: &[u8],
 ) -> Result<(u16, &[u8]), EnvelopeError> {
     let (version, body, rest) = open_first(kind, max_version, bytes)?;
-    if rest.is_empty() { Ok((version, body)) } else { Err(EnvelopeError::BadMagic) }
+    if rest.is_empty() {
+        Ok((version, body))
+    } else {
+        Err(EnvelopeError::BadMagic)
+    }
 }
 
 /// Opens the first of several envelopes, and returns its version, its body and the remaining bytes.
@@ -133,10 +144,18 @@ pub fn open_first(
         return Err(EnvelopeError::BadMagic);
     }
     if bytes.len() < HEADER_BYTES {
-        return Err(EnvelopeError::Torn { actual_len: bytes.len(), expected_len: HEADER_BYTES });
+        return Err(EnvelopeError::Torn {
+            actual_len: bytes.len(),
+            expected_len: HEADER_BYTES,
+        });
     }
     let read_u32 = |offset: usize| {
-        u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
+        u32::from_le_bytes([
+            bytes[offset],
+            bytes[offset + 1],
+            bytes[offset + 2],
+            bytes[offset + 3],
+        ])
     };
     let (found_kind, version) = (read_u32(4) as u16, (read_u32(4) >> 16) as u16);
     let expected_len = HEADER_BYTES.saturating_add(read_u32(8) as usize);
@@ -144,7 +163,10 @@ pub fn open_first(
     let Some(body) = bytes.get(HEADER_BYTES..expected_len) else {
         return Err(match checksum_at_other_length(bytes, expected) {
             Some(found) => EnvelopeError::Corrupt { expected, found },
-            None => EnvelopeError::Torn { actual_len: bytes.len(), expected_len },
+            None => EnvelopeError::Torn {
+                actual_len: bytes.len(),
+                expected_len,
+            },
         });
     };
     let found = checksum(&bytes[..12], body);
@@ -152,7 +174,10 @@ pub fn open_first(
         return Err(EnvelopeError::Corrupt { expected, found });
     }
     if found_kind != kind as u16 {
-        return Err(EnvelopeError::WrongKind { expected: kind as u16, found: found_kind });
+        return Err(EnvelopeError::WrongKind {
+            expected: kind as u16,
+            found: found_kind,
+        });
     }
     if version > max_version || version == 0 {
         return Err(EnvelopeError::UnsupportedVersion {
@@ -197,16 +222,25 @@ mod tests {
     #[test]
     fn every_bit_flip_and_truncation_is_detected() {
         let sealed = seal(EnvelopeKind::Manifest, 1, b"what was run");
-        assert_eq!(open(EnvelopeKind::Manifest, 1, &sealed), Ok((1, &b"what was run"[..])));
+        assert_eq!(
+            open(EnvelopeKind::Manifest, 1, &sealed),
+            Ok((1, &b"what was run"[..]))
+        );
         for bit in 0..sealed.len() * 8 {
             let mut damaged = sealed.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             let error = open(EnvelopeKind::Manifest, 1, &damaged).expect_err("corrupt bytes");
-            assert!(!matches!(error, EnvelopeError::Torn { .. }), "bit {bit}: {error}");
+            assert!(
+                !matches!(error, EnvelopeError::Torn { .. }),
+                "bit {bit}: {error}"
+            );
         }
         for length in 0..sealed.len() {
             let torn = open(EnvelopeKind::Manifest, 1, &sealed[..length]);
-            assert!(matches!(torn, Err(EnvelopeError::Torn { .. })), "cut at {length}");
+            assert!(
+                matches!(torn, Err(EnvelopeError::Torn { .. })),
+                "cut at {length}"
+            );
         }
     }
 
@@ -215,7 +249,9 @@ mod tests {
     fn a_corrupt_length_is_not_mistaken_for_a_torn_write() {
         let mut stream = Vec::new();
         let bodies: [&[u8]; 4] = [b"one", b"", b"a third, with DAGM in it", b"four"];
-        bodies.iter().for_each(|body| seal_into(EnvelopeKind::LogChunk, 1, body, &mut stream));
+        bodies
+            .iter()
+            .for_each(|body| seal_into(EnvelopeKind::LogChunk, 1, body, &mut stream));
         let read = |mut bytes: &[u8]| -> Result<usize, EnvelopeError> {
             let mut count = 0;
             while !bytes.is_empty() {
@@ -244,7 +280,10 @@ mod tests {
             let mut damaged = stream.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             let error = read(&damaged).expect_err("corrupt bytes");
-            assert!(!matches!(error, EnvelopeError::Torn { .. }), "bit {bit}: {error}");
+            assert!(
+                !matches!(error, EnvelopeError::Torn { .. }),
+                "bit {bit}: {error}"
+            );
         }
     }
 
@@ -253,14 +292,22 @@ mod tests {
         let sealed = seal(EnvelopeKind::Manifest, 1, b"one");
         for rest in [&b"x"[..], &MAGIC, &sealed] {
             let found = open(EnvelopeKind::Manifest, 1, &[&sealed, rest].concat()).err();
-            assert_eq!(found, Some(EnvelopeError::BadMagic), "{} bytes more", rest.len());
+            assert_eq!(
+                found,
+                Some(EnvelopeError::BadMagic),
+                "{} bytes more",
+                rest.len()
+            );
         }
     }
 
     #[test]
     fn wrong_kinds_and_versions_have_distinct_errors() {
         let prerelease = [&PRERELEASE_MAGIC, &seal(EnvelopeKind::Segment, 1, b"")[4..]].concat();
-        assert_eq!(open(EnvelopeKind::Segment, 1, &prerelease), Err(EnvelopeError::Prerelease));
+        assert_eq!(
+            open(EnvelopeKind::Segment, 1, &prerelease),
+            Err(EnvelopeError::Prerelease)
+        );
         let sealed = seal(EnvelopeKind::Segment, 2, b"");
         assert!(matches!(
             open(EnvelopeKind::Manifest, 2, &sealed),

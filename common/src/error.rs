@@ -226,8 +226,10 @@ impl Error {
     /// The error for a system call that failed on `path` during `action`.
     pub fn storage(action: &str, path: &std::path::Path, cause: &std::io::Error) -> Self {
         let description = describe_io_error(cause);
-        let error =
-            Error::new(Code::Storage, format!("cannot {action} {}: {description}", path.display()));
+        let error = Error::new(
+            Code::Storage,
+            format!("cannot {action} {}: {description}", path.display()),
+        );
         match io_error_help(cause.kind()) {
             Some(help) => error.with_help(help),
             None => error,
@@ -242,7 +244,10 @@ impl Error {
                 "Dagmar does not follow links in its state directory, to avoid deleting their \
                  targets",
             )
-            .with_help(format!("rm {}    to remove only the link", shell_quote(&link)))
+            .with_help(format!(
+                "rm {}    to remove only the link",
+                shell_quote(&link)
+            ))
     }
 
     /// Renders the error as plain text: message, location, details and help.
@@ -251,8 +256,12 @@ impl Error {
         if !self.location.is_empty() {
             text += &format!("\n  --> {}", self.location);
         }
-        self.details.iter().for_each(|detail| text += &format!("\n  {detail}"));
-        self.help.iter().for_each(|help| text += &format!("\n  try: {help}"));
+        self.details
+            .iter()
+            .for_each(|detail| text += &format!("\n  {detail}"));
+        self.help
+            .iter()
+            .for_each(|help| text += &format!("\n  try: {help}"));
         text
     }
 
@@ -357,7 +366,9 @@ mod tests {
     fn every_code_is_unique() {
         for code in Code::ALL {
             assert_eq!(Code::from_number(code.number()), Some(code));
-            let same = Code::ALL.iter().filter(|other| other.reason() == code.reason());
+            let same = Code::ALL
+                .iter()
+                .filter(|other| other.reason() == code.reason());
             assert_eq!(same.count(), 1, "{code}");
         }
         assert_eq!(Code::from_number(3), None);

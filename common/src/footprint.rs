@@ -77,7 +77,11 @@ mod tests {
             (&[0x7b, 0x7c], 3),
         ] {
             let encoded = [prefix, &three_fields].concat();
-            assert_eq!(count_fields(&encoded, MESSAGE_DEPTH_MAX), expected, "{prefix:?}");
+            assert_eq!(
+                count_fields(&encoded, MESSAGE_DEPTH_MAX),
+                expected,
+                "{prefix:?}"
+            );
         }
         let invalid_at_the_end = [&three_fields[..], &[0x0f]].concat();
         assert_eq!(count_fields(&invalid_at_the_end, MESSAGE_DEPTH_MAX), 3);

@@ -35,18 +35,29 @@ pub struct PythonInstallation {
 impl HostEnvironment {
     /// The output with which an attempt names its environment.
     pub fn output(blob: Digest) -> OutputValue {
-        let (key, value) = (OutputKind::Environment.key(""), Value::text(&blob.to_string()));
-        OutputValue { key, value, source: OutputSource::File }
+        let (key, value) = (
+            OutputKind::Environment.key(""),
+            Value::text(&blob.to_string()),
+        );
+        OutputValue {
+            key,
+            value,
+            source: OutputSource::File,
+        }
     }
 
     /// The blob of the environment, if this output names one.
     pub fn named_by(key: &str, value: &Value) -> Option<Digest> {
-        OutputKind::Environment.matches(key).then(|| Digest::from_hex(&value.unquoted()))?
+        OutputKind::Environment
+            .matches(key)
+            .then(|| Digest::from_hex(&value.unquoted()))?
     }
 
     /// The blob of the environment among the outputs of a step.
     pub fn named_in(outputs: &[(impl AsRef<str>, Value)]) -> Option<Digest> {
-        outputs.iter().find_map(|(key, value)| HostEnvironment::named_by(key.as_ref(), value))
+        outputs
+            .iter()
+            .find_map(|(key, value)| HostEnvironment::named_by(key.as_ref(), value))
     }
 
     /// The key of an environment in the JSON run log.
@@ -57,7 +68,11 @@ impl HostEnvironment {
     /// The form in the catalog and in the run log.
     pub fn to_json(&self) -> Json {
         let python = self.python.as_ref().map(|python| {
-            let PythonInstallation { version, packages, is_managed } = python;
+            let PythonInstallation {
+                version,
+                packages,
+                is_managed,
+            } = python;
             json!({ "version": version, "managed": is_managed, "packages": packages })
         });
         json!({ "os": self.os, "architecture": self.architecture, "python": python })
@@ -78,7 +93,11 @@ impl HostEnvironment {
             }
         };
         let (os, architecture) = (text(&json["os"])?, text(&json["architecture"])?);
-        Some(HostEnvironment { os, architecture, python })
+        Some(HostEnvironment {
+            os,
+            architecture,
+            python,
+        })
     }
 }
 
@@ -99,7 +118,9 @@ mod tests {
     use super::*;
 
     fn installation(version: &str, packages: &[(&str, &str)]) -> PythonInstallation {
-        let packages = packages.iter().map(|(name, version)| ((*name).into(), (*version).into()));
+        let packages = packages
+            .iter()
+            .map(|(name, version)| ((*name).into(), (*version).into()));
         PythonInstallation {
             version: version.into(),
             packages: packages.collect(),
@@ -110,9 +131,15 @@ mod tests {
     #[test]
     fn an_environment_is_read_back_from_its_json() {
         for python in [None, Some(installation("3.12.4", &[("six", "1.17.0")]))] {
-            let environment =
-                HostEnvironment { os: "Linux".into(), architecture: "x86_64".into(), python };
-            assert_eq!(HostEnvironment::from_json(&environment.to_json()), Some(environment));
+            let environment = HostEnvironment {
+                os: "Linux".into(),
+                architecture: "x86_64".into(),
+                python,
+            };
+            assert_eq!(
+                HostEnvironment::from_json(&environment.to_json()),
+                Some(environment)
+            );
         }
         assert_eq!(HostEnvironment::from_json(&json!([])), None);
     }

@@ -172,15 +172,19 @@ pub fn check_run_id(text: &str) -> Result<RunId, Error> {
         format!("must be at most {RUN_ID_BYTES_MAX} bytes")
     } else if !text.starts_with(|first: char| first.is_ascii_alphanumeric()) {
         "must start with a letter or digit".to_owned()
-    } else if let Some(bad) =
-        text.chars().find(|c| !c.is_ascii_alphanumeric() && !"-_.".contains(*c))
+    } else if let Some(bad) = text
+        .chars()
+        .find(|c| !c.is_ascii_alphanumeric() && !"-_.".contains(*c))
     {
         format!("must not contain {bad:?}")
     } else {
         return Ok(RunId::new(text));
     };
-    Err(Error::new(Code::BadRunId, format!("invalid run id \"{}\": {reason}", sanitize(text)))
-        .with_help("use only letters, digits, `-`, `_` and `.`, as in nightly-2026-11-20"))
+    Err(Error::new(
+        Code::BadRunId,
+        format!("invalid run id \"{}\": {reason}", sanitize(text)),
+    )
+    .with_help("use only letters, digits, `-`, `_` and `.`, as in nightly-2026-11-20"))
 }
 
 /// The SHA-256 of canonical bytes: of a graph, a staged blob, a segment.
@@ -227,7 +231,9 @@ mod tests {
             assert_eq!(check_run_id(good), Ok(RunId::new(good)));
         }
         let long = "x".repeat(RUN_ID_BYTES_MAX + 1);
-        for bad in ["", ".", "..", ".hidden", "-x", "a/b", "a b", "a[1]", "@latest", "ä", &long] {
+        for bad in [
+            "", ".", "..", ".hidden", "-x", "a/b", "a b", "a[1]", "@latest", "ä", &long,
+        ] {
             assert!(check_run_id(bad).is_err(), "{bad}");
         }
     }

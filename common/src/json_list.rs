@@ -105,7 +105,12 @@ mod tests {
         check("[]", &[]);
         check("[1]", &["1"]);
         check("[1, 2.5, null]", &["1", "2.5", "null"]);
-        let shapes = [r#""a, ]\"b""#, r#"{"k": [1, 2], "l": "}"}"#, "[[], {}]", r#""\\""#];
+        let shapes = [
+            r#""a, ]\"b""#,
+            r#"{"k": [1, 2], "l": "}"}"#,
+            "[[], {}]",
+            r#""\\""#,
+        ];
         check(&format!("[{}]", shapes.join(", ")), &shapes);
         assert_eq!(count("7"), None);
         assert_eq!(count(r#""[1]""#), None);

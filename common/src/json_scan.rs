@@ -113,11 +113,16 @@ pub struct Replacer<'a> {
 
 impl<'a> Replacer<'a> {
     pub fn new(original: &'a Value) -> Self {
-        Replacer { original, text: String::new(), copied: 0 }
+        Replacer {
+            original,
+            text: String::new(),
+            copied: 0,
+        }
     }
 
     pub fn replace(&mut self, range: Range<usize>, replacement: &Value) {
-        self.text.push_str(&self.original.raw_json()[self.copied..range.start]);
+        self.text
+            .push_str(&self.original.raw_json()[self.copied..range.start]);
         self.text.push_str(replacement.raw_json());
         self.copied = range.end;
     }
@@ -150,7 +155,9 @@ mod tests {
     fn an_object_that_is_too_long_for_a_reference_is_not_parsed() {
         let padding = "0, ".repeat(REFERENCE_BYTES_MAX);
         let json = format!(r#"[{{"k": 1}}, {{"k": [{padding}0]}}, {{"k": "}}"}}, {{"k": "#);
-        let found: Vec<&str> = references(&json, "{\"k\"").map(|(range, _)| &json[range]).collect();
+        let found: Vec<&str> = references(&json, "{\"k\"")
+            .map(|(range, _)| &json[range])
+            .collect();
         assert_eq!(found, [r#"{"k": 1}"#, r#"{"k": "}"}"#]);
     }
 }

@@ -20,7 +20,9 @@ const HASH_LENGTH: usize = 64;
 
 /// The reference to a value's text in the catalog.
 pub fn reference(digest: Digest, bytes: usize) -> Value {
-    Value::from_raw_json(format!("{REFERENCE_PREFIX}{digest}\", \"bytes\": {bytes}}}"))
+    Value::from_raw_json(format!(
+        "{REFERENCE_PREFIX}{digest}\", \"bytes\": {bytes}}}"
+    ))
 }
 
 /// The digest if the whole value is a reference.
@@ -98,13 +100,17 @@ impl Default for ValueBudget {
 
 impl ValueBudget {
     pub fn new(max_bytes: usize) -> Self {
-        ValueBudget { max_bytes, used_bytes: Cell::new(0) }
+        ValueBudget {
+            max_bytes,
+            used_bytes: Cell::new(0),
+        }
     }
 
     /// Reads the text of one large value.
     pub fn read(&self, digest: Digest, read: ReadText<'_>) -> Result<String, Error> {
         let text = read(digest)?;
-        self.used_bytes.set(self.used_bytes.get().saturating_add(text.len()));
+        self.used_bytes
+            .set(self.used_bytes.get().saturating_add(text.len()));
         if self.used_bytes.get() > self.max_bytes {
             let limit = self.max_bytes >> 20;
             let message = format!("the values that this step uses exceed the limit of {limit} MiB");
@@ -137,7 +143,10 @@ fn find_reference(json: &str) -> Option<(usize, usize, Digest)> {
     loop {
         let start = from + json[from..].find(REFERENCE_PREFIX)?;
         let hash = start + REFERENCE_PREFIX.len();
-        if let Some(digest) = json.get(hash..hash + HASH_LENGTH).and_then(Digest::from_hex) {
+        if let Some(digest) = json
+            .get(hash..hash + HASH_LENGTH)
+            .and_then(Digest::from_hex)
+        {
             let end = hash + json[hash..].find('}')? + 1;
             return Some((start, end, digest));
         }
@@ -169,13 +178,17 @@ mod tests {
     #[test]
     fn references_are_resolved_at_any_position() {
         let texts = ["[1, 2]", "\"a } b\""];
-        let stored: Vec<(Digest, &str)> =
-            texts.iter().map(|text| (Digest::of(text.as_bytes()), *text)).collect();
+        let stored: Vec<(Digest, &str)> = texts
+            .iter()
+            .map(|text| (Digest::of(text.as_bytes()), *text))
+            .collect();
         let [one, two] = [0, 1].map(|index| reference(stored[index].0, texts[index].len()));
         let missing = Error::new(Code::NotFound, "missing blob");
         let read = |requested| {
             let entry = stored.iter().find(|(text, _)| *text == requested);
-            entry.map(|(_, text)| (*text).to_owned()).ok_or(missing.clone())
+            entry
+                .map(|(_, text)| (*text).to_owned())
+                .ok_or(missing.clone())
         };
         let resolve = |value: &Value| ValueBudget::default().resolve(value, &read);
         assert_eq!(as_reference(&one), Some(stored[0].0));
@@ -197,15 +210,25 @@ mod tests {
         assert!(budget.resolve(&understated, &read).is_ok());
         assert!(budget.resolve(&understated, &read).is_ok());
         let error = budget.resolve(&understated, &read).unwrap_err();
-        assert_eq!(error.message, "the values that this step uses exceed the limit of 2 MiB");
+        assert_eq!(
+            error.message,
+            "the values that this step uses exceed the limit of 2 MiB"
+        );
     }
 
     #[test]
     fn user_values_that_resemble_references_are_unchanged() {
-        for text in [r#"{"dagmar_value": "x"}"#, r#""{\"dagmar_value\": \"""#, "{}"] {
+        for text in [
+            r#"{"dagmar_value": "x"}"#,
+            r#""{\"dagmar_value\": \"""#,
+            "{}",
+        ] {
             let value = Value::parse(text).expect("valid JSON");
             assert!(references_in(&value).is_empty());
-            assert_eq!(ValueBudget::default().resolve(&value, &*no_catalog()), Ok(value));
+            assert_eq!(
+                ValueBudget::default().resolve(&value, &*no_catalog()),
+                Ok(value)
+            );
         }
     }
 }

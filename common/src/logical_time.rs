@@ -35,10 +35,15 @@ pub fn bind(
         bound.extend([(start, start_of(number)), (end, start_of(number.next()))]);
     }
     let name = SCHEDULED_TIME_PARAMETER;
-    let is_declared = graph.parameters.iter().any(|parameter| parameter.name == name);
+    let is_declared = graph
+        .parameters
+        .iter()
+        .any(|parameter| parameter.name == name);
     let is_open = context.scheduled_time.is_some() || !values.contains_key(name);
     if is_declared && is_open && graph.settings.binds(name) {
-        let time = context.scheduled_time.map_or_else(|| last_due(graph, context, now), Ok)?;
+        let time = context
+            .scheduled_time
+            .map_or_else(|| last_due(graph, context, now), Ok)?;
         bound.push((name.to_owned(), time.rfc3339_seconds()));
     }
     for (name, text) in bound {
@@ -56,8 +61,14 @@ pub fn bind(
 fn last_due(graph: &Graph, context: &RunContext, now: WallTime) -> Result<WallTime, Error> {
     let settings = &graph.settings;
     let is_deployed = context.deployment.is_some();
-    let schedule = if is_deployed { settings.cluster_schedule()? } else { settings.schedule()? };
-    Ok(schedule.and_then(|schedule| schedule.latest_time(now)).unwrap_or(now))
+    let schedule = if is_deployed {
+        settings.cluster_schedule()?
+    } else {
+        settings.schedule()?
+    };
+    Ok(schedule
+        .and_then(|schedule| schedule.latest_time(now))
+        .unwrap_or(now))
 }
 
 impl RunRecord {
@@ -69,8 +80,16 @@ impl RunRecord {
                 it.arguments.contains_key(name) || (name == OBJECT_PARAMETER && it.object.is_some())
             })
         };
-        let given = self.initial_parameters.iter().filter(|(name, _)| is_own(name)).cloned();
-        let partition = graph.settings.partition.as_ref().zip(self.context.partition.as_ref());
+        let given = self
+            .initial_parameters
+            .iter()
+            .filter(|(name, _)| is_own(name))
+            .cloned();
+        let partition = graph
+            .settings
+            .partition
+            .as_ref()
+            .zip(self.context.partition.as_ref());
         let key =
             partition.map(|(it, partition)| (it.name.as_str().into(), Value::text(&partition.key)));
         given.chain(key).collect()
@@ -100,10 +119,18 @@ fn select(
 /// Refuses an empty `object` where steps can rely on one: `rm -r "dir/$object"` must not run then.
 fn check_object(graph: &Graph, value: Option<&Value>) -> Result<(), Error> {
     let is_required = graph.settings.triggers.objects.is_some()
-        && graph.parameters.iter().any(|it| it.name == OBJECT_PARAMETER && it.default.is_none());
+        && graph
+            .parameters
+            .iter()
+            .any(|it| it.name == OBJECT_PARAMETER && it.default.is_none());
     if is_required && value.is_some_and(|value| value.unquoted().is_empty()) {
-        return Err(Error::new(Code::Usage, format!("the parameter {OBJECT_PARAMETER} is empty"))
-            .with_help(format!("-p {OBJECT_PARAMETER}=URL    names the object to process")));
+        return Err(Error::new(
+            Code::Usage,
+            format!("the parameter {OBJECT_PARAMETER} is empty"),
+        )
+        .with_help(format!(
+            "-p {OBJECT_PARAMETER}=URL    names the object to process"
+        )));
     }
     Ok(())
 }
@@ -119,9 +146,15 @@ mod tests {
         let at = |text: &str| WallTime::from(text.parse::<jiff::Timestamp>().unwrap());
         let mut graph = Graph::default();
         let name = SCHEDULED_TIME_PARAMETER.to_owned();
-        graph.parameters.push(Parameter { name, ..Parameter::default() });
-        graph.settings.triggers.schedule =
-            Some(ScheduleTrigger { cron: "0 2 * * *".into(), time_zone: None, catch_up: None });
+        graph.parameters.push(Parameter {
+            name,
+            ..Parameter::default()
+        });
+        graph.settings.triggers.schedule = Some(ScheduleTrigger {
+            cron: "0 2 * * *".into(),
+            time_zone: None,
+            catch_up: None,
+        });
         graph.settings.partition = Some(Partitioning {
             name: "day".into(),
             period: Period::Day,
@@ -129,11 +162,23 @@ mod tests {
             time_zone: "Europe/Oslo".into(),
         });
         let mut parameters = Vec::from_iter(day.map(|day| ("day".into(), Value::text(day))));
-        let mut context = RunContext { scheduled_time: scheduled.map(at), ..Default::default() };
+        let mut context = RunContext {
+            scheduled_time: scheduled.map(at),
+            ..Default::default()
+        };
         bind(&graph, &mut parameters, &mut context, at(now))?;
         let first = (parameters.clone(), context.clone());
-        bind(&graph, &mut parameters, &mut context, at("2040-01-01T00:00:00Z"))?;
-        assert_eq!((parameters, context), first, "binding again must change nothing");
+        bind(
+            &graph,
+            &mut parameters,
+            &mut context,
+            at("2040-01-01T00:00:00Z"),
+        )?;
+        assert_eq!(
+            (parameters, context),
+            first,
+            "binding again must change nothing"
+        );
         Ok(first.0.iter().map(|(_, value)| value.unquoted()).collect())
     }
 
@@ -149,9 +194,18 @@ mod tests {
     fn a_manual_run_is_for_the_given_day_or_the_last_complete_one() {
         let now = "2026-12-01T23:30:00Z";
         let values = bound(None, None, now).unwrap();
-        assert_eq!([&values[0], &values[3]], ["2026-12-01", "2026-12-01T01:00:00Z"]);
-        assert_eq!(bound(Some("2026-11-05"), None, now).unwrap()[0], "2026-11-05");
+        assert_eq!(
+            [&values[0], &values[3]],
+            ["2026-12-01", "2026-12-01T01:00:00Z"]
+        );
+        assert_eq!(
+            bound(Some("2026-11-05"), None, now).unwrap()[0],
+            "2026-11-05"
+        );
         let early = bound(None, None, "2020-01-01T00:00:00Z").unwrap_err();
-        assert!(early.message.starts_with("no partition has ended yet"), "{early}");
+        assert!(
+            early.message.starts_with("no partition has ended yet"),
+            "{early}"
+        );
     }
 }

@@ -80,8 +80,13 @@ pub struct ItemsRequest {
 impl ItemsRequest {
     /// None if a parameter is missing.
     pub fn new(items: &MapItems, find: impl Fn(&str) -> Option<Value>) -> Option<ItemsRequest> {
-        let values = items.source_names().map(|name| Some((name.to_owned(), find(name)?)));
-        Some(ItemsRequest { values: values.collect::<Option<_>>()?, items: items.clone() })
+        let values = items
+            .source_names()
+            .map(|name| Some((name.to_owned(), find(name)?)));
+        Some(ItemsRequest {
+            values: values.collect::<Option<_>>()?,
+            items: items.clone(),
+        })
     }
 
     /// The parameter's value, if there is nothing to compute. It may turn out not to be a list.
@@ -148,7 +153,10 @@ impl ItemsRequest {
             let pattern = pattern.map_err(ItemsError::InvalidGlob)?;
             let mut files = ListWriter::default();
             catalog.for_each_file(&tree, &pattern, &mut |path, content| {
-                let file = DataRef::File { name: path.to_owned(), content: content.clone() };
+                let file = DataRef::File {
+                    name: path.to_owned(),
+                    content: content.clone(),
+                };
                 files.push(file.to_value().raw_json())
             })?;
             return Ok(files.finish());
@@ -192,7 +200,10 @@ impl ItemsRequest {
             return Err(ItemsError::TooManyCombinations);
         }
         let columns = dimensions.iter().zip(&lists).map(|(dimension, list)| {
-            (Value::text(&dimension.key), json_list::items(list).collect::<Vec<_>>())
+            (
+                Value::text(&dimension.key),
+                json_list::items(list).collect::<Vec<_>>(),
+            )
         });
         let (columns, mut object): (Vec<_>, _) = (columns.collect(), String::new());
         for number in 0..combinations as usize {
@@ -215,7 +226,10 @@ fn batches(list: &str, size: u32) -> Result<String, ItemsError> {
     let (mut items, mut batches) = (json_list::items(list).peekable(), ListWriter::default());
     while items.peek().is_some() {
         let mut batch = ListWriter::default();
-        items.by_ref().take(size as usize).try_for_each(|item| batch.push(item))?;
+        items
+            .by_ref()
+            .take(size as usize)
+            .try_for_each(|item| batch.push(item))?;
         let batch = batch.finish();
         if batch.len() > MAP_BATCH_BYTES_MAX {
             return Err(ItemsError::BatchTooLong);
@@ -240,7 +254,11 @@ impl ListWriter {
     }
 
     fn finish(self) -> String {
-        if self.0.is_empty() { "[]".to_owned() } else { self.0 + "]" }
+        if self.0.is_empty() {
+            "[]".to_owned()
+        } else {
+            self.0 + "]"
+        }
     }
 }
 
@@ -292,14 +310,28 @@ mod tests {
     }
 
     fn content(bytes: &[u8], location: FileLocation) -> FileContent {
-        FileContent { hash: Digest::of(bytes), size: 1, is_executable: false, location }
+        FileContent {
+            hash: Digest::of(bytes),
+            size: 1,
+            is_executable: false,
+            location,
+        }
     }
 
     fn request(items: &MapItems) -> ItemsRequest {
-        let tree = TreeRef { root: Digest::of(b"r"), hash: Digest::of(b"h"), files: 3, size: 3 };
+        let tree = TreeRef {
+            root: Digest::of(b"r"),
+            hash: Digest::of(b"h"),
+            files: 3,
+            size: 3,
+        };
         let find = |name: &str| {
             Some(match name {
-                "data" => DataRef::Dir { name: "raw".into(), tree }.to_value(),
+                "data" => DataRef::Dir {
+                    name: "raw".into(),
+                    tree,
+                }
+                .to_value(),
                 "large" => large_value::reference(Digest::of(LARGE.as_bytes()), LARGE.len()),
                 json => Value::infer(json),
             })
@@ -312,12 +344,17 @@ mod tests {
             key: (*key).to_owned(),
             values: DimensionValues::Parameter((*name).to_owned()),
         });
-        MapItems { source: ItemSource::Matrix(dimensions.collect()), ..MapItems::of("", "x") }
+        MapItems {
+            source: ItemSource::Matrix(dimensions.collect()),
+            ..MapItems::of("", "x")
+        }
     }
 
     fn labels(items: &MapItems) -> Result<Vec<String>, ItemsError> {
         let files = Files(["a.jpg", "b/c.jpg", "b/d.txt"].map(str::to_owned).into());
-        Ok(json_list::items(&request(items).compute(&files)?).map(label).collect())
+        Ok(json_list::items(&request(items).compute(&files)?)
+            .map(label)
+            .collect())
     }
 
     #[test]
@@ -325,32 +362,64 @@ mod tests {
         let all = MapItems::of("data", "x");
         assert_eq!(labels(&all).unwrap(), ["a.jpg", "b/c.jpg", "b/d.txt"]);
         let glob = Some("**/*.jpg".to_owned());
-        assert_eq!(labels(&MapItems { glob: glob.clone(), ..all }).unwrap(), ["a.jpg", "b/c.jpg"]);
-        let list = MapItems { glob, ..MapItems::of("[1]", "x") };
+        assert_eq!(
+            labels(&MapItems {
+                glob: glob.clone(),
+                ..all
+            })
+            .unwrap(),
+            ["a.jpg", "b/c.jpg"]
+        );
+        let list = MapItems {
+            glob,
+            ..MapItems::of("[1]", "x")
+        };
         assert_eq!(labels(&list), Err(ItemsError::GlobWithoutDirectory));
     }
 
     #[test]
     fn the_first_key_of_a_matrix_varies_slowest() {
         let items = matrix(&[("z", "[0.10,1]"), ("a", "large")]);
-        let expected = [("0.10", 7), ("0.10", 8), ("0.10", 9), ("1", 7), ("1", 8), ("1", 9)];
+        let expected = [
+            ("0.10", 7),
+            ("0.10", 8),
+            ("0.10", 9),
+            ("1", 7),
+            ("1", 8),
+            ("1", 9),
+        ];
         let expected = expected.map(|(z, a)| format!(r#"{{"z": {z}, "a": {a}}}"#));
         assert_eq!(labels(&items).unwrap(), expected);
         let bindings: Vec<_> = items.bindings(&expected[1]).collect();
         assert_eq!(bindings, [("z", "0.10"), ("a", "8"), ("x", &*expected[1])]);
-        assert_eq!(labels(&matrix(&[("a", "data"), ("b", "[]")])).unwrap(), [""; 0]);
-        assert_eq!(labels(&matrix(&[("a", "7")])), Err(ItemsError::NotACollection("7".into())));
+        assert_eq!(
+            labels(&matrix(&[("a", "data"), ("b", "[]")])).unwrap(),
+            [""; 0]
+        );
+        assert_eq!(
+            labels(&matrix(&[("a", "7")])),
+            Err(ItemsError::NotACollection("7".into()))
+        );
     }
 
     #[test]
     fn the_last_batch_has_the_rest() {
-        let batched = |items| labels(&MapItems { batch: Some(2), ..items }).unwrap();
+        let batched = |items| {
+            labels(&MapItems {
+                batch: Some(2),
+                ..items
+            })
+            .unwrap()
+        };
         assert_eq!(batched(MapItems::of("large", "x")), ["[7, 8]", "[9]"]);
         assert_eq!(
             batched(MapItems::of("data", "x")),
             [r#"["a.jpg", "b/c.jpg"]"#, r#"["b/d.txt"]"#]
         );
-        assert_eq!(batched(matrix(&[("a", "[1,2]")])), [r#"[{"a": 1}, {"a": 2}]"#]);
+        assert_eq!(
+            batched(matrix(&[("a", "[1,2]")])),
+            [r#"[{"a": 1}, {"a": 2}]"#]
+        );
         assert_eq!(batched(MapItems::of("[]", "x")), [""; 0]);
     }
 
@@ -360,8 +429,14 @@ mod tests {
         let square = matrix(&[("a", &many), ("b", &many)]);
         assert_eq!(labels(&square), Err(ItemsError::TooManyCombinations));
         let long = format!("[\"{}\"]", "x".repeat(MAP_BATCH_BYTES_MAX));
-        assert_eq!(labels(&matrix(&[("a", &many), ("b", &long)])), Err(ItemsError::TooLong));
-        let batched = MapItems { batch: Some(1), ..MapItems::of(&long, "x") };
+        assert_eq!(
+            labels(&matrix(&[("a", &many), ("b", &long)])),
+            Err(ItemsError::TooLong)
+        );
+        let batched = MapItems {
+            batch: Some(1),
+            ..MapItems::of(&long, "x")
+        };
         assert_eq!(labels(&batched), Err(ItemsError::BatchTooLong));
     }
 
@@ -369,8 +444,14 @@ mod tests {
     fn requests_for_different_lists_have_different_digests() {
         let data = MapItems::of("data", "x");
         let all = [
-            MapItems { batch: Some(1), ..data.clone() },
-            MapItems { glob: Some("*".into()), ..data.clone() },
+            MapItems {
+                batch: Some(1),
+                ..data.clone()
+            },
+            MapItems {
+                glob: Some("*".into()),
+                ..data.clone()
+            },
             MapItems::of("large", "x"),
             matrix(&[("a", "data")]),
             matrix(&[("b", "data")]),
@@ -385,9 +466,18 @@ mod tests {
     fn files_are_compared_by_name_and_content() {
         let file = |name: &str, bytes: &[u8], location| {
             let content = content(bytes, location);
-            data::identity(&DataRef::File { name: name.into(), content }.to_value())
+            data::identity(
+                &DataRef::File {
+                    name: name.into(),
+                    content,
+                }
+                .to_value(),
+            )
         };
-        let pack = Arc::new(Pack { blob: Digest::of(b"pack"), size: 9 });
+        let pack = Arc::new(Pack {
+            blob: Digest::of(b"pack"),
+            size: 9,
+        });
         let packed = file("a", b"x", FileLocation::Packed { pack, offset: 4 });
         assert_eq!(packed, file("a", b"x", FileLocation::Blob));
         assert_ne!(packed, file("b", b"x", FileLocation::Blob));

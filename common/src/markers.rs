@@ -20,7 +20,10 @@ const COMMON_PREFIX: &str = "{\"dagmar_p";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Marker {
     /// A path or a URL. `kind` is `File` or `Dir`.
-    Path { location: String, kind: ParameterKind },
+    Path {
+        location: String,
+        kind: ParameterKind,
+    },
     /// The file of a pickled object.
     Pickle { file: String, type_name: String },
 }
@@ -28,22 +31,36 @@ pub enum Marker {
 impl Marker {
     /// The marker, if the whole value is one.
     pub fn from_value(value: &Value) -> Option<Marker> {
-        let is_candidate = PREFIXES.iter().any(|prefix| value.raw_json().starts_with(prefix));
+        let is_candidate = PREFIXES
+            .iter()
+            .any(|prefix| value.raw_json().starts_with(prefix));
         is_candidate.then(|| Marker::from_json(&json_scan::parse_reference(value.raw_json())?))?
     }
 
     fn from_json(json: &Json) -> Option<Marker> {
         let text = |key: &str| json.get(key)?.as_str().map(str::to_owned);
         if let Some(file) = text("dagmar_pickle") {
-            return Some(Marker::Pickle { file, type_name: text("type")? });
+            return Some(Marker::Pickle {
+                file,
+                type_name: text("type")?,
+            });
         }
-        let kind = if json["kind"] == "dir" { ParameterKind::Dir } else { ParameterKind::File };
-        Some(Marker::Path { location: text("dagmar_path")?, kind })
+        let kind = if json["kind"] == "dir" {
+            ParameterKind::Dir
+        } else {
+            ParameterKind::File
+        };
+        Some(Marker::Path {
+            location: text("dagmar_path")?,
+            kind,
+        })
     }
 }
 
 pub fn has_markers(value: &Value) -> bool {
-    PREFIXES.iter().any(|prefix| value.raw_json().contains(prefix))
+    PREFIXES
+        .iter()
+        .any(|prefix| value.raw_json().contains(prefix))
 }
 
 /// The markers in a value, in the order in which [`replace_markers`] visits them.

@@ -28,8 +28,14 @@ pub enum Role {
 }
 
 impl Role {
-    pub const ALL: [Role; 6] =
-        [Role::Viewer, Role::Submitter, Role::Operator, Role::Admin, Role::Worker, Role::Peer];
+    pub const ALL: [Role; 6] = [
+        Role::Viewer,
+        Role::Submitter,
+        Role::Operator,
+        Role::Admin,
+        Role::Worker,
+        Role::Peer,
+    ];
 
     pub fn as_str(self) -> &'static str {
         match self {
@@ -91,7 +97,8 @@ impl Grants {
         match (scope, role) {
             (NamespaceSet::All, _) => self.cluster = role,
             (NamespaceSet::Only(names), Some(role)) => {
-                self.namespaces.extend(names.iter().map(|name| (name.clone(), role)));
+                self.namespaces
+                    .extend(names.iter().map(|name| (name.clone(), role)));
             }
             (NamespaceSet::Only(names), None) => {
                 self.namespaces.retain(|it, _| !names.contains(it))
@@ -125,7 +132,9 @@ impl WorkerBounds {
         labels: &'a [(String, String)],
     ) -> Option<&'a (String, String)> {
         let allowed = self.labels.as_ref()?;
-        let mut chosen = labels.iter().filter(|(key, _)| SecretLocation::from_label(key).is_none());
+        let mut chosen = labels
+            .iter()
+            .filter(|(key, _)| SecretLocation::from_label(key).is_none());
         chosen.find(|label| !allowed.contains(label))
     }
 
@@ -229,13 +238,21 @@ mod tests {
     fn a_member_name_round_trips() {
         for role in Role::ALL {
             let id = (role != Role::Peer).then_some(MemberId(7));
-            let member =
-                MemberName { cluster: "c0ffee".into(), role, name: "anna@host-1".into(), id };
+            let member = MemberName {
+                cluster: "c0ffee".into(),
+                role,
+                name: "anna@host-1".into(),
+                id,
+            };
             assert_eq!(MemberName::parse(&member.to_string()), Some(member));
         }
-        for invalid in
-            ["", "dagmar://c", "dagmar://c/admin/", "dagmar://c/owner/a", "spiffe://c/a/b"]
-        {
+        for invalid in [
+            "",
+            "dagmar://c",
+            "dagmar://c/admin/",
+            "dagmar://c/owner/a",
+            "spiffe://c/a/b",
+        ] {
             assert_eq!(MemberName::parse(invalid), None, "{invalid}");
         }
         assert_eq!(MemberName::parse("dagmar://c/admin/a/b"), None);

@@ -39,14 +39,22 @@ impl Namespace {
         if is_valid {
             return Ok(Namespace((text != DEFAULT_NAME).then(|| text.into())));
         }
-        Err(Error::new(Code::Usage, format!("invalid namespace \"{}\"", sanitize(text))).with_help(
-            format!("use up to {NAME_BYTES_MAX} lowercase letters, digits and `-`, as in ml-prod"),
-        ))
+        Err(Error::new(
+            Code::Usage,
+            format!("invalid namespace \"{}\"", sanitize(text)),
+        )
+        .with_help(format!(
+            "use up to {NAME_BYTES_MAX} lowercase letters, digits and `-`, as in ml-prod"
+        )))
     }
 
     /// Parses a protobuf field, which is empty for `default`.
     pub fn from_field(text: &str) -> Result<Namespace, Error> {
-        if text.is_empty() { Ok(Namespace::DEFAULT) } else { Namespace::parse(text) }
+        if text.is_empty() {
+            Ok(Namespace::DEFAULT)
+        } else {
+            Namespace::parse(text)
+        }
     }
 
     /// The inverse of [`from_field`](Self::from_field).
@@ -119,7 +127,11 @@ impl NamespaceSet {
     /// The named namespaces, or all if none is named.
     pub fn named_or_all(names: impl IntoIterator<Item = Namespace>) -> NamespaceSet {
         let names = BTreeSet::from_iter(names);
-        if names.is_empty() { NamespaceSet::All } else { NamespaceSet::Only(names) }
+        if names.is_empty() {
+            NamespaceSet::All
+        } else {
+            NamespaceSet::Only(names)
+        }
     }
 
     /// Parses a repeated protobuf field, which is empty for all namespaces.
@@ -164,11 +176,17 @@ impl<T> Granted<T> {
             None => (NamespaceSet::single(Namespace::DEFAULT), text),
             Some(("*", value)) => (NamespaceSet::All, value),
             Some((names, value)) => {
-                let names = names.split('+').map(Namespace::parse).collect::<Result<_, _>>()?;
+                let names = names
+                    .split('+')
+                    .map(Namespace::parse)
+                    .collect::<Result<_, _>>()?;
                 (NamespaceSet::Only(names), value)
             }
         };
-        Ok(Granted { namespaces, value: parse_value(value)? })
+        Ok(Granted {
+            namespaces,
+            value: parse_value(value)?,
+        })
     }
 
     /// The value, if the namespace may use it.
@@ -187,7 +205,11 @@ pub struct NamespaceSettings {
 
 impl Default for NamespaceSettings {
     fn default() -> Self {
-        NamespaceSettings { description: String::new(), weight: 1, quota: Quota::default() }
+        NamespaceSettings {
+            description: String::new(),
+            weight: 1,
+            quota: Quota::default(),
+        }
     }
 }
 
@@ -208,9 +230,21 @@ mod tests {
     #[test]
     fn names_are_safe_in_paths() {
         assert_eq!(Namespace::parse("default").unwrap(), Namespace::DEFAULT);
-        let directory = Namespace::parse("ml-2").unwrap().directory(Path::new("/data"));
+        let directory = Namespace::parse("ml-2")
+            .unwrap()
+            .directory(Path::new("/data"));
         assert_eq!(directory, Path::new("/data/namespaces/ml-2"));
-        for invalid in ["", "..", "a/b", "ML", "2a", "-a", "a b", "*", &"a".repeat(33)] {
+        for invalid in [
+            "",
+            "..",
+            "a/b",
+            "ML",
+            "2a",
+            "-a",
+            "a b",
+            "*",
+            &"a".repeat(33),
+        ] {
             assert!(Namespace::parse(invalid).is_err(), "{invalid}");
         }
     }

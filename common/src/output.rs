@@ -105,7 +105,10 @@ impl OutputKind {
 
     /// Whether only the run log keeps such outputs, and later steps do not see them.
     pub fn is_log_only(self) -> bool {
-        !matches!(self, OutputKind::Parameter | OutputKind::File | OutputKind::FileRequest)
+        !matches!(
+            self,
+            OutputKind::Parameter | OutputKind::File | OutputKind::FileRequest
+        )
     }
 
     /// Whether the record of a failed step keeps such outputs.
@@ -126,13 +129,21 @@ impl OutputKind {
 impl<'a> OutputId<'a> {
     #[inline]
     pub fn from_key(key: &'a str) -> Self {
-        split_prefix(key).unwrap_or(OutputId { kind: OutputKind::Parameter, name: key })
+        split_prefix(key).unwrap_or(OutputId {
+            kind: OutputKind::Parameter,
+            name: key,
+        })
     }
 }
 
 #[inline]
 fn split_prefix(key: &str) -> Option<OutputId<'_>> {
-    let decode = |kind: OutputKind| Some(OutputId { kind, name: key.strip_prefix(kind.prefix())? });
+    let decode = |kind: OutputKind| {
+        Some(OutputId {
+            kind,
+            name: key.strip_prefix(kind.prefix())?,
+        })
+    };
     OutputKind::ALL.into_iter().find_map(decode)
 }
 
@@ -144,7 +155,10 @@ mod tests {
     fn no_name_changes_the_kind_of_an_output() {
         let forged = OutputKind::ALL.map(|kind| format!("{}x", kind.prefix()));
         let names =
-            forged.iter().map(String::as_str).chain(["", "x", "a b", "file", "left behind"]);
+            forged
+                .iter()
+                .map(String::as_str)
+                .chain(["", "x", "a b", "file", "left behind"]);
         for name in names {
             for kind in OutputKind::ALL {
                 let key = kind.key(name);
@@ -159,6 +173,10 @@ mod tests {
     #[test]
     fn the_key_of_a_valid_parameter_is_its_name() {
         assert_eq!(&*OutputKind::Parameter.key("file_count"), "file_count");
-        assert!(OutputKind::ALL.iter().all(|kind| !crate::parameter::is_name(kind.prefix())));
+        assert!(
+            OutputKind::ALL
+                .iter()
+                .all(|kind| !crate::parameter::is_name(kind.prefix()))
+        );
     }
 }

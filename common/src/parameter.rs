@@ -38,7 +38,10 @@ pub fn is_name(name: &str) -> bool {
 
 /// True for a name that tasks see only with a prefix and in the parameters file.
 pub fn is_reserved(name: &str) -> bool {
-    RESERVED.contains(&name) || RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    RESERVED.contains(&name)
+        || RESERVED_PREFIXES
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
 }
 
 /// True for the name of a constant of the pipeline, which users neither see nor set.
@@ -65,7 +68,11 @@ pub fn name_after_prefix(
 ) -> Option<String> {
     let name = variable.strip_prefix(prefix)?;
     let keeps_case = prefix == DAGMAR_PREFIX || is_known(name);
-    Some(if keeps_case { name.to_owned() } else { name.to_lowercase() })
+    Some(if keeps_case {
+        name.to_owned()
+    } else {
+        name.to_lowercase()
+    })
 }
 
 #[cfg(test)]
@@ -74,7 +81,14 @@ mod tests {
 
     #[test]
     fn names_can_be_part_of_a_variable() {
-        for name in ["x", "a-b", "naïve", "1", "PATH", &"x".repeat(PARAMETER_NAME_BYTES_MAX)] {
+        for name in [
+            "x",
+            "a-b",
+            "naïve",
+            "1",
+            "PATH",
+            &"x".repeat(PARAMETER_NAME_BYTES_MAX),
+        ] {
             assert!(is_name(name), "{name}");
         }
         let long = "x".repeat(PARAMETER_NAME_BYTES_MAX + 1);
@@ -85,7 +99,10 @@ mod tests {
 
     #[test]
     fn system_variables_are_reserved() {
-        for name in RESERVED.into_iter().chain(["LD_PRELOAD", "PYTHONPATH", "DAGMAR_RUN"]) {
+        for name in RESERVED
+            .into_iter()
+            .chain(["LD_PRELOAD", "PYTHONPATH", "DAGMAR_RUN"])
+        {
             assert!(is_reserved(name), "{name}");
         }
         for name in ["path", "HOMES", "LD", "python", "MY_PATH", "x"] {
@@ -100,7 +117,11 @@ mod tests {
             let names = PREFIXES
                 .iter()
                 .filter_map(|prefix| name_after_prefix(prefix, variable, |name| name == "Known"));
-            assert_eq!(names.collect::<Vec<_>>(), Vec::from_iter(expected), "{variable}");
+            assert_eq!(
+                names.collect::<Vec<_>>(),
+                Vec::from_iter(expected),
+                "{variable}"
+            );
             assert_eq!(is_variable(variable), expected.is_some(), "{variable}");
         }
         check("DAGMAR_PRM_Rows", Some("Rows"));

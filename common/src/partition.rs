@@ -73,7 +73,11 @@ impl<'a> Calendar<'a> {
         // Fixed at one date, so that all hours are equally long even if the offset changes.
         let reference = Timestamp::constant(1_767_225_600, 0);
         let hour_shift = (-i64::from(zone.to_offset(reference).seconds())).rem_euclid(HOUR_SECONDS);
-        Ok(Calendar { partitioning, zone, hour_shift })
+        Ok(Calendar {
+            partitioning,
+            zone,
+            hour_shift,
+        })
     }
 
     pub fn partitioning(&self) -> &'a Partitioning {
@@ -112,9 +116,19 @@ impl<'a> Calendar<'a> {
 
     /// The key in a form that suits a run id. A repeated hour ends in `b`.
     pub fn short_key(&self, number: PartitionNo) -> String {
-        let short = |it| self.key(it).split(':').next().unwrap_or_default().replace('#', "");
+        let short = |it| {
+            self.key(it)
+                .split(':')
+                .next()
+                .unwrap_or_default()
+                .replace('#', "")
+        };
         let key = short(number);
-        if key == short(number.previous()) { key + "b" } else { key }
+        if key == short(number.previous()) {
+            key + "b"
+        } else {
+            key
+        }
     }
 
     /// The start of a partition in RFC 3339, with the local offset.
@@ -144,9 +158,14 @@ impl<'a> Calendar<'a> {
         let local = text.parse::<DateTime>().ok().filter(|_| is_local_hour);
         if local.is_some_and(|time| self.zone.to_ambiguous_timestamp(time).is_ambiguous()) {
             let (name, zone) = (&self.partitioning.name, &self.partitioning.time_zone);
-            let message = format!("daylight saving skips or repeats {} in {zone}", sanitize(text));
-            return Err(Error::new(Code::Usage, message)
-                .with_help(format!("-p {name}={}    names the offset", self.key(number))));
+            let message = format!(
+                "daylight saving skips or repeats {} in {zone}",
+                sanitize(text)
+            );
+            return Err(Error::new(Code::Usage, message).with_help(format!(
+                "-p {name}={}    names the offset",
+                self.key(number)
+            )));
         }
         Ok(number)
     }
@@ -175,7 +194,10 @@ impl<'a> Calendar<'a> {
         }
         match self.partition(number) {
             Some(_) => Ok(number),
-            None => Err(Error::new(Code::Usage, format!("partition {key} is out of range"))),
+            None => Err(Error::new(
+                Code::Usage,
+                format!("partition {key} is out of range"),
+            )),
         }
     }
 
@@ -188,16 +210,24 @@ impl<'a> Calendar<'a> {
         };
         let local = || self.zone.to_zoned(text.parse::<DateTime>().ok()?).ok();
         let interval = match text.len() {
-            7 => {
-                format!("{text}-01").parse().ok().and_then(|it: Date| days(it, it.last_of_month()))
-            }
+            7 => format!("{text}-01")
+                .parse()
+                .ok()
+                .and_then(|it: Date| days(it, it.last_of_month())),
             10 => text.parse().ok().and_then(|day| days(day, day)),
-            _ => text.parse().ok().or_else(|| Some(local()?.timestamp())).map(|at| (at, at)),
+            _ => text
+                .parse()
+                .ok()
+                .or_else(|| Some(local()?.timestamp()))
+                .map(|at| (at, at)),
         };
         interval.ok_or_else(|| {
             let Partitioning { name, first, .. } = self.partitioning;
-            Error::new(Code::Usage, format!("invalid {name} \"{}\"", sanitize(text)))
-                .with_help(format!("write it like {}", self.key(*first)))
+            Error::new(
+                Code::Usage,
+                format!("invalid {name} \"{}\"", sanitize(text)),
+            )
+            .with_help(format!("write it like {}", self.key(*first)))
         })
     }
 
@@ -230,7 +260,11 @@ impl<'a> Calendar<'a> {
             return self.first_day(number)?.to_zoned(self.zone.clone()).ok();
         }
         let second = i64::from(number.0) * HOUR_SECONDS + self.hour_shift;
-        Some(Timestamp::from_second(second).ok()?.to_zoned(self.zone.clone()))
+        Some(
+            Timestamp::from_second(second)
+                .ok()?
+                .to_zoned(self.zone.clone()),
+        )
     }
 }
 
@@ -243,7 +277,12 @@ mod tests {
     use super::*;
 
     fn partitioning(period: Period, zone: &str) -> Partitioning {
-        Partitioning { name: "p".into(), period, first: PartitionNo(0), time_zone: zone.into() }
+        Partitioning {
+            name: "p".into(),
+            period,
+            first: PartitionNo(0),
+            time_zone: zone.into(),
+        }
     }
 
     fn keys(period: Period, zone: &str, range: &str) -> Vec<String> {
@@ -257,15 +296,24 @@ mod tests {
             assert_eq!(calendar.last_complete(partition.end_time.unwrap()), number);
             key
         };
-        (range.start().0..=range.end().0).map(PartitionNo).map(key).collect()
+        (range.start().0..=range.end().0)
+            .map(PartitionNo)
+            .map(key)
+            .collect()
     }
 
     #[test]
     fn daylight_saving_neither_skips_nor_doubles_a_partition() {
         let oslo = |period, range| keys(period, "Europe/Oslo", range);
-        let (spring, autumn) = (oslo(Period::Hour, "2026-03-29"), oslo(Period::Hour, "2026-10-25"));
+        let (spring, autumn) = (
+            oslo(Period::Hour, "2026-03-29"),
+            oslo(Period::Hour, "2026-10-25"),
+        );
         assert_eq!((spring.len(), autumn.len()), (23, 25));
-        assert_eq!(spring[1..3], ["2026-03-29T01:00:00+01:00", "2026-03-29T03:00:00+02:00"]);
+        assert_eq!(
+            spring[1..3],
+            ["2026-03-29T01:00:00+01:00", "2026-03-29T03:00:00+02:00"]
+        );
         let hours = Partitioning {
             name: "hour".into(),
             period: Period::Hour,
@@ -275,7 +323,10 @@ mod tests {
         let is_exact = |text| Calendar::new(&hours).unwrap().parse_exact(text).is_ok();
         assert!(!is_exact("2026-10-25T02:00") && !is_exact("2026-03-29T02"));
         assert!(is_exact("2026-10-25T03") && is_exact("2026-10-25T02:00:00+01:00"));
-        assert_eq!(autumn[2..4], ["2026-10-25T02:00:00+02:00", "2026-10-25T02:00:00+01:00"]);
+        assert_eq!(
+            autumn[2..4],
+            ["2026-10-25T02:00:00+02:00", "2026-10-25T02:00:00+01:00"]
+        );
         assert_eq!(oslo(Period::Day, "2026-01..2026-12").len(), 365);
     }
 
@@ -284,8 +335,14 @@ mod tests {
         let hours = keys(Period::Hour, "Asia/Kolkata", "2026-12-01");
         assert_eq!((hours.len(), &*hours[0]), (24, "2026-12-01T00:00:00+05:30"));
         let range = "2026-12-31..2027-01-04";
-        assert_eq!(keys(Period::Week, "UTC", range), ["2026-12-28", "2027-01-04"]);
-        assert_eq!(keys(Period::Month, "America/Lima", range), ["2026-12-01", "2027-01-01"]);
+        assert_eq!(
+            keys(Period::Week, "UTC", range),
+            ["2026-12-28", "2027-01-04"]
+        );
+        assert_eq!(
+            keys(Period::Month, "America/Lima", range),
+            ["2026-12-01", "2027-01-01"]
+        );
     }
 
     #[test]
@@ -293,7 +350,11 @@ mod tests {
         let weeks = partitioning(Period::Week, "UTC");
         let error = |text| Calendar::new(&weeks).unwrap().parse(text).unwrap_err();
         assert_eq!(error("2026-12-02").help, ["-p p=2026-11-30"]);
-        assert!(error("1969-12-22").message.contains("before the first partition"));
+        assert!(
+            error("1969-12-22")
+                .message
+                .contains("before the first partition")
+        );
         assert!(error("tomorrow").message.starts_with("invalid p"));
     }
 }

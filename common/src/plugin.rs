@@ -40,7 +40,10 @@ impl Plugin {
         if !config.is_object() || text.raw_json().len() > CONFIG_BYTES_MAX {
             return Err(InvalidPlugin::Config);
         }
-        Ok(Plugin { name: name.to_owned(), config: text })
+        Ok(Plugin {
+            name: name.to_owned(),
+            config: text,
+        })
     }
 
     /// The plugin without its settings: `exec:NAME`.
@@ -61,9 +64,14 @@ impl FromStr for Plugin {
     type Err = InvalidPlugin;
 
     fn from_str(text: &str) -> Result<Plugin, InvalidPlugin> {
-        let text = text.strip_prefix(Plugin::PREFIX).ok_or(InvalidPlugin::Name)?;
+        let text = text
+            .strip_prefix(Plugin::PREFIX)
+            .ok_or(InvalidPlugin::Name)?;
         let (name, config) = text.split_once(' ').unwrap_or((text, "{}"));
-        Plugin::new(name, &serde_json::from_str(config).map_err(|_| InvalidPlugin::Config)?)
+        Plugin::new(
+            name,
+            &serde_json::from_str(config).map_err(|_| InvalidPlugin::Config)?,
+        )
     }
 }
 

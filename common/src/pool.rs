@@ -28,15 +28,24 @@ pub const HOLDERS_LISTED_MAX: usize = 100;
 
 impl PoolId {
     pub fn pool(name: &str) -> Self {
-        PoolId { name: name.to_owned(), is_mutex: false }
+        PoolId {
+            name: name.to_owned(),
+            is_mutex: false,
+        }
     }
 
     pub fn mutex(name: &str) -> Self {
-        PoolId { name: name.to_owned(), is_mutex: true }
+        PoolId {
+            name: name.to_owned(),
+            is_mutex: true,
+        }
     }
 
     pub fn of(task: &Task) -> Option<Self> {
-        task.mutex.as_deref().map(PoolId::mutex).or_else(|| task.pool.as_deref().map(PoolId::pool))
+        task.mutex
+            .as_deref()
+            .map(PoolId::mutex)
+            .or_else(|| task.pool.as_deref().map(PoolId::pool))
     }
 
     /// The key of the pipeline file.
@@ -60,8 +69,11 @@ pub fn check_name(name: &str) -> Result<(), Error> {
     if is_pool_name(name) {
         return Ok(());
     }
-    Err(Error::new(Code::Usage, format!("invalid pool name `{}`", sanitize(name)))
-        .with_help(POOL_NAME_RULE))
+    Err(Error::new(
+        Code::Usage,
+        format!("invalid pool name `{}`", sanitize(name)),
+    )
+    .with_help(POOL_NAME_RULE))
 }
 
 pub fn not_found(name: &str) -> Error {

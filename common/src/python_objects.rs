@@ -44,7 +44,11 @@ pub fn replace_objects(value: &Value, mut replacement: impl FnMut(&str, &str) ->
         replaced.extend([&json[copied..object.start], replacement.raw_json()]);
         copied = object.end;
     }
-    if copied == 0 { value.clone() } else { Value::from_raw_json(replaced + &json[copied..]) }
+    if copied == 0 {
+        value.clone()
+    } else {
+        Value::from_raw_json(replaced + &json[copied..])
+    }
 }
 
 /// The ranges of the next object's view, and of the object itself.
@@ -77,7 +81,10 @@ mod tests {
                 "[true, null]",
             ),
         ] {
-            assert_eq!(with_views(&Value::parse(value).unwrap()).raw_json(), expected);
+            assert_eq!(
+                with_views(&Value::parse(value).unwrap()).raw_json(),
+                expected
+            );
         }
     }
 

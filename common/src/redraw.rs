@@ -38,7 +38,10 @@ impl RedrawFilter {
     pub fn push(&mut self, mut bytes: &[u8], out: &mut Vec<u8>) {
         while let Some((&byte, rest)) = bytes.split_first() {
             if self.rows.is_empty() && byte != b'\r' {
-                let end = bytes.iter().position(|byte| *byte == b'\r').unwrap_or(bytes.len());
+                let end = bytes
+                    .iter()
+                    .position(|byte| *byte == b'\r')
+                    .unwrap_or(bytes.len());
                 self.pass(&bytes[..end], out);
                 bytes = &bytes[end..];
                 continue;
@@ -55,7 +58,11 @@ impl RedrawFilter {
 
     /// Makes all rows final, because the stream has ended.
     pub fn finish(&mut self, out: &mut Vec<u8>) {
-        if self.rows.last().is_some_and(|row| !row.is_redrawn && row.text.is_empty()) {
+        if self
+            .rows
+            .last()
+            .is_some_and(|row| !row.is_redrawn && row.text.is_empty())
+        {
             self.rows.pop();
         }
         self.release(self.rows.len(), out);
@@ -72,7 +79,10 @@ impl RedrawFilter {
 
     /// The current state of the lines that may still change.
     pub fn live_rows(&self) -> impl Iterator<Item = &[u8]> {
-        self.rows.iter().map(|row| row.text.trim_ascii_end()).filter(|text| !text.is_empty())
+        self.rows
+            .iter()
+            .map(|row| row.text.trim_ascii_end())
+            .filter(|text| !text.is_empty())
     }
 
     fn pass(&mut self, text: &[u8], out: &mut Vec<u8>) {
@@ -87,7 +97,10 @@ impl RedrawFilter {
         if self.rows.is_empty() {
             let held = self.plain_bytes.min(out.len());
             self.plain_bytes -= held;
-            self.rows.push(Row { text: out.split_off(out.len() - held), is_redrawn: false });
+            self.rows.push(Row {
+                text: out.split_off(out.len() - held),
+                is_redrawn: false,
+            });
         }
         self.is_at_start = true;
         self.sequence.clear();
@@ -96,7 +109,13 @@ impl RedrawFilter {
     fn line_feed(&mut self, out: &mut Vec<u8>) {
         (self.is_at_start, self.is_drawn) = (false, false);
         self.sequence.clear();
-        if let [Row { text, is_redrawn: false }] = &mut self.rows[..] {
+        if let [
+            Row {
+                text,
+                is_redrawn: false,
+            },
+        ] = &mut self.rows[..]
+        {
             // Only the line ending of Windows.
             let line = [take(text), b"\r\n".to_vec()].concat();
             self.rows.clear();
@@ -122,7 +141,9 @@ impl RedrawFilter {
         let sequence = take(&mut self.sequence);
         match &sequence[..] {
             [ESCAPE, b'[', count @ .., b'A'] => {
-                let count = std::str::from_utf8(count).ok().and_then(|text| text.parse().ok());
+                let count = std::str::from_utf8(count)
+                    .ok()
+                    .and_then(|text| text.parse().ok());
                 self.cursor = self.cursor.saturating_sub(count.unwrap_or(1));
                 self.is_drawn = false;
             }
@@ -154,7 +175,10 @@ impl RedrawFilter {
         if self.plain_bytes > 0 {
             self.pass(b"\n", out);
         }
-        self.rows[self.cursor] = Row { text: Vec::new(), is_redrawn: true };
+        self.rows[self.cursor] = Row {
+            text: Vec::new(),
+            is_redrawn: true,
+        };
         (self.is_at_start, self.is_drawn) = (false, true);
     }
 
@@ -181,15 +205,26 @@ mod tests {
     fn check(written: &str, expected: &str) {
         for size in 1..=written.len() {
             let (mut filter, mut out) = (RedrawFilter::default(), Vec::new());
-            written.as_bytes().chunks(size).for_each(|chunk| filter.push(chunk, &mut out));
+            written
+                .as_bytes()
+                .chunks(size)
+                .for_each(|chunk| filter.push(chunk, &mut out));
             filter.finish(&mut out);
-            assert_eq!(String::from_utf8(out).unwrap(), expected, "in chunks of {size}");
+            assert_eq!(
+                String::from_utf8(out).unwrap(),
+                expected,
+                "in chunks of {size}"
+            );
         }
     }
 
     #[test]
     fn plain_text_is_unchanged() {
-        for text in ["one\n\ntwo", "one \r\n\r\ntwo\r\n", "\x1b[31mred\x1b[K\x1b[A\n"] {
+        for text in [
+            "one\n\ntwo",
+            "one \r\n\r\ntwo\r\n",
+            "\x1b[31mred\x1b[K\x1b[A\n",
+        ] {
             check(text, text);
         }
     }
@@ -199,7 +234,10 @@ mod tests {
         check("start\n\r 0%\r 50%\r100%\nend\n", "start\n100%\nend\n");
         check("1/3\r2/3\r3/3\r", "3/3\n");
         check("1/3\r2/3\r3/3\r\n\nend", "3/3\n\nend");
-        check("\r\x1b[2K\x1b[32m1\x1b[0m\r\x1b[2K\x1b[32m2\x1b[0m\n", "2\n");
+        check(
+            "\r\x1b[2K\x1b[32m1\x1b[0m\r\x1b[2K\x1b[32m2\x1b[0m\n",
+            "2\n",
+        );
         check("\ra 0%\ra 100%\n\rb 0%\rb 100%\n", "a 100%\nb 100%\n");
     }
 
@@ -212,17 +250,34 @@ mod tests {
     #[test]
     fn nested_bars_have_one_line_each() {
         let inner = |text: &str| format!("\n\r{text}\x1b[A");
-        let frames = format!("\router 0{}{}\router 1{}", inner("0"), inner("1"), inner("inner 1"));
-        check(&format!("{frames}Traceback\n"), "outer 1\ninner 1\nTraceback\n");
-        check(&format!("{frames}{}\router 2\n", inner("       ")), "outer 2\n");
+        let frames = format!(
+            "\router 0{}{}\router 1{}",
+            inner("0"),
+            inner("1"),
+            inner("inner 1")
+        );
+        check(
+            &format!("{frames}Traceback\n"),
+            "outer 1\ninner 1\nTraceback\n",
+        );
+        check(
+            &format!("{frames}{}\router 2\n", inner("       ")),
+            "outer 2\n",
+        );
     }
 
     #[test]
     fn a_finished_bar_is_final_once_the_next_one_moves() {
         let (mut filter, mut out) = (RedrawFilter::default(), Vec::new());
         filter.push(b"\ra 100%\n\rb 0%", &mut out);
-        assert_eq!(Vec::from_iter(filter.live_rows()), [&b"a 100%"[..], b"b 0%"]);
+        assert_eq!(
+            Vec::from_iter(filter.live_rows()),
+            [&b"a 100%"[..], b"b 0%"]
+        );
         filter.push(b"\rb 1%", &mut out);
-        assert_eq!((&out[..], filter.live_rows().count()), (&b"a 100%\n"[..], 1));
+        assert_eq!(
+            (&out[..], filter.live_rows().count()),
+            (&b"a 100%\n"[..], 1)
+        );
     }
 }

@@ -33,7 +33,10 @@ pub fn preview(
     max_bytes: usize,
 ) -> Option<Value> {
     // Each element takes a byte at least, so this also bounds the work for a hostile result.
-    let mut evaluator = Evaluator { parameters, remaining: max_bytes };
+    let mut evaluator = Evaluator {
+        parameters,
+        remaining: max_bytes,
+    };
     let value = Value::from_json(&evaluator.evaluate(&result.to_json())?);
     (value.raw_json().len() <= max_bytes).then_some(value)
 }
@@ -53,7 +56,9 @@ impl Evaluator<'_> {
             scalar => return Some(scalar.clone()),
         };
         if let Some(operation) = fields.get(EXPRESSION_KEY) {
-            let Json::Array(operands) = self.evaluate(fields.get("of")?)? else { return None };
+            let Json::Array(operands) = self.evaluate(fields.get("of")?)? else {
+                return None;
+            };
             return self.apply(operation.as_str()?, &operands);
         }
         if let Some(view) = fields.get(OBJECT_KEY) {
@@ -66,13 +71,20 @@ impl Evaluator<'_> {
             let item = Some(item).filter(|_| !key.starts_with(RESERVED_PREFIX))?;
             Some((key.clone(), self.evaluate(item)?))
         };
-        fields.iter().map(field).collect::<Option<_>>().map(Json::Object)
+        fields
+            .iter()
+            .map(field)
+            .collect::<Option<_>>()
+            .map(Json::Object)
     }
 
     fn apply(&mut self, operation: &str, operands: &[Json]) -> Option<Json> {
         match (operation, operands) {
             ("parameter", [Json::String(name)]) => {
-                let (_, value) = self.parameters.iter().find(|(other, _)| **other == **name)?;
+                let (_, value) = self
+                    .parameters
+                    .iter()
+                    .find(|(other, _)| **other == **name)?;
                 self.evaluate(&value.to_json())
             }
             ("tuple", items) => Some(items.into()),
@@ -93,7 +105,10 @@ mod tests {
     fn previewed(result: &Json) -> Option<String> {
         let parameters = [
             ("n", json!(3)),
-            ("best", json!({ "dagmar_object": { "score": 0.5 }, "pickle": "" })),
+            (
+                "best",
+                json!({ "dagmar_object": { "score": 0.5 }, "pickle": "" }),
+            ),
             ("large", json!({ "dagmar_value": "00", "bytes": 20_000 })),
             ("cycle", parameter("cycle").to_json()),
         ];
@@ -107,7 +122,10 @@ mod tests {
         let [n, best] = ["n", "best"].map(|name| parameter(name).to_json());
         let score = json!({ "dagmar_expression": "getattr", "of": [best, "score"] });
         let result = json!({ "n": n, "scores": [score, null] });
-        assert_eq!(previewed(&result).unwrap(), r#"{"n": 3, "scores": [0.5, null]}"#);
+        assert_eq!(
+            previewed(&result).unwrap(),
+            r#"{"n": 3, "scores": [0.5, null]}"#
+        );
     }
 
     #[test]
@@ -115,7 +133,10 @@ mod tests {
         for name in ["missing", "large", "cycle"] {
             assert_eq!(previewed(&parameter(name).to_json()), None, "{name}");
         }
-        assert_eq!(previewed(&json!({ "dagmar_expression": "add", "of": [1, 2] })), None);
+        assert_eq!(
+            previewed(&json!({ "dagmar_expression": "add", "of": [1, 2] })),
+            None
+        );
         assert_eq!(previewed(&json!("x".repeat(40))), None);
     }
 }

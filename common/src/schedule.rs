@@ -24,9 +24,14 @@ const SEARCHED_DAYS_MAX: usize = 41 * 366;
 
 impl Schedule {
     pub fn new(cron: &str, zone: Option<String>) -> Result<Self, Error> {
-        let cron = cron.parse().map_err(|it: CronError| Error::new(Code::Usage, it.to_string()))?;
+        let cron = cron
+            .parse()
+            .map_err(|it: CronError| Error::new(Code::Usage, it.to_string()))?;
         zone.as_deref().map(time_zone).transpose()?;
-        Ok(Schedule { cron, time_zone: zone })
+        Ok(Schedule {
+            cron,
+            time_zone: zone,
+        })
     }
 
     /// The first time later than `after`.
@@ -37,10 +42,14 @@ impl Schedule {
     /// The latest time up to `now`.
     pub fn latest_time(&self, now: WallTime) -> Option<WallTime> {
         // A schedule that fires every minute has too many times to enumerate for years.
-        [1, 32, 366, SEARCHED_DAYS_MAX as u64 - 2].into_iter().find_map(|days| {
-            let start = now.minus(Span::from_secs(days * 24 * 3_600));
-            self.times_after(start).take_while(|time| *time <= now).last()
-        })
+        [1, 32, 366, SEARCHED_DAYS_MAX as u64 - 2]
+            .into_iter()
+            .find_map(|days| {
+                let start = now.minus(Span::from_secs(days * 24 * 3_600));
+                self.times_after(start)
+                    .take_while(|time| *time <= now)
+                    .last()
+            })
     }
 
     /// All times later than `after`, in order.
@@ -50,7 +59,9 @@ impl Schedule {
     pub fn times_after(&self, after: WallTime) -> impl Iterator<Item = WallTime> {
         let zone = self.zone();
         let today = zone.to_datetime(after.to_timestamp()).date();
-        let days = today.series(jiff::Span::new().days(1)).take(SEARCHED_DAYS_MAX);
+        let days = today
+            .series(jiff::Span::new().days(1))
+            .take(SEARCHED_DAYS_MAX);
         let times = days.flat_map(move |day| self.times_on(day, &zone));
         times.filter(move |time| *time > after)
     }
@@ -60,11 +71,18 @@ impl Schedule {
         let (zone, time) = (self.zone(), time.to_timestamp());
         let local = zone.to_datetime(time);
         let is_repeated = zone.to_timestamp(local).is_ok_and(|first| first != time);
-        format!("{}{}", local.strftime("%Y%m%d-%H%M"), if is_repeated { "b" } else { "" })
+        format!(
+            "{}{}",
+            local.strftime("%Y%m%d-%H%M"),
+            if is_repeated { "b" } else { "" }
+        )
     }
 
     fn zone(&self) -> TimeZone {
-        let named = self.time_zone.as_deref().and_then(|name| time_zone(name).ok());
+        let named = self
+            .time_zone
+            .as_deref()
+            .and_then(|name| time_zone(name).ok());
         named.unwrap_or_else(TimeZone::system)
     }
 
@@ -82,7 +100,10 @@ impl Schedule {
         let is_hourly = self.cron.0.hours.values().len() == 24;
         let instants = self.cron.times_of_day().flat_map(|(hour, minute)| {
             let time = zone.to_ambiguous_timestamp(day.at(hour as i8, minute as i8, 0, 0));
-            [time.compatible().ok(), time.later().ok().filter(|_| is_hourly)]
+            [
+                time.compatible().ok(),
+                time.later().ok().filter(|_| is_hourly),
+            ]
         });
         instants.flatten().map(WallTime::from).collect()
     }
@@ -91,8 +112,11 @@ impl Schedule {
 /// Looks up a time zone by its IANA name.
 pub fn time_zone(name: &str) -> Result<TimeZone, Error> {
     TimeZone::get(name).map_err(|_| {
-        Error::new(Code::Usage, format!("unknown time zone `{}`", sanitize(name)))
-            .with_help("use an IANA name such as `Europe/Oslo` or `UTC`")
+        Error::new(
+            Code::Usage,
+            format!("unknown time zone `{}`", sanitize(name)),
+        )
+        .with_help("use an IANA name such as `Europe/Oslo` or `UTC`")
     })
 }
 
@@ -108,7 +132,11 @@ pub enum CronError {
     #[error("expected 5 cron fields (minute, hour, day, month, weekday), found {0}")]
     FieldCount(usize),
     #[error("invalid {name} `{text}`: use {allowed}, ascending ranges, lists or steps")]
-    InvalidField { text: String, name: &'static str, allowed: &'static str },
+    InvalidField {
+        text: String,
+        name: &'static str,
+        allowed: &'static str,
+    },
     #[error("the schedule never runs: the day does not exist in the given months")]
     NeverOccurs,
 }
@@ -123,18 +151,46 @@ struct Field {
 }
 
 const FIELDS: [Field; 5] = [
-    Field { name: "minute", allowed: "0 to 59", last: 59, max_step: 59 },
-    Field { name: "hour", allowed: "0 to 23", last: 23, max_step: 23 },
-    Field { name: "day", allowed: "1 to 31", last: 31, max_step: 31 },
-    Field { name: "month", allowed: "1 to 12 or JAN to DEC", last: 12, max_step: 12 },
-    Field { name: "weekday", allowed: "0 to 7 or SUN to SAT", last: 6, max_step: 7 },
+    Field {
+        name: "minute",
+        allowed: "0 to 59",
+        last: 59,
+        max_step: 59,
+    },
+    Field {
+        name: "hour",
+        allowed: "0 to 23",
+        last: 23,
+        max_step: 23,
+    },
+    Field {
+        name: "day",
+        allowed: "1 to 31",
+        last: 31,
+        max_step: 31,
+    },
+    Field {
+        name: "month",
+        allowed: "1 to 12 or JAN to DEC",
+        last: 12,
+        max_step: 12,
+    },
+    Field {
+        name: "weekday",
+        allowed: "0 to 7 or SUN to SAT",
+        last: 6,
+        max_step: 7,
+    },
 ];
 
 impl FromStr for CronExpression {
     type Err = CronError;
 
     fn from_str(text: &str) -> Result<Self, CronError> {
-        let shorthand = text.trim().starts_with('@').then(|| CronParser::new().parse(text).ok());
+        let shorthand = text
+            .trim()
+            .starts_with('@')
+            .then(|| CronParser::new().parse(text).ok());
         let shorthand = shorthand.flatten();
         let text = shorthand.as_ref().map_or(text, |cron| cron.as_str());
         let words: Vec<&str> = text.split_whitespace().collect();
@@ -176,14 +232,23 @@ fn normalize(index: usize, word: &str) -> Option<String> {
     isolated[index] = &field;
     let cron = CronParser::new().parse(&isolated.join(" ")).ok()?;
     let numeric = cron.as_str().split(' ').nth(index)?;
-    numeric.chars().all(|c| c.is_ascii_digit() || "*,-/".contains(c)).then(|| numeric.to_owned())
+    numeric
+        .chars()
+        .all(|c| c.is_ascii_digit() || "*,-/".contains(c))
+        .then(|| numeric.to_owned())
 }
 
 fn has_valid_date(pattern: &CronPattern) -> bool {
     const LEAP_YEAR: i32 = 2000;
     let months = pattern.months.values().into_iter();
-    let longest = months.map(|month| days_in_month(LEAP_YEAR, month.into())).max();
-    pattern.days.values().first().is_some_and(|day| Some(u32::from(*day)) <= longest)
+    let longest = months
+        .map(|month| days_in_month(LEAP_YEAR, month.into()))
+        .max();
+    pattern
+        .days
+        .values()
+        .first()
+        .is_some_and(|day| Some(u32::from(*day)) <= longest)
 }
 
 impl CronExpression {
@@ -195,11 +260,19 @@ impl CronExpression {
     /// The fields for a cron that does not accept 7 for Sunday, such as Argo's.
     pub fn with_sunday_as_zero(&self) -> String {
         let (others, weekdays) = self.as_str().rsplit_once(' ').unwrap_or_default();
-        let mut ranges = weekdays.split(',').filter_map(|item| item.split('/').next());
+        let mut ranges = weekdays
+            .split(',')
+            .filter_map(|item| item.split('/').next());
         if !ranges.any(|range| range.ends_with('7')) {
             return self.as_str().to_owned();
         }
-        let weekdays: Vec<_> = self.0.days_of_week.values().iter().map(u16::to_string).collect();
+        let weekdays: Vec<_> = self
+            .0
+            .days_of_week
+            .values()
+            .iter()
+            .map(u16::to_string)
+            .collect();
         format!("{others} {}", weekdays.join(","))
     }
 
@@ -212,8 +285,13 @@ impl CronExpression {
 
     /// The hours and minutes on a matching date, in order.
     pub fn times_of_day(&self) -> impl Iterator<Item = (u16, u16)> {
-        let minutes =
-            move |hour| self.0.minutes.values().into_iter().map(move |minute| (hour, minute));
+        let minutes = move |hour| {
+            self.0
+                .minutes
+                .values()
+                .into_iter()
+                .map(move |minute| (hour, minute))
+        };
         self.0.hours.values().into_iter().flat_map(minutes)
     }
 
@@ -225,14 +303,26 @@ impl CronExpression {
             let count = usize::from(field.max - field.min) + 1;
             systemd_list(&field.values(), count, |number| format!("{number:02}"))
         };
-        let CronPattern { minutes, hours, days, months, days_of_week, .. } = &*self.0;
-        let (time, months) =
-            (format!("{}:{}:00", numbers(hours), numbers(minutes)), numbers(months));
-        let weekdays =
-            systemd_list(&days_of_week.values(), 7, |day| WEEKDAYS[usize::from(day)].to_owned());
+        let CronPattern {
+            minutes,
+            hours,
+            days,
+            months,
+            days_of_week,
+            ..
+        } = &*self.0;
+        let (time, months) = (
+            format!("{}:{}:00", numbers(hours), numbers(minutes)),
+            numbers(months),
+        );
+        let weekdays = systemd_list(&days_of_week.values(), 7, |day| {
+            WEEKDAYS[usize::from(day)].to_owned()
+        });
         let weekdays = weekdays.replace('*', "");
         let calendar = |weekdays: &str, days: &str| {
-            format!("{weekdays} *-{months}-{days} {time}").trim_start().to_owned()
+            format!("{weekdays} *-{months}-{days} {time}")
+                .trim_start()
+                .to_owned()
         };
         if self.0.matches_dom_and_dow() {
             vec![calendar(&weekdays, &numbers(days))]
@@ -247,10 +337,12 @@ fn systemd_list(values: &[u16], count: usize, name: impl Fn(u16) -> String) -> S
     if values.len() == count {
         return "*".to_owned();
     }
-    let items = values.chunk_by(|a, b| a + 1 == *b).flat_map(|run| match *run {
-        [first, _, .., last] => vec![format!("{}..{}", name(first), name(last))],
-        _ => run.iter().copied().map(&name).collect(),
-    });
+    let items = values
+        .chunk_by(|a, b| a + 1 == *b)
+        .flat_map(|run| match *run {
+            [first, _, .., last] => vec![format!("{}..{}", name(first), name(last))],
+            _ => run.iter().copied().map(&name).collect(),
+        });
     items.collect::<Vec<_>>().join(",")
 }
 
@@ -269,13 +361,37 @@ mod tests {
             assert_eq!(parse(text).as_str(), crontab);
             assert_eq!(parse(text).systemd_calendars(), calendars);
         }
-        check("0  6 * * MON-FRI", "0 6 * * 1-5", &["Mon..Fri *-*-* 06:00:00"]);
+        check(
+            "0  6 * * MON-FRI",
+            "0 6 * * 1-5",
+            &["Mon..Fri *-*-* 06:00:00"],
+        );
         check("@weekly", "0 0 * * 0", &["Sun *-*-* 00:00:00"]);
-        check("*/20 8-10,12 * * *", "*/20 8-10,12 * * *", &["*-*-* 08..10,12:00,20,40:00"]);
-        check("5/30 * 1 jan,Feb *", "5-59/30 * 1 1,2 *", &["*-01,02-01 *:05,35:00"]);
-        check("0 0 1 * 5-7", "0 0 1 * 5-7", &["*-*-01 00:00:00", "Sun,Fri,Sat *-*-* 00:00:00"]);
-        check("0 0 */10 * 1", "0 0 */10 * 1", &["Mon *-*-01,11,21,31 00:00:00"]);
-        check("0 0 * */5 1/2", "0 0 * */5 1-6/2", &["Mon,Wed,Fri *-01,06,11-* 00:00:00"]);
+        check(
+            "*/20 8-10,12 * * *",
+            "*/20 8-10,12 * * *",
+            &["*-*-* 08..10,12:00,20,40:00"],
+        );
+        check(
+            "5/30 * 1 jan,Feb *",
+            "5-59/30 * 1 1,2 *",
+            &["*-01,02-01 *:05,35:00"],
+        );
+        check(
+            "0 0 1 * 5-7",
+            "0 0 1 * 5-7",
+            &["*-*-01 00:00:00", "Sun,Fri,Sat *-*-* 00:00:00"],
+        );
+        check(
+            "0 0 */10 * 1",
+            "0 0 */10 * 1",
+            &["Mon *-*-01,11,21,31 00:00:00"],
+        );
+        check(
+            "0 0 * */5 1/2",
+            "0 0 * */5 1-6/2",
+            &["Mon,Wed,Fri *-01,06,11-* 00:00:00"],
+        );
     }
 
     fn at(text: &str) -> WallTime {
@@ -289,15 +405,27 @@ mod tests {
     #[test]
     fn the_next_time_is_that_of_the_time_zone() {
         for (cron, now, expected) in [
-            ("0 6 * * 1-5", "2026-12-18T04:59:00Z", "2026-12-18T05:00:00Z"),
-            ("0 6 * * 1-5", "2026-12-18T05:00:00Z", "2026-12-21T05:00:00Z"),
+            (
+                "0 6 * * 1-5",
+                "2026-12-18T04:59:00Z",
+                "2026-12-18T05:00:00Z",
+            ),
+            (
+                "0 6 * * 1-5",
+                "2026-12-18T05:00:00Z",
+                "2026-12-21T05:00:00Z",
+            ),
             ("0 6 * * *", "2026-07-01T00:00:00Z", "2026-07-01T04:00:00Z"),
             ("0 1 29 2 *", "2026-12-18T00:00:00Z", "2028-02-29T00:00:00Z"),
             // 02:30 does not exist when daylight saving starts, and occurs twice when it ends.
             ("30 2 * * *", "2027-03-28T00:00:00Z", "2027-03-28T01:30:00Z"),
             ("30 2 * * *", "2026-10-25T00:30:00Z", "2026-10-26T01:30:00Z"),
         ] {
-            assert_eq!(in_oslo(cron).next_time(at(now)), Some(at(expected)), "{cron} {now}");
+            assert_eq!(
+                in_oslo(cron).next_time(at(now)),
+                Some(at(expected)),
+                "{cron} {now}"
+            );
         }
     }
 
@@ -339,7 +467,10 @@ mod tests {
         check("0 0 6 * * MON", "found 6");
         check("@reboot", "found 1");
         check("60 * * * *", "invalid minute `60`: use 0 to 59");
-        check("0 6 * * MONDAY", "invalid weekday `MONDAY`: use 0 to 7 or SUN to SAT");
+        check(
+            "0 6 * * MONDAY",
+            "invalid weekday `MONDAY`: use 0 to 7 or SUN to SAT",
+        );
         check("0 6 * * FRI-MON", "ascending ranges");
         check("*/0 * * * *", "invalid minute `*/0`");
         check("*/90 * * * *", "invalid minute `*/90`");

@@ -80,7 +80,11 @@ impl ValueView {
             return self.clone();
         }
         let (Some(a), Some(b)) = (&self.0, &other.0) else {
-            return if self.is_empty() { other.clone() } else { self.clone() };
+            return if self.is_empty() {
+                other.clone()
+            } else {
+                self.clone()
+            };
         };
         if (b.priority, &b.name) > (a.priority, &a.name) {
             let (left, equal, right) = self.split(&b.name);
@@ -100,11 +104,15 @@ impl ValueView {
 
     /// Divides the map into the names below `name`, its own entry, and the names above it.
     fn split(&self, name: &str) -> (ValueView, Option<(Rank, Value)>, ValueView) {
-        let Some(node) = &self.0 else { return (ValueView(None), None, ValueView(None)) };
+        let Some(node) = &self.0 else {
+            return (ValueView(None), None, ValueView(None));
+        };
         match name.cmp(&node.name) {
-            Ordering::Equal => {
-                (node.left.clone(), Some((node.rank, node.value.clone())), node.right.clone())
-            }
+            Ordering::Equal => (
+                node.left.clone(),
+                Some((node.rank, node.value.clone())),
+                node.right.clone(),
+            ),
             Ordering::Less => {
                 let (low, equal, high) = node.left.split(name);
                 let right = node.replaced(self, node.rank, &node.value, high, node.right.clone());
@@ -177,7 +185,9 @@ impl ValueView {
 
     /// Counts the names by visiting all of them.
     pub fn count(&self) -> usize {
-        self.0.as_ref().map_or(0, |node| 1 + node.left.count() + node.right.count())
+        self.0
+            .as_ref()
+            .map_or(0, |node| 1 + node.left.count() + node.right.count())
     }
 
     /// Calls `visit` with the names of the entries that no other view shares. While the views from
@@ -212,7 +222,14 @@ impl ValueView {
         right: ValueView,
     ) -> ValueView {
         let priority = priority_of(&name);
-        ValueView(Some(Arc::new(Node { name, priority, rank, value, left, right })))
+        ValueView(Some(Arc::new(Node {
+            name,
+            priority,
+            rank,
+            value,
+            left,
+            right,
+        })))
     }
 }
 
@@ -291,7 +308,11 @@ impl Scope {
 
     /// `overlay` on top of `base`, without an empty level.
     pub fn stack(overlay: ValueView, base: Option<Arc<Scope>>) -> Option<Arc<Scope>> {
-        if overlay.is_empty() { base } else { Some(Arc::new(Scope { overlay, base })) }
+        if overlay.is_empty() {
+            base
+        } else {
+            Some(Arc::new(Scope { overlay, base }))
+        }
     }
 
     /// Returns the artifacts of earlier steps in order of precedence: where several contain a path,
@@ -330,7 +351,10 @@ impl Scope {
 
     /// Calls `visit` with all values, the innermost first, until it returns false.
     pub fn for_each_while(&self, visit: &mut dyn FnMut(&Value) -> bool) {
-        if self.overlay.for_each_with_prefix("", &mut |_, value| visit(value)) {
+        if self
+            .overlay
+            .for_each_with_prefix("", &mut |_, value| visit(value))
+        {
             self.base.iter().for_each(|base| base.for_each_while(visit));
         }
     }
@@ -342,8 +366,12 @@ impl Scope {
 
     /// The same, with the number of frames around this one and the rank. Returns that number.
     fn for_each_ranked(&self, visit: &mut Visit<'_>) -> u32 {
-        let depth = self.base.as_ref().map_or(0, |base| 1 + base.for_each_ranked(visit));
-        self.overlay.for_each(&mut |name, rank, value| visit(name, (depth, rank), value));
+        let depth = self
+            .base
+            .as_ref()
+            .map_or(0, |base| 1 + base.for_each_ranked(visit));
+        self.overlay
+            .for_each(&mut |name, rank, value| visit(name, (depth, rank), value));
         depth
     }
 }
@@ -354,9 +382,11 @@ mod tests {
     use crate::test_random::Random;
 
     fn view(entries: &[(&str, Rank, &str)]) -> ValueView {
-        entries.iter().fold(ValueView::default(), |view, (name, rank, value)| {
-            view.with(&Arc::from(*name), *rank, Value::text(value))
-        })
+        entries
+            .iter()
+            .fold(ValueView::default(), |view, (name, rank, value)| {
+                view.with(&Arc::from(*name), *rank, Value::text(value))
+            })
     }
 
     fn text(view: &ValueView) -> Vec<(String, Rank, String)> {
@@ -380,22 +410,45 @@ mod tests {
             }
         };
         let seen = |files: &[(&str, Rank)]| {
-            let overlay = files.iter().fold(ValueView::default(), |view, (path, rank)| {
-                let output = file(path).to_output();
-                view.with(&output.key, *rank, output.value)
-            });
-            let files = Scope { overlay, base: None }.artifacts();
-            files.iter().map(|file| file.path().to_owned()).collect::<Vec<_>>()
+            let overlay = files
+                .iter()
+                .fold(ValueView::default(), |view, (path, rank)| {
+                    let output = file(path).to_output();
+                    view.with(&output.key, *rank, output.value)
+                });
+            let files = Scope {
+                overlay,
+                base: None,
+            }
+            .artifacts();
+            files
+                .iter()
+                .map(|file| file.path().to_owned())
+                .collect::<Vec<_>>()
         };
-        assert_eq!(seen(&[("a", 1), ("a/b", 2), ("a.c", 1)]), ["a", "a.c", "a/b"]);
-        assert_eq!(seen(&[("a", 3), ("a/b", 2), ("a/c/d", 1)]), ["a/c/d", "a/b", "a"]);
+        assert_eq!(
+            seen(&[("a", 1), ("a/b", 2), ("a.c", 1)]),
+            ["a", "a.c", "a/b"]
+        );
+        assert_eq!(
+            seen(&[("a", 3), ("a/b", 2), ("a/c/d", 1)]),
+            ["a/c/d", "a/b", "a"]
+        );
     }
 
     #[test]
     fn artifacts_are_separated_from_parameters_with_similar_names() {
         let files = [("file a", 3, "1"), ("file é/b", 2, "2")];
-        let parameters = [("a", 1, ""), ("file", 1, ""), ("file!", 1, ""), ("file_a", 1, "")];
-        assert_eq!(text(&view(&parameters).join(&view(&files)).artifacts()), text(&view(&files)));
+        let parameters = [
+            ("a", 1, ""),
+            ("file", 1, ""),
+            ("file!", 1, ""),
+            ("file_a", 1, ""),
+        ];
+        assert_eq!(
+            text(&view(&parameters).join(&view(&files)).artifacts()),
+            text(&view(&files))
+        );
     }
 
     #[test]
@@ -403,7 +456,10 @@ mod tests {
         let a = view(&[("x", 1, "old"), ("y", 5, "kept")]);
         let b = view(&[("x", 2, "new"), ("y", 3, "low")]);
         assert_eq!(text(&a.join(&b)), text(&b.join(&a)));
-        assert_eq!(a.join(&b).get("x").map(|(_, value)| value.unquoted()), Some("new".into()));
+        assert_eq!(
+            a.join(&b).get("x").map(|(_, value)| value.unquoted()),
+            Some("new".into())
+        );
         assert_eq!(a.join(&b).get("y").map(|(rank, _)| rank), Some(5));
     }
 
@@ -428,10 +484,14 @@ mod tests {
             let expected: Vec<_> = plain.into_iter().map(|(n, (r, v))| (n, r, v)).collect();
             assert_eq!(text(&joined), expected);
             assert_eq!(format!("{joined:?}"), format!("{:?}", b.join(&a)));
-            assert!(joined.join(&a).ptr_eq(&joined), "joining a subset changes nothing");
+            assert!(
+                joined.join(&a).ptr_eq(&joined),
+                "joining a subset changes nothing"
+            );
             let is_superset = text(&a).iter().all(|entry| text(&joined).contains(entry));
-            let expected_added =
-                text(&joined).into_iter().filter(|(name, ..)| a.get(name).is_none());
+            let expected_added = text(&joined)
+                .into_iter()
+                .filter(|(name, ..)| a.get(name).is_none());
             let expected_added =
                 is_superset.then(|| expected_added.map(|(name, ..)| name).collect::<Vec<_>>());
             let added = joined.added_since(&a);

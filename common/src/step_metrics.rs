@@ -55,7 +55,13 @@ impl<'a> MetricRecord<'a> {
             "track" => true,
             _ => return None,
         };
-        let time = WallTime(fields.next()?.parse().ok().filter(|time| TIMES.contains(time))?);
+        let time = WallTime(
+            fields
+                .next()?
+                .parse()
+                .ok()
+                .filter(|time| TIMES.contains(time))?,
+        );
         let step = match fields.next()? {
             "" => None,
             step => Some(step.parse().ok()?),
@@ -63,21 +69,35 @@ impl<'a> MetricRecord<'a> {
         let mut values = Vec::new();
         while let Some(name) = fields.next() {
             let is_valid = |json: &&str| Value::is_valid(json);
-            let json = fields.next().filter(|json| is_name(name) && is_valid(json))?;
+            let json = fields
+                .next()
+                .filter(|json| is_name(name) && is_valid(json))?;
             values.push((name.into(), json.into()));
         }
-        Some(MetricRecord { is_tracked, time, step, values })
+        Some(MetricRecord {
+            is_tracked,
+            time,
+            step,
+            values,
+        })
     }
 
     /// A record of a `*_TRACK_*` variable, or of a return value with `kind: metric`.
     pub fn tracked(name: String, step: Option<i64>, value: &Value, time: WallTime) -> Self {
         let values = vec![(name.into(), value.raw_json().to_owned().into())];
-        MetricRecord { is_tracked: true, time, step, values }
+        MetricRecord {
+            is_tracked: true,
+            time,
+            step,
+            values,
+        }
     }
 
     /// Parses `MAGNUS_TRACK_loss` or `MAGNUS_TRACK_loss_STEP_3`. None for any other variable.
     pub fn from_variable(variable: &str, text: &str, time: WallTime) -> Option<Self> {
-        let whole = PREFIXES.iter().find_map(|prefix| variable.strip_prefix(prefix))?;
+        let whole = PREFIXES
+            .iter()
+            .find_map(|prefix| variable.strip_prefix(prefix))?;
         let split = whole.rsplit_once(STEP_SEPARATOR);
         let split = split.and_then(|(name, step)| Some((name, step.parse::<u32>().ok()?)));
         let (name, step) = split.map_or((whole, None), |(name, step)| (name, Some(step.into())));
@@ -87,11 +107,18 @@ impl<'a> MetricRecord<'a> {
 
 impl fmt::Display for MetricRecord<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}\t{}\t", if self.is_tracked { "track" } else { "log" }, self.time.0)?;
+        write!(
+            f,
+            "{}\t{}\t",
+            if self.is_tracked { "track" } else { "log" },
+            self.time.0
+        )?;
         if let Some(step) = self.step {
             write!(f, "{step}")?;
         }
-        self.values.iter().try_for_each(|(name, json)| write!(f, "\t{name}\t{json}"))
+        self.values
+            .iter()
+            .try_for_each(|(name, json)| write!(f, "\t{name}\t{json}"))
     }
 }
 
@@ -157,16 +184,24 @@ impl MetricSummary {
 
     /// The outputs for an outcome, of about [`METRIC_SUMMARY_BYTES_MAX`] at most.
     pub fn to_outputs(&self) -> Vec<OutputValue> {
-        let output = |key, value| OutputValue { key, value, source: OutputSource::Variable };
+        let output = |key, value| OutputValue {
+            key,
+            value,
+            source: OutputSource::Variable,
+        };
         let (mut outputs, mut counts, mut tracked) = (Vec::new(), Map::new(), Vec::new());
         let (mut budget, mut is_partial) = (METRIC_SUMMARY_BYTES_MAX, self.is_partial);
         for (name, last) in &self.metrics {
             let is_small = |value: &Value| value.raw_json().len() <= SUMMARY_VALUE_BYTES_MAX;
-            let fitted = Value::parse(&last.json).ok().filter(is_small).and_then(|value| {
-                let mentions = 1 + usize::from(last.count > 1) + usize::from(last.is_tracked);
-                let bytes = SUMMARY_ENTRY_BYTES + mentions * name.len() + value.raw_json().len();
-                Some((budget.checked_sub(bytes)?, value))
-            });
+            let fitted = Value::parse(&last.json)
+                .ok()
+                .filter(is_small)
+                .and_then(|value| {
+                    let mentions = 1 + usize::from(last.count > 1) + usize::from(last.is_tracked);
+                    let bytes =
+                        SUMMARY_ENTRY_BYTES + mentions * name.len() + value.raw_json().len();
+                    Some((budget.checked_sub(bytes)?, value))
+                });
             let Some((rest, value)) = fitted else {
                 is_partial = true;
                 continue;
@@ -182,19 +217,33 @@ impl MetricSummary {
         }
         if is_partial || !counts.is_empty() || !tracked.is_empty() {
             let series = json!({ "counts": counts, "tracked": tracked, "is_partial": is_partial });
-            outputs.push(output(OutputKind::MetricSeries.key(""), Value::from_json(&series)));
+            outputs.push(output(
+                OutputKind::MetricSeries.key(""),
+                Value::from_json(&series),
+            ));
         }
         outputs
     }
 
     pub fn from_outputs(outputs: &[(Arc<str>, Value)]) -> Self {
-        let series = outputs.iter().find(|(key, _)| OutputKind::MetricSeries.matches(key));
+        let series = outputs
+            .iter()
+            .find(|(key, _)| OutputKind::MetricSeries.matches(key));
         let series = series.map(|(_, value)| value.to_json());
-        let is_partial = series.as_ref().is_some_and(|series| series["is_partial"] != false);
-        let (series, mut summary) =
-            (series.unwrap_or_default(), MetricSummary { is_partial, ..MetricSummary::default() });
+        let is_partial = series
+            .as_ref()
+            .is_some_and(|series| series["is_partial"] != false);
+        let (series, mut summary) = (
+            series.unwrap_or_default(),
+            MetricSummary {
+                is_partial,
+                ..MetricSummary::default()
+            },
+        );
         for (key, value) in outputs {
-            let Some(name) = OutputKind::Metric.name_in(key) else { continue };
+            let Some(name) = OutputKind::Metric.name_in(key) else {
+                continue;
+            };
             // A worker moves values to the catalog if a step has very many outputs.
             if large_value::as_reference(value).is_some() {
                 summary.is_partial = true;
@@ -255,13 +304,19 @@ pub struct MetricSource<'a> {
 impl<'a> MetricSource<'a> {
     /// The attempts of a step, oldest first.
     pub fn all_of(node: &'a NodeRecord) -> Vec<Self> {
-        let source = |attempt| MetricSource { attempt: Some(attempt), summary: None };
+        let source = |attempt| MetricSource {
+            attempt: Some(attempt),
+            summary: None,
+        };
         let mut sources: Vec<Self> = node.attempts.iter().map(source).collect();
         let summary = MetricSummary::from_outputs(&node.outputs);
         let summary = match (node.status, node.attempts.last().map(|last| last.status)) {
             (NodeStatus::Succeeded, Some(AttemptStatus::Succeeded)) => summary,
             (NodeStatus::Succeeded, _) => {
-                sources.push(MetricSource { attempt: None, summary: None });
+                sources.push(MetricSource {
+                    attempt: None,
+                    summary: None,
+                });
                 summary
             }
             // Some failures discard all outputs.
@@ -290,26 +345,45 @@ impl<'a> MetricSource<'a> {
                 return;
             }
             pending.extend_from_slice(text.bytes);
-            let Some(end) = text.bytes.iter().rposition(|byte| *byte == b'\n') else { return };
+            let Some(end) = text.bytes.iter().rposition(|byte| *byte == b'\n') else {
+                return;
+            };
             let complete = pending.len() - text.bytes.len() + end + 1;
             let lines = String::from_utf8_lossy(&pending[..complete]);
-            for MetricRecord { time, step, values, .. } in
-                lines.lines().filter_map(MetricRecord::parse)
+            for MetricRecord {
+                time, step, values, ..
+            } in lines.lines().filter_map(MetricRecord::parse)
             {
                 for (name, json) in &values {
                     let count = entry(&mut counts, name);
-                    visit(MetricValue { name, json, step, time, index: *count });
+                    visit(MetricValue {
+                        name,
+                        json,
+                        step,
+                        time,
+                        index: *count,
+                    });
                     *count += 1;
                 }
             }
             pending.drain(..complete);
         };
-        let read = self.attempt.map_or(Ok(()), |attempt| read_log(attempt, &mut visit_text));
-        let time = self.attempt.map_or(WallTime(0), |it| it.started_at.plus(it.duration));
+        let read = self
+            .attempt
+            .map_or(Ok(()), |attempt| read_log(attempt, &mut visit_text));
+        let time = self
+            .attempt
+            .map_or(WallTime(0), |it| it.started_at.plus(it.duration));
         for (name, last) in self.summary.iter().flat_map(|summary| &summary.metrics) {
             if !counts.contains_key(name) {
                 let index = last.count.saturating_sub(1);
-                visit(MetricValue { name, json: &last.json, step: None, time, index });
+                visit(MetricValue {
+                    name,
+                    json: &last.json,
+                    step: None,
+                    time,
+                    index,
+                });
             }
         }
         read
@@ -323,7 +397,10 @@ pub fn expand_outputs(
     outputs: &mut Vec<(Arc<str>, Value)>,
     read: impl FnOnce(&mut dyn FnMut(MetricValue<'_>)),
 ) {
-    if !outputs.iter().any(|(key, _)| OutputKind::MetricSeries.matches(key)) {
+    if !outputs
+        .iter()
+        .any(|(key, _)| OutputKind::MetricSeries.matches(key))
+    {
         return;
     }
     let summary = MetricSummary::from_outputs(outputs);
@@ -340,10 +417,17 @@ pub fn expand_outputs(
         Some(_) => {}
     });
     // Only step 0 is left of a series whose log is gone.
-    let series = series.into_iter().filter(|(_, steps)| steps.keys().any(|step| *step != 0));
+    let series = series
+        .into_iter()
+        .filter(|(_, steps)| steps.keys().any(|step| *step != 0));
     let objects = series.map(|(name, steps)| {
-        let fields = steps.iter().map(|(step, json)| format!("\"{step}\": {json}"));
-        (name, format!("{{{}}}", fields.collect::<Vec<_>>().join(", ")))
+        let fields = steps
+            .iter()
+            .map(|(step, json)| format!("\"{step}\": {json}"));
+        (
+            name,
+            format!("{{{}}}", fields.collect::<Vec<_>>().join(", ")),
+        )
     });
     let mut expanded: BTreeMap<Arc<str>, Value> = outputs.drain(..).collect();
     for (name, json) in missing.into_iter().chain(objects) {
@@ -360,8 +444,14 @@ mod tests {
 
     fn outputs_of(lines: &[impl AsRef<str>]) -> Vec<(Arc<str>, Value)> {
         let mut summary = MetricSummary::default();
-        lines.iter().for_each(|line| summary.add(&MetricRecord::parse(line.as_ref()).unwrap()));
-        summary.to_outputs().into_iter().map(|output| (output.key, output.value)).collect()
+        lines
+            .iter()
+            .for_each(|line| summary.add(&MetricRecord::parse(line.as_ref()).unwrap()));
+        summary
+            .to_outputs()
+            .into_iter()
+            .map(|output| (output.key, output.value))
+            .collect()
     }
 
     fn attempt() -> AttemptRecord {
@@ -386,23 +476,47 @@ mod tests {
         let (attempt, summary) = (attempt(), Some(MetricSummary::from_outputs(outputs)));
         let read_log = |_: &AttemptRecord, visit: &mut dyn FnMut(LogText<&[u8]>)| {
             for bytes in log.as_bytes().chunks(3) {
-                let text =
-                    LogText { stream: LogStream::Metrics, at: None, omitted_bytes: 0, bytes };
+                let text = LogText {
+                    stream: LogStream::Metrics,
+                    at: None,
+                    omitted_bytes: 0,
+                    bytes,
+                };
                 visit(text);
-                visit(LogText { stream: LogStream::Stdout, bytes: b"noise\n", ..text });
+                visit(LogText {
+                    stream: LogStream::Stdout,
+                    bytes: b"noise\n",
+                    ..text
+                });
             }
             Ok(())
         };
-        MetricSource { attempt: Some(&attempt), summary }.for_each_value(&read_log, visit).unwrap();
+        MetricSource {
+            attempt: Some(&attempt),
+            summary,
+        }
+        .for_each_value(&read_log, visit)
+        .unwrap();
     }
 
     #[test]
     fn records_are_validated() {
-        for line in ["log\t5\t\tval/Loss\t1e-05\tnote\t\"NaN\"", "track\t5\t-3\ta b\t[1, 2]"] {
+        for line in [
+            "log\t5\t\tval/Loss\t1e-05\tnote\t\"NaN\"",
+            "track\t5\t-3\ta b\t[1, 2]",
+        ] {
             assert_eq!(MetricRecord::parse(line).unwrap().to_string(), line);
         }
-        let invalid = ["other\t5\t\ta\t1", "log\t-5\t\ta\t1", "log\t5\tx\ta\t1", "log\t5\t\ta"];
-        for line in invalid.into_iter().chain(["log\t5\t\t\t1", "log\t5\t\ta\tnan", ""]) {
+        let invalid = [
+            "other\t5\t\ta\t1",
+            "log\t-5\t\ta\t1",
+            "log\t5\tx\ta\t1",
+            "log\t5\t\ta",
+        ];
+        for line in invalid
+            .into_iter()
+            .chain(["log\t5\t\t\t1", "log\t5\t\ta\tnan", ""])
+        {
             assert_eq!(MetricRecord::parse(line), None, "{line}");
         }
     }
@@ -412,21 +526,38 @@ mod tests {
         let parse = |variable| {
             MetricRecord::from_variable(variable, "hey", WallTime(1)).map(|it| it.to_string())
         };
-        assert_eq!(parse("MAGNUS_TRACK_Spam_STEP_10").unwrap(), "track\t1\t10\tspam\t\"hey\"");
-        assert_eq!(parse("DAGMAR_TRACK_a_STEP_b").unwrap(), "track\t1\t\ta_step_b\t\"hey\"");
-        assert_eq!((parse("MAGNUS_PRM_x"), parse("MAGNUS_TRACK_")), (None, None));
+        assert_eq!(
+            parse("MAGNUS_TRACK_Spam_STEP_10").unwrap(),
+            "track\t1\t10\tspam\t\"hey\""
+        );
+        assert_eq!(
+            parse("DAGMAR_TRACK_a_STEP_b").unwrap(),
+            "track\t1\t\ta_step_b\t\"hey\""
+        );
+        assert_eq!(
+            (parse("MAGNUS_PRM_x"), parse("MAGNUS_TRACK_")),
+            (None, None)
+        );
     }
 
     #[test]
     fn a_summary_is_bounded_and_says_when_it_is_incomplete() {
         let outputs = outputs_of(&["log\t1\t\ta\t1\tb\t2", "log\t2\t\ta\t3"]);
         let summary = MetricSummary::from_outputs(&outputs);
-        let last = LastValue { json: "3".into(), count: 2, is_tracked: false };
+        let last = LastValue {
+            json: "3".into(),
+            count: 2,
+            is_tracked: false,
+        };
         assert_eq!((&summary.metrics["a"], summary.is_partial), (&last, false));
 
-        let many: Vec<String> = (0..5_000).map(|name| format!("log\t1\t\tm{name}\t1")).collect();
+        let many: Vec<String> = (0..5_000)
+            .map(|name| format!("log\t1\t\tm{name}\t1"))
+            .collect();
         let outputs = outputs_of(&many);
-        let bytes = outputs.iter().map(|(key, value)| key.len() + value.raw_json().len());
+        let bytes = outputs
+            .iter()
+            .map(|(key, value)| key.len() + value.raw_json().len());
         assert!(bytes.sum::<usize>() <= METRIC_SUMMARY_BYTES_MAX);
         assert!(MetricSummary::from_outputs(&outputs).is_partial);
     }
@@ -435,9 +566,19 @@ mod tests {
     fn values_come_from_the_log_and_else_from_the_summary() {
         let outputs = outputs_of(&["log\t1\t7\té\t1", "log\t2\t\té\t2\tgone\t3"]);
         let mut found = Vec::new();
-        read("log\t1\t7\té\t1\nlog\t2\t\té\t2\nlog\t3\t\ttorn\t1", &outputs, &mut |it| {
-            found.push(format!("{}={} at {}, {}", it.name, it.json, it.position(), it.time.0));
-        });
+        read(
+            "log\t1\t7\té\t1\nlog\t2\t\té\t2\nlog\t3\t\ttorn\t1",
+            &outputs,
+            &mut |it| {
+                found.push(format!(
+                    "{}={} at {}, {}",
+                    it.name,
+                    it.json,
+                    it.position(),
+                    it.time.0
+                ));
+            },
+        );
         assert_eq!(found, ["é=1 at 7, 1", "é=2 at 1, 2", "gone=3 at 0, 15"]);
     }
 
@@ -452,8 +593,12 @@ mod tests {
         let expand = |log: &str| {
             let mut outputs = recorded.clone();
             expand_outputs(&mut outputs, |visit| read(log, &recorded, visit));
-            let metrics = outputs.iter().filter(|(key, _)| OutputKind::Metric.matches(key));
-            metrics.map(|(_, value)| value.raw_json().to_owned()).collect::<Vec<_>>()
+            let metrics = outputs
+                .iter()
+                .filter(|(key, _)| OutputKind::Metric.matches(key));
+            metrics
+                .map(|(_, value)| value.raw_json().to_owned())
+                .collect::<Vec<_>>()
         };
         assert_eq!(expand(&log), [&large, "4", "{\"0\": 1, \"10\": 2}"]);
         assert_eq!(expand(""), ["4", "2"]);

@@ -39,7 +39,11 @@ pub fn format_step_reference(run: impl std::fmt::Display, dot_path: &str) -> Str
 
 /// What a frame appends to the path of its composite: `[3]` or `.left`.
 pub fn format_frame_key(key: &str) -> String {
-    if key == WILDCARD || key.parse::<u32>().is_ok_and(|index| index.to_string() == key) {
+    if key == WILDCARD
+        || key
+            .parse::<u32>()
+            .is_ok_and(|index| index.to_string() == key)
+    {
         return format!("[{key}]");
     }
     let mut suffix = ".".to_owned();
@@ -49,8 +53,9 @@ pub fn format_frame_key(key: &str) -> String {
 
 fn push_name(path: &mut String, name: &str) {
     // A colon is ambiguous only before a number, which would be read as an attempt.
-    let ends_like_attempt =
-        name.rsplit_once(':').is_some_and(|(_, number)| number.parse::<u32>().is_ok());
+    let ends_like_attempt = name
+        .rsplit_once(':')
+        .is_some_and(|(_, number)| number.parse::<u32>().is_ok());
     for character in name.chars() {
         match ESCAPES.iter().find(|(symbol, _)| *symbol == character) {
             Some((symbol, escape)) if *symbol != ':' || ends_like_attempt => path.push_str(escape),
@@ -67,7 +72,10 @@ pub fn parse_step_path(path: &str) -> Result<String, Error> {
     if !has_empty_name && unescape(&expected) == unescape(path) {
         return Ok(dot_path);
     }
-    let error = Error::new(Code::Usage, format!("invalid step path `{}`", sanitize(path)));
+    let error = Error::new(
+        Code::Usage,
+        format!("invalid step path `{}`", sanitize(path)),
+    );
     let has_only_indices = expected.matches('[').count() >= path.matches('[').count();
     Err(if has_only_indices && !has_empty_name {
         error.with_help(format!("write it as {}", shell_quote(&sanitize(&expected))))
@@ -87,10 +95,13 @@ fn unescape(path: &str) -> String {
     if !path.contains('%') {
         return path.to_owned();
     }
-    ESCAPES.iter().fold(path.to_owned(), |path, (symbol, escape)| {
-        let symbol = symbol.to_string();
-        path.replace(escape, &symbol).replace(&escape.to_lowercase(), &symbol)
-    })
+    ESCAPES
+        .iter()
+        .fold(path.to_owned(), |path, (symbol, escape)| {
+            let symbol = symbol.to_string();
+            path.replace(escape, &symbol)
+                .replace(&escape.to_lowercase(), &symbol)
+        })
 }
 
 #[cfg(test)]
@@ -106,7 +117,10 @@ mod tests {
             ("each.3.fit", "each[3].fit"),
             ("each.*.fit", "each[*].fit"),
             ("each.all.reducer", "each.all.reducer"),
-            ("both.left.outer.10.inner.0.fit", "both.left.outer[10].inner[0].fit"),
+            (
+                "both.left.outer.10.inner.0.fit",
+                "both.left.outer[10].inner[0].fit",
+            ),
             // Only the keys of frames are indices, and only in their shortest form.
             ("1.2.3", "1[2].3"),
             ("each.0.*", "each[0].*"),
@@ -137,7 +151,14 @@ mod tests {
 
     #[test]
     fn brackets_hold_only_indices() {
-        for path in ["each[b.csv].fit", "both[left].fit", "both.left[1]", "[1]", "a[1]b", "a[]"] {
+        for path in [
+            "each[b.csv].fit",
+            "both[left].fit",
+            "both.left[1]",
+            "[1]",
+            "a[1]b",
+            "a[]",
+        ] {
             let error = format!("{:?}", parse_step_path(path).unwrap_err());
             assert!(error.contains("MAP[INDEX].STEP"), "{path}: {error}");
         }

@@ -81,7 +81,11 @@ pub enum TemplateError {
 
 impl<'a> TemplateValues<'a> {
     pub fn new(lookup: ValueLookup<'a>) -> Self {
-        TemplateValues { lookup, found: RefCell::default(), read_bytes: Cell::new(0) }
+        TemplateValues {
+            lookup,
+            found: RefCell::default(),
+            read_bytes: Cell::new(0),
+        }
     }
 
     fn find(&self, name: &str) -> Result<Rc<FoundValue>, TemplateError> {
@@ -95,15 +99,25 @@ impl<'a> TemplateValues<'a> {
         }
         let value = python_objects::with_views(&self.counted(value)?);
         let is_reference = large_value::as_reference(&value).is_some();
-        let found = Rc::new(FoundValue { value, is_reference, json: OnceCell::new() });
-        self.found.borrow_mut().insert(name.to_owned(), Rc::clone(&found));
+        let found = Rc::new(FoundValue {
+            value,
+            is_reference,
+            json: OnceCell::new(),
+        });
+        self.found
+            .borrow_mut()
+            .insert(name.to_owned(), Rc::clone(&found));
         Ok(found)
     }
 
     fn counted(&self, value: Value) -> Result<Value, TemplateError> {
         let bytes = self.read_bytes.get() + value.raw_json().len();
         self.read_bytes.set(bytes);
-        if bytes > TEMPLATE_READ_BYTES_MAX { Err(TemplateError::ReadsTooMuch) } else { Ok(value) }
+        if bytes > TEMPLATE_READ_BYTES_MAX {
+            Err(TemplateError::ReadsTooMuch)
+        } else {
+            Ok(value)
+        }
     }
 }
 
@@ -161,7 +175,10 @@ impl<'t> Template<'t> {
         })?;
         match PathPattern::validate(&pattern) {
             Ok(()) => Ok(pattern),
-            Err(reason) => Err(TemplateError::Pattern { result: sanitize(&pattern), reason }),
+            Err(reason) => Err(TemplateError::Pattern {
+                result: sanitize(&pattern),
+                reason,
+            }),
         }
     }
 
@@ -184,7 +201,10 @@ impl<'t> Template<'t> {
         values: ValueLookup<'_>,
         delivered: ValueLookup<'_>,
     ) -> Result<String, TemplateError> {
-        let (values, delivered) = (&TemplateValues::new(values), &TemplateValues::new(delivered));
+        let (values, delivered) = (
+            &TemplateValues::new(values),
+            &TemplateValues::new(delivered),
+        );
         self.substitute(|placeholder| match placeholder.variable_text(values)? {
             Some(text) => Ok(text),
             None => placeholder.text_without_nul(&placeholder.select(delivered)?),
@@ -227,7 +247,10 @@ impl<'t> Template<'t> {
             } else if rest.starts_with(ESCAPED_OPEN) {
                 (Part::Text(OPEN), ESCAPED_OPEN.len())
             } else if let Some(placeholder) = Placeholder::at_start_of(rest) {
-                (Part::Placeholder(placeholder), OPEN.len() + placeholder.0.len() + 1)
+                (
+                    Part::Placeholder(placeholder),
+                    OPEN.len() + placeholder.0.len() + 1,
+                )
             } else {
                 let next = rest.bytes().skip(1).position(|byte| byte == b'$');
                 let length = next.map_or(rest.len(), |next| next + 1);
@@ -284,11 +307,19 @@ impl<'t> Placeholder<'t> {
         }
         let (mut json, mut parent) = (found.json.get_or_init(|| found.value.to_json()), name);
         for field in self.fields() {
-            let data = (field == "name").then(|| DataRef::from_json(json)).flatten();
-            if data.as_ref().and_then(DataRef::name).is_some_and(|name| name.to_str().is_none()) {
+            let data = (field == "name")
+                .then(|| DataRef::from_json(json))
+                .flatten();
+            if data
+                .as_ref()
+                .and_then(DataRef::name)
+                .is_some_and(|name| name.to_str().is_none())
+            {
                 return Err(TemplateError::NotText(self.to_string()));
             }
-            let child = json.get(field).or_else(|| json.get(field.parse::<usize>().ok()?));
+            let child = json
+                .get(field)
+                .or_else(|| json.get(field.parse::<usize>().ok()?));
             json = child.ok_or_else(|| TemplateError::NoField {
                 parent: parent.to_owned(),
                 field: field.to_owned(),
@@ -306,12 +337,20 @@ impl<'t> Placeholder<'t> {
         }
         let needs_worker = data::references_in(&value).next().is_some()
             || !large_value::references_in(&value).is_empty();
-        if needs_worker { Ok(None) } else { self.text_without_nul(&value).map(Some) }
+        if needs_worker {
+            Ok(None)
+        } else {
+            self.text_without_nul(&value).map(Some)
+        }
     }
 
     fn text_without_nul(self, value: &Value) -> Result<String, TemplateError> {
         let text = value.unquoted();
-        if text.contains('\0') { Err(TemplateError::NotText(self.to_string())) } else { Ok(text) }
+        if text.contains('\0') {
+            Err(TemplateError::NotText(self.to_string()))
+        } else {
+            Ok(text)
+        }
     }
 }
 
@@ -332,8 +371,17 @@ mod tests {
 
     fn file(name: &[u8]) -> Value {
         let (hash, location) = (Digest::of(b"x"), FileLocation::Blob);
-        let content = FileContent { hash, size: 1, is_executable: false, location };
-        DataRef::File { name: OsStr::from_bytes(name).into(), content }.to_value()
+        let content = FileContent {
+            hash,
+            size: 1,
+            is_executable: false,
+            location,
+        };
+        DataRef::File {
+            name: OsStr::from_bytes(name).into(),
+            content,
+        }
+        .to_value()
     }
 
     fn values(name: &str) -> Option<Value> {
@@ -352,20 +400,30 @@ mod tests {
     fn placeholders_are_replaced_once_and_other_text_stays() {
         for (text, expected) in [
             ("é${city}/${city}é", "éOslo/Osloé"),
-            ("${item.id} ${item.rate} ${item.tags.1} ${item.tags}", r#"7 1.10 b ["a", "b"]"#),
+            (
+                "${item.id} ${item.rate} ${item.tags.1} ${item.tags}",
+                r#"7 1.10 b ["a", "b"]"#,
+            ),
             ("${nested}", "${city}"),
             ("$${city} $$${city} $$ $", "${city} $${city} $$ $"),
             ("${image} ${image.size}", "cats/1.jpg 1"),
         ] {
             assert_eq!(
-                Template(text).to_message(&TemplateValues::new(&values)).as_deref(),
+                Template(text)
+                    .to_message(&TemplateValues::new(&values))
+                    .as_deref(),
                 Ok(expected)
             );
         }
-        for text in ["$city ${city", "${city:-x} ${a-b} ${#city}", "${{ city }} ${} ${1} ${city.}"]
-        {
+        for text in [
+            "$city ${city",
+            "${city:-x} ${a-b} ${#city}",
+            "${{ city }} ${} ${1} ${city.}",
+        ] {
             assert_eq!(
-                Template(text).to_message(&TemplateValues::new(&values)).as_deref(),
+                Template(text)
+                    .to_message(&TemplateValues::new(&values))
+                    .as_deref(),
                 Ok(text)
             );
         }
@@ -395,11 +453,16 @@ mod tests {
             let (literal, glob) = (pattern("out/${x}", value), pattern("{z,out/${x}}*", value));
             let own = format!("out/{value}");
             assert!(literal.matches(&own) && glob.matches(&own), "{value}");
-            assert!(!literal.matches("out/b") && !glob.matches("out/b"), "{value}");
+            assert!(
+                !literal.matches("out/b") && !glob.matches("out/b"),
+                "{value}"
+            );
             assert!(literal.matches(format!("{own}/inner")), "{value}");
             assert_eq!(literal.base(), own);
         }
-        let odd = Template("out/${odd}.json").to_pattern(&TemplateValues::new(&values)).unwrap();
+        let odd = Template("out/${odd}.json")
+            .to_pattern(&TemplateValues::new(&values))
+            .unwrap();
         let output = OsStr::from_bytes(b"out/caf\xe9\n[1].jpg.json");
         assert!(PathPattern::new(&odd).unwrap().matches(output));
     }
@@ -409,18 +472,30 @@ mod tests {
         for value in ["../x", "/etc/passwd", "a/../..", "", "a\n"] {
             let result =
                 Template("${x}").to_pattern(&TemplateValues::new(&|_| Some(Value::text(value))));
-            assert!(matches!(result, Err(TemplateError::Pattern { .. })), "{value:?}");
+            assert!(
+                matches!(result, Err(TemplateError::Pattern { .. })),
+                "{value:?}"
+            );
         }
     }
 
     #[test]
     fn errors_name_the_value() {
         let error = |text| {
-            Template(text).to_pattern(&TemplateValues::new(&values)).unwrap_err().to_string()
+            Template(text)
+                .to_pattern(&TemplateValues::new(&values))
+                .unwrap_err()
+                .to_string()
         };
         assert_eq!(error("${town}"), "parameter `town` not found");
-        assert_eq!(error("${item.tags.2}"), "the value of `item.tags` has no field `2`");
-        assert_eq!(error("${large.id}"), "the value of `large` is larger than 16 KiB");
+        assert_eq!(
+            error("${item.tags.2}"),
+            "the value of `item.tags` has no field `2`"
+        );
+        assert_eq!(
+            error("${large.id}"),
+            "the value of `large` is larger than 16 KiB"
+        );
         assert!(error("${item}").starts_with("`item` is a list or a mapping"));
         let long = Value::text(&"x".repeat(SUBSTITUTED_BYTES_MAX / 2 + 1));
         let result = Template("${x}${x}").to_message(&TemplateValues::new(&|_| Some(long.clone())));
@@ -429,7 +504,11 @@ mod tests {
 
     #[test]
     fn a_value_is_read_once_and_all_reading_is_limited() {
-        let list = format!("[[{}], {}]", "[0], ".repeat(15_000) + "1", file(b"f").raw_json());
+        let list = format!(
+            "[[{}], {}]",
+            "[0], ".repeat(15_000) + "1",
+            file(b"f").raw_json()
+        );
         let (list, lookups) = (Value::from_raw_json(list), Cell::new(0));
         let lookup = |_: &str| {
             lookups.set(lookups.get() + 1);
@@ -437,19 +516,33 @@ mod tests {
         };
         let variable = |text: String| Template(&text).to_variable(&TemplateValues::new(&lookup));
 
-        assert_eq!(variable("${p.0.0.0}".repeat(12_000)), Ok(Some("0".repeat(12_000))));
+        assert_eq!(
+            variable("${p.0.0.0}".repeat(12_000)),
+            Ok(Some("0".repeat(12_000)))
+        );
         assert_eq!(lookups.get(), 1);
         // Neither of these produces much text.
-        assert_eq!(variable("${p}".repeat(100)), Err(TemplateError::ReadsTooMuch));
-        let distinct = (0..100).map(|number| format!("${{p{number}.0.0.0}}")).collect();
+        assert_eq!(
+            variable("${p}".repeat(100)),
+            Err(TemplateError::ReadsTooMuch)
+        );
+        let distinct = (0..100)
+            .map(|number| format!("${{p{number}.0.0.0}}"))
+            .collect();
         assert_eq!(variable(distinct), Err(TemplateError::ReadsTooMuch));
     }
 
     #[test]
     fn only_a_worker_knows_the_path_of_a_file() {
         let variable = |text| Template(text).to_variable(&TemplateValues::new(&values));
-        assert_eq!(variable("${city}/${image.name}"), Ok(Some("Oslo/cats/1.jpg".to_owned())));
-        assert_eq!((variable("${city} ${image}"), variable("${large}")), (Ok(None), Ok(None)));
+        assert_eq!(
+            variable("${city}/${image.name}"),
+            Ok(Some("Oslo/cats/1.jpg".to_owned()))
+        );
+        assert_eq!(
+            (variable("${city} ${image}"), variable("${large}")),
+            (Ok(None), Ok(None))
+        );
         let delivered = |_: &str| Some(Value::text("/inputs/cats/1.jpg"));
         let text = Template("${image} ${image.name}").to_delivered_variable(&values, &delivered);
         assert_eq!(text.as_deref(), Ok("/inputs/cats/1.jpg cats/1.jpg"));

@@ -64,8 +64,15 @@ impl Span {
 
     /// Formats in the largest unit that leaves no remainder: `90s`, `2h`.
     pub fn to_exact_text(self) -> String {
-        let units = [("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000)];
-        let unit = units.into_iter().find(|(_, micros)| self.0.is_multiple_of(*micros));
+        let units = [
+            ("h", 3_600_000_000),
+            ("m", 60_000_000),
+            ("s", 1_000_000),
+            ("ms", 1_000),
+        ];
+        let unit = units
+            .into_iter()
+            .find(|(_, micros)| self.0.is_multiple_of(*micros));
         let (unit, micros) = unit.unwrap_or(("µs", 1));
         format!("{}{unit}", self.0 / micros)
     }
@@ -123,7 +130,15 @@ impl WallTime {
         let year = era * 400 + year + i64::from(month <= 2);
         let seconds = rest / 1_000_000;
         let clock = [seconds / 3_600, seconds / 60 % 60, seconds % 60].map(|part| part as u8);
-        (year, month as u8, day as u8, clock[0], clock[1], clock[2], (rest % 1_000_000) as u32)
+        (
+            year,
+            month as u8,
+            day as u8,
+            clock[0],
+            clock[1],
+            clock[2],
+            (rest % 1_000_000) as u32,
+        )
     }
 
     /// RFC 3339 in UTC with milliseconds: `2026-11-20T10:02:11.412Z`.
@@ -135,12 +150,18 @@ impl WallTime {
 
     /// RFC 3339 in UTC with whole seconds: `2026-11-20T10:02:11Z`.
     pub fn rfc3339_seconds(self) -> String {
-        self.to_timestamp().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+        self.to_timestamp()
+            .strftime("%Y-%m-%dT%H:%M:%SZ")
+            .to_string()
     }
 
     /// Times beyond the calendar become its first or last instant.
     pub fn to_timestamp(self) -> jiff::Timestamp {
-        let bound = if self.0 < 0 { jiff::Timestamp::MIN } else { jiff::Timestamp::MAX };
+        let bound = if self.0 < 0 {
+            jiff::Timestamp::MIN
+        } else {
+            jiff::Timestamp::MAX
+        };
         jiff::Timestamp::from_microsecond(self.0).unwrap_or(bound)
     }
 

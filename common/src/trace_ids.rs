@@ -27,7 +27,11 @@ pub fn span_id(run: &RunId, path: &str, attempt: u32) -> String {
 
 /// The value of [`TRACEPARENT`] for an attempt.
 pub fn traceparent(run: &RunId, origin: WallTime, path: &str, attempt: u32) -> String {
-    format!("00-{}-{}-01", trace_id(run, origin), span_id(run, path, attempt))
+    format!(
+        "00-{}-{}-01",
+        trace_id(run, origin),
+        span_id(run, path, attempt)
+    )
 }
 
 fn hash_prefix(text: &str, count: usize) -> String {

@@ -221,14 +221,21 @@ mod tests {
 
     #[test]
     fn json_is_recognised_and_any_other_text_is_kept() {
-        for json in ["true", "false", "null", "0", "42", "-1.5", "0.90", "1e-5", "2.50E+10", "-0"] {
+        for json in [
+            "true", "false", "null", "0", "42", "-1.5", "0.90", "1e-5", "2.50E+10", "-0",
+        ] {
             check(json, json);
         }
-        for number in ["100000000000000000000000001", "0.1000000000000000055511151231257827"] {
+        for number in [
+            "100000000000000000000000001",
+            "0.1000000000000000055511151231257827",
+        ] {
             check(number, number);
         }
         check("[1.10,2e5,1E400]", "[1.10, 2e5, 1E400]");
-        for text in ["12e4567", "1e10", "007", "1.", ".5", "+1", "0x1f", "NaN", "True", "", "a b"] {
+        for text in [
+            "12e4567", "1e10", "007", "1.", ".5", "+1", "0x1f", "NaN", "True", "", "a b",
+        ] {
             check(text, &format!("\"{text}\""));
         }
         check(" 7 apples", "\" 7 apples\"");
@@ -238,8 +245,17 @@ mod tests {
     #[test]
     fn exactly_the_texts_that_have_a_tree_are_valid() {
         let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
-        let texts = [r#"["\ud800"]"#, r#"{"a": [1e999, -0, null]}"#, "{1: 2}", "[1] 2"];
-        for text in texts.map(str::to_owned).into_iter().chain([nested(127), nested(128)]) {
+        let texts = [
+            r#"["\ud800"]"#,
+            r#"{"a": [1e999, -0, null]}"#,
+            "{1: 2}",
+            "[1] 2",
+        ];
+        for text in texts
+            .map(str::to_owned)
+            .into_iter()
+            .chain([nested(127), nested(128)])
+        {
             let has_tree = serde_json::from_str::<serde_json::Value>(&text).is_ok();
             assert_eq!(Value::parse(&text).is_ok(), has_tree, "{text}");
         }
@@ -255,8 +271,9 @@ mod tests {
         let mut random = Random(11);
         for _ in 0..200_000 {
             let count = 1 + random.below(6);
-            let text: String =
-                (0..count).map(|_| tokens[random.below(tokens.len() as u32) as usize]).collect();
+            let text: String = (0..count)
+                .map(|_| tokens[random.below(tokens.len() as u32) as usize])
+                .collect();
             let value = Value::infer(&text);
             if text.trim_matches(JSON_WHITESPACE).starts_with('"') && value.unquoted() != text {
                 let quoted: String = serde_json::from_str(&text).expect("a JSON string");
@@ -264,7 +281,11 @@ mod tests {
                 continue;
             }
             let is_text = value.as_text().is_some();
-            let expected = if is_text { text.as_str() } else { text.trim_matches(JSON_WHITESPACE) };
+            let expected = if is_text {
+                text.as_str()
+            } else {
+                text.trim_matches(JSON_WHITESPACE)
+            };
             assert_eq!(value.unquoted(), expected);
             assert_eq!(Value::infer(&value.unquoted()), value, "{text:?} is stable");
             let json = Value::parse(value.raw_json()).expect("valid JSON");

@@ -23,24 +23,45 @@ const MICROS_BETWEEN_RUNS: u64 = 86_400_000_000 / 150_000;
 
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
-    let (url, count) = arguments.next().zip(arguments.next()).context("usage: STORE_URL RUNS")?;
+    let (url, count) = arguments
+        .next()
+        .zip(arguments.next())
+        .context("usage: STORE_URL RUNS")?;
     let (count, runtime): (u64, _) = (count.parse()?, tokio::runtime::Runtime::new()?);
     let store = SegmentStore::new(SharedStore::open(&url)?, runtime.handle().clone());
 
-    let is_complete =
-        |it: &&HistoryEntry| matches!(it.kind, EntryKind::Archive { lacks_output: false, .. });
+    let is_complete = |it: &&HistoryEntry| {
+        matches!(
+            it.kind,
+            EntryKind::Archive {
+                lacks_output: false,
+                ..
+            }
+        )
+    };
     let find = |segment| {
         let contents = store.contents(&segment).ok()?;
-        Some((segment, contents.iter().find(is_complete)?.clone(), contents))
+        Some((
+            segment,
+            contents.iter().find(is_complete)?.clone(),
+            contents,
+        ))
     };
     let found = store.list()?.into_iter().find_map(find);
     let (segment, entry, contents) = found.context("the store has no finished run")?;
     let template = store.open(&segment, &entry)?;
-    let (graph, entries) = (template.graph()?, template.entries().collect::<Result<Vec<_>, _>>()?);
-    let output =
-        contents.iter().find(|it| it.run == entry.run && matches!(it.kind, EntryKind::Output(_)));
-    let output =
-        output.map(|it| store.read(&segment, it.body.clone()).map(|body| (&it.kind, body)));
+    let (graph, entries) = (
+        template.graph()?,
+        template.entries().collect::<Result<Vec<_>, _>>()?,
+    );
+    let output = contents
+        .iter()
+        .find(|it| it.run == entry.run && matches!(it.kind, EntryKind::Output(_)));
+    let output = output.map(|it| {
+        store
+            .read(&segment, it.body.clone())
+            .map(|body| (&it.kind, body))
+    });
     let output = output.transpose()?;
 
     let mut numbers = 0..count;
@@ -67,11 +88,21 @@ fn main() -> anyhow::Result<()> {
 fn vary(template: &RunRecord, number: u64, count: u64) -> (String, RunRecord) {
     let random = Digest::of(&number.to_le_bytes());
     let pipeline = format!("pipeline-{}", number % PIPELINES);
-    let submitted_at = template.submitted_at.minus(Span((count - number) * MICROS_BETWEEN_RUNS));
+    let submitted_at = template
+        .submitted_at
+        .minus(Span((count - number) * MICROS_BETWEEN_RUNS));
     let record = RunRecord {
         run_id: RunId::new(&format!("{pipeline}-{random:.12}")),
-        tag: if random.0[30] == 0 { "release".into() } else { String::new() },
-        status: if random.0[31] < 5 { RunStatus::Failed } else { RunStatus::Succeeded },
+        tag: if random.0[30] == 0 {
+            "release".into()
+        } else {
+            String::new()
+        },
+        status: if random.0[31] < 5 {
+            RunStatus::Failed
+        } else {
+            RunStatus::Succeeded
+        },
         submitted_at,
         ended_at: Some(submitted_at.plus(Span::from_secs(60))),
         initial_parameters: vec![("x".into(), Value::infer(&number.to_string()))],

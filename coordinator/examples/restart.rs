@@ -29,8 +29,11 @@ use dagmar_replica::durable::{EntryKind, HardState};
 use dagmar_replica::{LogEntry, PersistRequest, RecoveredLog, SnapshotMeta, WriteToken};
 use rustix::time::{ClockId, clock_gettime};
 
-const OWNER: LogOwner =
-    LogOwner { cluster: ClusterId(1), replica: ReplicaId(1), storage: StorageId(1) };
+const OWNER: LogOwner = LogOwner {
+    cluster: ClusterId(1),
+    replica: ReplicaId(1),
+    storage: StorageId(1),
+};
 const WORKER: WorkerId = WorkerId(1);
 const NODES: u32 = 1_000_000;
 const LAYER_WIDTH: u32 = 1_000;
@@ -40,7 +43,9 @@ const ENTRIES_PER_WRITE: usize = 64;
 const RESTARTS: usize = 3;
 
 fn main() -> anyhow::Result<()> {
-    let parent = std::env::args().nth(1).context("name a directory on the disk to measure")?;
+    let parent = std::env::args()
+        .nth(1)
+        .context("name a directory on the disk to measure")?;
     let directory = Path::new(&parent).join(format!("dagmar-restart-{}", std::process::id()));
     let measured = write(&directory).and_then(|()| measure(&directory));
     std::fs::remove_dir_all(&directory)?;
@@ -52,7 +57,9 @@ fn measure(directory: &Path) -> anyhow::Result<()> {
         let (started_at, cpu_at_start) = (Instant::now(), cpu_time());
         let opened = LocalLogStore::open(directory)?;
         let opening = started_at.elapsed();
-        let RecoveredLog { base, mut entries, .. } = opened.recovered;
+        let RecoveredLog {
+            base, mut entries, ..
+        } = opened.recovered;
         let mut state = replay::restore(&opened.snapshots, &base)?;
         let restored = started_at.elapsed();
         let (mut applied, mut bytes) = (ApplyOutput::default(), 0);
@@ -66,7 +73,10 @@ fn measure(directory: &Path) -> anyhow::Result<()> {
         for (position, batch) in replay::decode_batches(&entries, state.last_applied()) {
             state.apply(position, batch?, &mut applied);
         }
-        anyhow::ensure!(bytes >= LOG_BYTES, "{bytes} bytes of log behind the snapshot");
+        anyhow::ensure!(
+            bytes >= LOG_BYTES,
+            "{bytes} bytes of log behind the snapshot"
+        );
         let total = started_at.elapsed();
         println!(
             "restart in {total:.2?}, {:.2?} of them on a processor: opened and verified in \
@@ -83,7 +93,10 @@ fn measure(directory: &Path) -> anyhow::Result<()> {
 /// CPU time of all threads, which is meaningful even on a busy machine.
 fn cpu_time() -> Duration {
     let now = clock_gettime(ClockId::ProcessCPUTime);
-    Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or(0))
+    Duration::new(
+        now.tv_sec.unsigned_abs(),
+        u32::try_from(now.tv_nsec).unwrap_or(0),
+    )
 }
 
 /// Writes the snapshot and the log after it.
@@ -92,7 +105,11 @@ fn write(directory: &Path) -> anyhow::Result<()> {
     log.submit(1)?;
     log.flush()?;
     let (index, term) = (log.state.last_applied(), log.base.term);
-    let meta = SnapshotMeta { index, term, membership: log.base.membership.clone() };
+    let meta = SnapshotMeta {
+        index,
+        term,
+        membership: log.base.membership.clone(),
+    };
     let started_at = Instant::now();
     let frozen = log.state.freeze();
     let frozen_in = started_at.elapsed();
@@ -101,7 +118,10 @@ fn write(directory: &Path) -> anyhow::Result<()> {
         chunks.push(chunk.to_vec());
         Ok(())
     })?;
-    let (packed, size) = (started_at.elapsed(), chunks.iter().map(Vec::len).sum::<usize>());
+    let (packed, size) = (
+        started_at.elapsed(),
+        chunks.iter().map(Vec::len).sum::<usize>(),
+    );
     snapshots.save(&meta, &mut chunks.into_iter())?;
     println!(
         "snapshot of {NODES} live nodes: {} MiB, frozen in {frozen_in:.2?}, packed in {packed:.2?}, \
@@ -118,7 +138,10 @@ fn write(directory: &Path) -> anyhow::Result<()> {
         }
     }
     log.flush()?;
-    println!("{} MiB of log behind it: trials and submissions of {runs} runs", log.bytes >> 20);
+    println!(
+        "{} MiB of log behind it: trials and submissions of {runs} runs",
+        log.bytes >> 20
+    );
     Ok(())
 }
 
@@ -135,32 +158,59 @@ struct Log {
 
 impl Log {
     fn create(directory: &Path) -> anyhow::Result<(Self, LocalSnapshots)> {
-        let RecoveredLog { base, hard_state, .. } = RecoveredLog::bootstrap(&[OWNER.replica]);
+        let RecoveredLog {
+            base, hard_state, ..
+        } = RecoveredLog::bootstrap(&[OWNER.replica]);
         let (mut state, mut applied) = (State::new(), ApplyOutput::default());
         let commands = vec![Command::leader_up(), Command::Hello(hello())];
         let entry = apply(&mut state, &base, commands, &mut applied);
         let entries = vec![entry];
-        let first =
-            PersistRequest { token: WriteToken::UNSOLICITED, snapshot: None, entries, hard_state };
+        let first = PersistRequest {
+            token: WriteToken::UNSOLICITED,
+            snapshot: None,
+            entries,
+            hard_state,
+        };
         let (store, snapshots) = LocalLogStore::create(directory, OWNER, &base, &first)?;
         let pending = Vec::new();
-        Ok((Log { store, base, hard_state, pending, state, applied, bytes: 0 }, snapshots))
+        Ok((
+            Log {
+                store,
+                base,
+                hard_state,
+                pending,
+                state,
+                applied,
+                bytes: 0,
+            },
+            snapshots,
+        ))
     }
 
     fn add(&mut self, commands: Vec<Command>) -> anyhow::Result<()> {
         let entry = apply(&mut self.state, &self.base, commands, &mut self.applied);
         self.bytes += entry.data.len();
         self.pending.push(entry);
-        if self.pending.len() >= ENTRIES_PER_WRITE { self.flush() } else { Ok(()) }
+        if self.pending.len() >= ENTRIES_PER_WRITE {
+            self.flush()
+        } else {
+            Ok(())
+        }
     }
 
     fn flush(&mut self) -> anyhow::Result<()> {
         let entries = std::mem::take(&mut self.pending);
-        let Some(last) = entries.last() else { return Ok(()) };
+        let Some(last) = entries.last() else {
+            return Ok(());
+        };
         self.hard_state.commit = last.index;
         let hard_state = self.hard_state;
-        let persist =
-            PersistRequest { token: WriteToken::UNSOLICITED, snapshot: None, entries, hard_state };
+        let persist = PersistRequest {
+            token: WriteToken::UNSOLICITED,
+            snapshot: None,
+            entries,
+            hard_state,
+        };
         Ok(self.store.persist(&persist)?)
     }
 
@@ -200,15 +250,22 @@ impl Log {
 
     /// Reports success for all started trials; false if there were none.
     fn complete_trials(&mut self) -> anyhow::Result<bool> {
-        let starts = self.applied.effects.iter().filter_map(|effect| match effect {
-            Effect::Start { fence, .. } => Some(outcome(*fence)),
-            _ => None,
-        });
+        let starts = self
+            .applied
+            .effects
+            .iter()
+            .filter_map(|effect| match effect {
+                Effect::Start { fence, .. } => Some(outcome(*fence)),
+                _ => None,
+            });
         let outcomes: Vec<_> = starts.collect();
         if outcomes.is_empty() {
             return Ok(false);
         }
-        self.add(vec![Command::Outcomes { worker: WORKER, outcomes }])?;
+        self.add(vec![Command::Outcomes {
+            worker: WORKER,
+            outcomes,
+        }])?;
         Ok(true)
     }
 }
@@ -221,11 +278,21 @@ fn apply(
 ) -> LogEntry {
     let index = LogIndex(state.last_applied().max(base.index).0 + 1);
     let (term, at) = (base.term, LogTime(index.0 * 100));
-    let batch = CommandBatch { term, at, wall: WallTime(1_700_000_000_000_000), commands };
+    let batch = CommandBatch {
+        term,
+        at,
+        wall: WallTime(1_700_000_000_000_000),
+        commands,
+    };
     let mut data = Vec::new();
     stored::encode_batch(&batch, &mut data);
     state.apply(LogPosition { index, term }, batch, applied);
-    LogEntry { index, term, kind: EntryKind::Data, data: Bytes::from(data) }
+    LogEntry {
+        index,
+        term,
+        kind: EntryKind::Data,
+        data: Bytes::from(data),
+    }
 }
 
 fn layered_graph(number: u32) -> Graph {
@@ -240,7 +307,11 @@ fn layered_graph(number: u32) -> Graph {
         ..Task::default()
     };
     let name = format!("restart-{number}");
-    let mut graph = Graph { name, tasks: vec![task], ..Graph::default() };
+    let mut graph = Graph {
+        name,
+        tasks: vec![task],
+        ..Graph::default()
+    };
     let mut section = SectionBuilder::default();
     for node in 0..NODES {
         section.node(&format!("t{node}"), NodeKind::Task(TaskNo(0)), true);
@@ -272,7 +343,10 @@ fn outcome(fence: Fence) -> Outcome {
 fn hello() -> WorkerHello {
     WorkerHello {
         worker: WORKER,
-        incarnation: Incarnation { number: 1, nonce: 1 },
+        incarnation: Incarnation {
+            number: 1,
+            nonce: 1,
+        },
         name: "restart".into(),
         cpu_millis: 4_000,
         labels: Vec::new(),

@@ -12,12 +12,17 @@ use dagmar_common::ids::{ClusterId, ReplicaId, StorageId};
 use dagmar_coordinator::raft::store::{LocalLogStore, LogOwner, RaftLogStore};
 use dagmar_replica::{PersistRequest, RecoveredLog, Replica, ReplicaConfig};
 
-const OWNER: LogOwner =
-    LogOwner { cluster: ClusterId(1), replica: ReplicaId(1), storage: StorageId(1) };
+const OWNER: LogOwner = LogOwner {
+    cluster: ClusterId(1),
+    replica: ReplicaId(1),
+    storage: StorageId(1),
+};
 
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
-    let parent = arguments.next().context("name a directory on the disk to measure")?;
+    let parent = arguments
+        .next()
+        .context("name a directory on the disk to measure")?;
     let commits = arguments.next().map_or(Ok(1_000), |text| text.parse())?;
     let directory = Path::new(&parent).join(format!("dagmar-store-bench-{}", std::process::id()));
     std::fs::create_dir_all(&directory)?;
@@ -42,7 +47,9 @@ fn measure(directory: &Path, commits: usize) -> anyhow::Result<()> {
             store_times.push(timed(|| store.persist(&persist))?);
             process_ready(&mut replica, persist);
             baseline_times.push(timed(|| {
-                baseline_file.write_all(&data).and_then(|()| baseline_file.sync_data())
+                baseline_file
+                    .write_all(&data)
+                    .and_then(|()| baseline_file.sync_data())
             })?);
         }
         println!(
@@ -63,7 +70,11 @@ fn measure(directory: &Path, commits: usize) -> anyhow::Result<()> {
 fn create_store(directory: &Path) -> anyhow::Result<(Replica, LocalLogStore, Duration)> {
     let recovered = RecoveredLog::bootstrap(&[OWNER.replica]);
     let base = recovered.base.clone();
-    let config = ReplicaConfig { id: OWNER.replica, seed: 1, boot_nonce: 1 };
+    let config = ReplicaConfig {
+        id: OWNER.replica,
+        seed: 1,
+        boot_nonce: 1,
+    };
     let mut replica = Replica::new(config, recovered)?;
     replica.campaign();
     let first = propose(&mut replica, b"first")?;
@@ -97,5 +108,9 @@ fn timed<E>(operation: impl FnOnce() -> Result<(), E>) -> Result<Duration, E> {
 fn percentiles(mut samples: Vec<Duration>) -> String {
     samples.sort_unstable();
     let at = |percent: usize| samples[(samples.len() - 1) * percent / 100];
-    format!("{:.3} / {:.3} ms", at(50).as_secs_f64() * 1e3, at(99).as_secs_f64() * 1e3)
+    format!(
+        "{:.3} / {:.3} ms",
+        at(50).as_secs_f64() * 1e3,
+        at(99).as_secs_f64() * 1e3
+    )
 }

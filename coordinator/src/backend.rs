@@ -56,7 +56,14 @@ impl ClusterBackend {
         backups: Option<Arc<Backups>>,
         destinations: Arc<Destinations>,
     ) -> Self {
-        ClusterBackend { live, history, blobs, output, backups, destinations }
+        ClusterBackend {
+            live,
+            history,
+            blobs,
+            output,
+            backups,
+            destinations,
+        }
     }
 
     /// Checks a run's tag and destinations, and blocks blob deletion until the run is in the state. Every
@@ -88,15 +95,20 @@ impl ClusterBackend {
         for _ in 0..ARCHIVE_POLLS_MAX {
             match self.live.progress(run, 0) {
                 Ok(progress) if progress.summary.status != RunStatus::Running => {
-                    self.live.handle.quarantine().check(&self.live.namespace, run)?;
+                    self.live
+                        .handle
+                        .quarantine()
+                        .check(&self.live.namespace, run)?;
                     self.history.backlog().flush();
                     std::thread::sleep(ARCHIVE_POLL_INTERVAL);
                 }
                 _ => return Ok(()),
             }
         }
-        Err(Error::new(Code::Busy, format!("{run} is still being archived"))
-            .with_help("try again in a moment"))
+        Err(
+            Error::new(Code::Busy, format!("{run} is still being archived"))
+                .with_help("try again in a moment"),
+        )
     }
 }
 
@@ -136,9 +148,9 @@ impl RunBackend for ClusterBackend {
     fn archive_if_ended(&self, run: &RunId) -> Result<Option<Archive>, Error> {
         self.wait_until_archived(run)?;
         match self.live.summary(run) {
-            Err(error) if error.code == Code::NotFound => {
-                Archive::newest(&*self.history()?, run)?.ok_or(error).map(Some)
-            }
+            Err(error) if error.code == Code::NotFound => Archive::newest(&*self.history()?, run)?
+                .ok_or(error)
+                .map(Some),
             live => live.map(|_| None),
         }
     }
@@ -157,7 +169,9 @@ impl RunBackend for ClusterBackend {
 
     fn workers(&self) -> Result<Option<Vec<v1::WorkerSummary>>, Error> {
         let own = self.live.namespace.clone();
-        self.live.workers_of(move |namespace| *namespace == own).map(Some)
+        self.live
+            .workers_of(move |namespace| *namespace == own)
+            .map(Some)
     }
 
     fn contains(&self, run: &RunId) -> Result<bool, Error> {
@@ -184,7 +198,10 @@ impl RunBackend for ClusterBackend {
         free_space::check(self.history.data_dir())?;
         self.history.backlog().wait_for_capacity()?;
         let run = &launch.submission.run;
-        if let Some(import) = launch.import.as_ref().filter(|import| import.generation > 0)
+        if let Some(import) = launch
+            .import
+            .as_ref()
+            .filter(|import| import.generation > 0)
             && self.last_archived_generation(run)? >= Some(import.generation)
         {
             return Err(Error::new(
@@ -199,8 +216,15 @@ impl RunBackend for ClusterBackend {
         }
         let run = self.live.launch(&launch, Some(&self.history))?;
         // The run is accepted even if its warnings cannot be computed.
-        let warnings = self.live.monotonic().unschedulable_steps(&run).unwrap_or_default();
-        Ok(StartedRun { warnings, ..StartedRun::detached(run) })
+        let warnings = self
+            .live
+            .monotonic()
+            .unschedulable_steps(&run)
+            .unwrap_or_default();
+        Ok(StartedRun {
+            warnings,
+            ..StartedRun::detached(run)
+        })
     }
 
     /// Runs on a cluster are never interrupted: the next leader continues them.
@@ -213,8 +237,11 @@ impl RunBackend for ClusterBackend {
     }
 
     fn upload(&self, _on_progress: OnProgress<'_>, _write: WriteBlobs<'_>) -> Result<(), Error> {
-        Err(Error::new(Code::Forbidden, "a coordinator cannot read a client's directory")
-            .with_help("upload the files through BlobService"))
+        Err(Error::new(
+            Code::Forbidden,
+            "a coordinator cannot read a client's directory",
+        )
+        .with_help("upload the files through BlobService"))
     }
 
     fn store_blobs(&self, write: WriteBlobs<'_>) -> Result<(), Error> {

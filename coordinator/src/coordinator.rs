@@ -77,8 +77,14 @@ impl Coordinator {
             // This thread alone sets the reason, so it cannot be set already.
             let _ = exit_slot.set(failure.map(|error| error.to_string()));
         };
-        let driver = std::thread::Builder::new().name("driver".to_owned()).spawn(work)?;
-        Ok(Coordinator { handle, exit, driver: Some(driver) })
+        let driver = std::thread::Builder::new()
+            .name("driver".to_owned())
+            .spawn(work)?;
+        Ok(Coordinator {
+            handle,
+            exit,
+            driver: Some(driver),
+        })
     }
 
     pub fn handle(&self) -> &DriverHandle {
@@ -115,7 +121,8 @@ impl Coordinator {
         if let Some(driver) = self.driver.take()
             && driver.join().is_err()
         {
-            self.exit.get_or_init(|| Some("the Raft driver panicked".to_owned()));
+            self.exit
+                .get_or_init(|| Some("the Raft driver panicked".to_owned()));
         }
     }
 }
@@ -150,14 +157,25 @@ fn drive<L: WorkerTransport>(
             Err(error) => return Err(DriverError::Disk(error.to_string())),
         },
     };
-    let OpenLog { log, snapshots, owner, recovered, state, starts_with_command } = log;
+    let OpenLog {
+        log,
+        snapshots,
+        owner,
+        recovered,
+        state,
+        starts_with_command,
+    } = log;
     let now = clock::now();
     // Hosts that start together must not campaign at the same time.
     let seed = now.boot.0 ^ owner.replica.0;
     // A local run's log starts with its submission; a daemon does not wait for one.
     let waits_for_first_command = starts_with_command && local_worker.is_some();
     let config = MemberConfig {
-        replica: ReplicaConfig { id: owner.replica, seed, boot_nonce: seed },
+        replica: ReplicaConfig {
+            id: owner.replica,
+            seed,
+            boot_nonce: seed,
+        },
         election_timeout: election_timeout.unwrap_or(ELECTION_TIMEOUT),
         lost_after,
         local_worker,

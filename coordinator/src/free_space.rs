@@ -22,7 +22,10 @@ impl DiskSpace {
         // Like `df`, exclude the blocks reserved for root.
         let used = stats.f_blocks.saturating_sub(stats.f_bfree);
         let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
-        Some(DiskSpace { free: bytes(stats.f_bavail), total: bytes(used + stats.f_bavail) })
+        Some(DiskSpace {
+            free: bytes(stats.f_bavail),
+            total: bytes(used + stats.f_bavail),
+        })
     }
 
     fn is_low(self) -> bool {
@@ -47,7 +50,10 @@ fn disk_full_error(directory: &Path, space: DiskSpace) -> Error {
     let (free, total) = (format_bytes(space.free), format_bytes(space.total));
     let message = "the coordinator is not accepting new runs: its disk is nearly full";
     Error::new(Code::Busy, message)
-        .with_detail(format!("{} has {free} free of {total}", directory.display()))
+        .with_detail(format!(
+            "{} has {free} free of {total}",
+            directory.display()
+        ))
         .with_detail(format!(
             "with less than {FREE_PERCENT_MIN} % free, only existing runs continue"
         ))
@@ -61,10 +67,17 @@ mod tests {
 
     #[test]
     fn a_tenth_of_the_disk_must_be_free() {
-        for (free, total, is_low) in
-            [(0, 1_000, true), (99, 1_000, true), (100, 1_000, false), (1_000, 1_000, false)]
-        {
-            assert_eq!(DiskSpace { free, total }.is_low(), is_low, "{free} of {total}");
+        for (free, total, is_low) in [
+            (0, 1_000, true),
+            (99, 1_000, true),
+            (100, 1_000, false),
+            (1_000, 1_000, false),
+        ] {
+            assert_eq!(
+                DiskSpace { free, total }.is_low(),
+                is_low,
+                "{free} of {total}"
+            );
         }
         let space = DiskSpace::of(Path::new(".")).unwrap();
         assert!(0 < space.total && space.free <= space.total);

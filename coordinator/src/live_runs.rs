@@ -71,7 +71,10 @@ impl LiveRuns {
     }
 
     pub(crate) fn within(&self, namespace: &Namespace) -> LiveRuns {
-        LiveRuns { namespace: namespace.clone(), ..self.clone() }
+        LiveRuns {
+            namespace: namespace.clone(),
+            ..self.clone()
+        }
     }
 
     pub(crate) fn scoped(&self) -> NamespaceHandle {
@@ -80,7 +83,10 @@ impl LiveRuns {
 
     /// See [`DriverHandle::monotonic`].
     pub(crate) fn monotonic(&self) -> LiveRuns {
-        LiveRuns { handle: self.handle.monotonic(), ..self.clone() }
+        LiveRuns {
+            handle: self.handle.monotonic(),
+            ..self.clone()
+        }
     }
 
     pub(crate) fn stopped_error(&self, stopped: DriverStopped) -> Error {
@@ -95,15 +101,21 @@ impl LiveRuns {
         &self,
         read: impl FnOnce(&State) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.handle.read(read).map_err(|stopped| self.stopped_error(stopped))
+        self.handle
+            .read(read)
+            .map_err(|stopped| self.stopped_error(stopped))
     }
 
     pub(crate) fn copy_of_run(&self, run: &RunId) -> Result<(State, RunningTrials), Error> {
-        self.scoped().copy_of_runs(vec![run.clone()]).map_err(|stopped| self.stopped_error(stopped))
+        self.scoped()
+            .copy_of_runs(vec![run.clone()])
+            .map_err(|stopped| self.stopped_error(stopped))
     }
 
     pub(crate) fn subscribe(&self, run: RunNo) -> Result<Subscription, Error> {
-        self.handle.watch(WatchFilter::Run(run)).map_err(|stopped| self.stopped_error(stopped))
+        self.handle
+            .watch(WatchFilter::Run(run))
+            .map_err(|stopped| self.stopped_error(stopped))
     }
 
     pub(crate) fn read_run<T: Send + 'static>(
@@ -112,13 +124,17 @@ impl LiveRuns {
         read: impl FnOnce(&RunView<'_>) -> T + Send + 'static,
     ) -> Result<T, Error> {
         let (namespace, id) = (self.namespace.clone(), run.clone());
-        let result = self.handle.read_with_running_trials(move |state, running_trials| {
-            state
-                .within(&namespace)
-                .find_run(&id)
-                .map(|view| read(&view.with_running(running_trials)))
-        });
-        result.map_err(|stopped| self.stopped_error(stopped))?.ok_or_else(|| no_such_run(run))
+        let result = self
+            .handle
+            .read_with_running_trials(move |state, running_trials| {
+                state
+                    .within(&namespace)
+                    .find_run(&id)
+                    .map(|view| read(&view.with_running(running_trials)))
+            });
+        result
+            .map_err(|stopped| self.stopped_error(stopped))?
+            .ok_or_else(|| no_such_run(run))
     }
 
     /// Runs a read about workers, with the current log time.
@@ -129,7 +145,9 @@ impl LiveRuns {
         let read = |state: &State, running_trials: &RunningTrials| {
             read(state, state.log_time().max(running_trials.now))
         };
-        self.handle.read_with_running_trials(read).map_err(|stopped| self.stopped_error(stopped))
+        self.handle
+            .read_with_running_trials(read)
+            .map_err(|stopped| self.stopped_error(stopped))
     }
 
     pub(crate) fn propose(&self, command: &Command) -> Result<(), Error> {
@@ -139,7 +157,9 @@ impl LiveRuns {
     /// Proposes a command that has no request id. If a change of leader loses the reply, a second
     /// attempt could apply it twice, or be refused because of the first.
     pub(crate) fn propose_once(&self, command: Command) -> Result<Reply, Error> {
-        self.handle.propose(command).map_err(|stopped| self.stopped_error(stopped))
+        self.handle
+            .propose(command)
+            .map_err(|stopped| self.stopped_error(stopped))
     }
 
     /// Proposes commands that share an entry of the log.
@@ -155,7 +175,9 @@ impl LiveRuns {
     }
 
     pub(crate) fn propose_with_retries(&self, command: &Command) -> Result<Reply, Error> {
-        self.handle.propose_with_retries(command).map_err(|stopped| self.stopped_error(stopped))
+        self.handle
+            .propose_with_retries(command)
+            .map_err(|stopped| self.stopped_error(stopped))
     }
 
     /// Stages a part that is too large for the submission itself. None if a chunk was lost and
@@ -218,22 +240,40 @@ pub(crate) fn run_log_of(
     hold: Option<HoldGuard>,
 ) -> Result<RunLog, Error> {
     let view = copied_run(&state, run)?;
-    let nodes: u64 = view.graph().sections.iter().map(|section| u64::from(section.len())).sum();
+    let nodes: u64 = view
+        .graph()
+        .sections
+        .iter()
+        .map(|section| u64::from(section.len()))
+        .sum();
     memory::before_loading(nodes * ENCODED_NODE_BYTES)?;
 
     let (record, graph) = record_and_graph(&view.with_running(&running_trials));
-    let parameters = record.initial_parameters.iter().chain(&record.final_parameters);
+    let parameters = record
+        .initial_parameters
+        .iter()
+        .chain(&record.final_parameters);
     let parameter_bytes: usize = parameters.map(|(_, value)| value.raw_json().len()).sum();
     memory::after_loading((graph.len() + parameter_bytes) as u64)?;
 
     let entries = stream_entries(state, running_trials, run.clone(), hold)?;
-    Ok(RunLog { record, graph, entries })
+    Ok(RunLog {
+        record,
+        graph,
+        entries,
+    })
 }
 
 pub(crate) fn record_and_graph(view: &RunView<'_>) -> (RunRecord, Bytes) {
     let graph = Bytes::from(encode(view.graph()));
     // The state does not hash a graph again when a step has extended it.
-    (RunRecord { graph: Digest::of(&graph), ..view.record() }, graph)
+    (
+        RunRecord {
+            graph: Digest::of(&graph),
+            ..view.record()
+        },
+        graph,
+    )
 }
 
 /// Reads the entries of one run from a copied state, on a thread that ends with them or with their
@@ -288,7 +328,12 @@ pub(crate) fn progress_of(view: &RunView<'_>, max_steps: usize) -> RunProgress {
         0 => Vec::new(),
         limit => view.nested_maps().take(limit).collect(),
     };
-    RunProgress { summary: summary(view), steps, omitted_step_count, nested_maps }
+    RunProgress {
+        summary: summary(view),
+        steps,
+        omitted_step_count,
+        nested_maps,
+    }
 }
 
 /// The record without its parameters, which listings do not need.
@@ -316,8 +361,11 @@ pub(crate) fn check_reply(reply: Reply) -> Result<(), Error> {
 /// The error for a call interrupted by a change of leader. Clients retry it, and the new leader
 /// determines whether it took effect.
 pub(crate) fn leader_changed_error() -> Error {
-    Error::new(Code::Unreachable, "another coordinator has become the leader")
-        .with_help("try again")
+    Error::new(
+        Code::Unreachable,
+        "another coordinator has become the leader",
+    )
+    .with_help("try again")
 }
 
 pub(crate) fn no_such_run(run: &RunId) -> Error {
@@ -359,17 +407,19 @@ pub(crate) fn refusal_error(refusal: Refusal) -> Error {
         Refusal::Member(refusal) => crate::auth::members::refusal_error(refusal),
         Refusal::NoSuchPool { name } => dagmar_common::pool::not_found(&name),
         Refusal::Limit(exceeded) => limit_error(&exceeded),
-        Refusal::NotStaged | Refusal::StaleHistory => {
-            Error::new(Code::Busy, "too many concurrent submissions; try again later")
-        }
+        Refusal::NotStaged | Refusal::StaleHistory => Error::new(
+            Code::Busy,
+            "too many concurrent submissions; try again later",
+        ),
         Refusal::Namespace { namespace, reason } => {
             crate::grpc::namespaces::refusal_error(&namespace, reason)
         }
-        Refusal::UnsupportedByReplicas => {
-            Error::new(Code::Newer, "a coordinator in this cluster runs an older version")
-                .with_detail("that version does not support this request")
-                .with_help("upgrade all coordinators, then try again")
-        }
+        Refusal::UnsupportedByReplicas => Error::new(
+            Code::Newer,
+            "a coordinator in this cluster runs an older version",
+        )
+        .with_detail("that version does not support this request")
+        .with_help("upgrade all coordinators, then try again"),
         Refusal::Pipeline(refusal) => crate::pipelines::refusal_error(refusal),
         Refusal::RequestReused => Error::new(
             Code::RequestReused,
@@ -384,9 +434,12 @@ fn limit_error(exceeded: &LimitExceeded) -> Error {
 
     let full = Error::new(Code::NamespaceFull, exceeded.to_string());
     match exceeded.limit {
-        NamespaceLimit::Size { .. } => Error { code: Code::BadPipeline, ..full }
-            .with_help("replace similar steps by a map, or split the run")
-            .with_help(RAISE_LIMIT),
+        NamespaceLimit::Size { .. } => Error {
+            code: Code::BadPipeline,
+            ..full
+        }
+        .with_help("replace similar steps by a map, or split the run")
+        .with_help(RAISE_LIMIT),
         NamespaceLimit::State { .. } => full.with_help(WAIT).with_help(RAISE_LIMIT),
         NamespaceLimit::QueuedRuns(_) => full.with_help(WAIT),
         NamespaceLimit::DueRuns(_) => full.with_help(

@@ -25,11 +25,15 @@ impl Quarantine {
     }
 
     pub fn contains(&self, namespace: &Namespace, run: &RunId) -> bool {
-        self.0.iter().any(|quarantined| quarantined.to(namespace) == Some(run))
+        self.0
+            .iter()
+            .any(|quarantined| quarantined.to(namespace) == Some(run))
     }
 
     pub fn affects(&self, namespace: &Namespace) -> bool {
-        self.0.iter().any(|quarantined| quarantined.namespaces.contains(namespace))
+        self.0
+            .iter()
+            .any(|quarantined| quarantined.namespaces.contains(namespace))
     }
 
     /// Refuses a request that needs the archive of a quarantined run.
@@ -37,7 +41,12 @@ impl Quarantine {
         if !self.contains(namespace, run) {
             return Ok(());
         }
-        Err(Error::new(Code::Usage, format!("{run} is quarantined, so it is not archived"))
-            .with_help(format!("restart the coordinators without `--quarantine {run}`")))
+        Err(Error::new(
+            Code::Usage,
+            format!("{run} is quarantined, so it is not archived"),
+        )
+        .with_help(format!(
+            "restart the coordinators without `--quarantine {run}`"
+        )))
     }
 }

@@ -67,7 +67,12 @@ impl WorkerLogs {
         files::create_dir_all(root)?;
         let (inner, appended) = (Mutex::default(), Condvar::new());
         let tombstones = Tombstones::open(&root.with_file_name("notices"))?;
-        Ok(WorkerLogs { root: root.to_owned(), tombstones, inner, appended })
+        Ok(WorkerLogs {
+            root: root.to_owned(),
+            tombstones,
+            inner,
+            appended,
+        })
     }
 
     /// The length of each segment of one worker. The first call after a start indexes the segments,
@@ -96,7 +101,11 @@ impl WorkerLogs {
         let directory = self.directory(worker.short());
         let path = segment_path(&directory, number);
         let mut inner = self.lock();
-        let length = if path.exists() { inner.length(&directory, worker, number)? } else { 0 };
+        let length = if path.exists() {
+            inner.length(&directory, worker, number)?
+        } else {
+            0
+        };
         if offset < length {
             // A duplicate: the same bytes arrived directly and through another coordinator.
             return Ok(length);
@@ -107,7 +116,9 @@ impl WorkerLogs {
         }
         let parsed =
             complete_chunks(bytes).map_err(|error| damaged_upload_error(&error.to_string()))?;
-        let is_late = parsed.iter().any(|(fence, _)| inner.redacted.contains(fence));
+        let is_late = parsed
+            .iter()
+            .any(|(fence, _)| inner.redacted.contains(fence));
         if parsed.last().map_or(0, |(_, range)| range.end) != bytes.len() {
             return Err(damaged_upload_error("the last chunk is truncated"));
         }
@@ -117,9 +128,12 @@ impl WorkerLogs {
             let redacted = log_segments::redact(&directory, number, &inner.redacted, since);
             redacted.map_err(|error| read_error(&directory, &error))?;
         }
-        let chunks = parsed
-            .into_iter()
-            .map(|(fence, range)| (fence, offset + range.start as u64..offset + range.end as u64));
+        let chunks = parsed.into_iter().map(|(fence, range)| {
+            (
+                fence,
+                offset + range.start as u64..offset + range.end as u64,
+            )
+        });
         inner.add(worker, number, chunks);
         let length = offset + bytes.len() as u64;
         inner.lengths.insert((worker, number), length);
@@ -221,7 +235,10 @@ impl WorkerLogs {
 impl LogReader for WorkerLogs {
     fn host_faults(&self) -> Vec<(Option<WorkerId>, String)> {
         let faults = self.lock().faults.clone();
-        faults.into_iter().map(|(worker, reason)| (Some(worker), reason)).collect()
+        faults
+            .into_iter()
+            .map(|(worker, reason)| (Some(worker), reason))
+            .collect()
     }
 
     fn read(
@@ -260,7 +277,10 @@ impl LogReader for WorkerLogs {
 
     /// A running attempt without output still counts as present: its output may arrive any moment.
     fn live(&self, location: &LogRange, from: u64) -> Result<Option<LiveOutput>, Error> {
-        let mut live = LiveOutput { records: Vec::new(), next: from };
+        let mut live = LiveOutput {
+            records: Vec::new(),
+            next: from,
+        };
         let LogRange { fence, worker, .. } = *location;
         let (segment, ranges) = match self.lock().attempts.get(&(fence, worker)) {
             Some(chunks) => (chunks.segment, chunks.ranges.clone()),
@@ -270,8 +290,14 @@ impl LogReader for WorkerLogs {
         let mut position = 0;
         for range in ranges {
             let length = range.end - range.start;
-            let location =
-                LogRange { worker, fence, segment, offset: range.start, length, dropped_bytes: 0 };
+            let location = LogRange {
+                worker,
+                fence,
+                segment,
+                offset: range.start,
+                length,
+                dropped_bytes: 0,
+            };
             let read = log_segments::read(&directory, fence, &location, &mut |text| {
                 if text.stream == LogStream::Metrics {
                     return;
@@ -300,11 +326,15 @@ impl WorkerLogs {
         location: &LogRange,
         visit: &mut dyn FnMut(LogText<&[u8]>),
     ) -> Result<bool, Error> {
-        let Some(location) = self.find(location) else { return Ok(false) };
+        let Some(location) = self.find(location) else {
+            return Ok(false);
+        };
         let directory = self.directory(location.worker);
         match log_segments::read(&directory, location.fence, &location, visit) {
             Err(LogSegmentError::Missing(_)) => Ok(false),
-            read => read.map(|()| true).map_err(|error| read_error(&directory, &error)),
+            read => read
+                .map(|()| true)
+                .map_err(|error| read_error(&directory, &error)),
         }
     }
 
@@ -320,7 +350,9 @@ impl WorkerLogs {
             return true;
         }
         let is_missing = |inner: &mut LogIndexState| inner.find(location).is_none();
-        let waited = self.appended.wait_timeout_while(self.lock(), ARRIVAL_TIMEOUT, is_missing);
+        let waited = self
+            .appended
+            .wait_timeout_while(self.lock(), ARRIVAL_TIMEOUT, is_missing);
         !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
     }
 }
@@ -346,7 +378,10 @@ impl LogIndexState {
     ) {
         for (fence, range) in chunks {
             let attempt = self.attempts.entry((fence, worker.short()));
-            let attempt = attempt.or_insert_with(|| AttemptChunks { segment, ranges: Vec::new() });
+            let attempt = attempt.or_insert_with(|| AttemptChunks {
+                segment,
+                ranges: Vec::new(),
+            });
             attempt.ranges.push(range);
         }
         while self.attempts.len() > ATTEMPTS_MAX {
@@ -360,7 +395,12 @@ impl LogIndexState {
         let (offset, end) = (chunks.ranges.first()?.start, chunks.ranges.last()?.end);
         if location.is_truncated() {
             let length = end.checked_sub(offset)?;
-            return Some(LogRange { segment: chunks.segment, offset, length, ..*location });
+            return Some(LogRange {
+                segment: chunks.segment,
+                offset,
+                length,
+                ..*location
+            });
         }
         (end >= location.offset.saturating_add(location.length)).then_some(*location)
     }
@@ -379,7 +419,11 @@ fn removed_segments(directory: &Path) -> Result<Vec<(u32, u64)>, Error> {
 
 /// Writes after a segment's complete chunks, truncating one that a crash has torn.
 fn write_at(path: &Path, offset: u64, bytes: &[u8]) -> std::io::Result<()> {
-    let file = File::options().create(true).truncate(false).write(true).open(path)?;
+    let file = File::options()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(path)?;
     file.set_len(offset)?;
     file.write_all_at(bytes, offset)
 }
@@ -414,15 +458,27 @@ mod tests {
     fn chunk(fence: u64, text: &str) -> Vec<u8> {
         let (mut body, mut bytes) = (ChunkBuilder::new(Fence(fence)), Vec::new());
         let (stream, payload) = (LogStream::Stdout, text.as_bytes());
-        body.push(LogText { stream, at: None, omitted_bytes: 0, bytes: payload });
+        body.push(LogText {
+            stream,
+            at: None,
+            omitted_bytes: 0,
+            bytes: payload,
+        });
         body.seal_into(&mut bytes);
         bytes
     }
 
     fn live(logs: &WorkerLogs, fence: u64) -> String {
-        let location = LogRange { worker: WORKER.short(), fence: Fence(fence), ..<_>::default() };
+        let location = LogRange {
+            worker: WORKER.short(),
+            fence: Fence(fence),
+            ..<_>::default()
+        };
         let live = logs.live(&location, 0).unwrap().unwrap();
-        live.records.iter().map(|text| String::from_utf8_lossy(&text.bytes).into_owned()).collect()
+        live.records
+            .iter()
+            .map(|text| String::from_utf8_lossy(&text.bytes).into_owned())
+            .collect()
     }
 
     #[test]
@@ -444,7 +500,11 @@ mod tests {
         let logs = WorkerLogs::open(dir.path()).unwrap();
         assert_eq!(logs.segment_lengths(WORKER), Ok(Vec::new()));
         assert_eq!(logs.append(WORKER, 1, 0, &first), Ok(length));
-        assert_eq!(logs.append(WORKER, 1, 0, &first), Ok(length), "a duplicate is ignored");
+        assert_eq!(
+            logs.append(WORKER, 1, 0, &first),
+            Ok(length),
+            "a duplicate is ignored"
+        );
         // The coordinator dies in the middle of the next write.
         let path = segment_path(&logs.directory(WORKER.short()), 1);
         fs::write(&path, [&first[..], &second[..second.len() - 1]].concat()).unwrap();

@@ -70,8 +70,10 @@ fn coordinator(
     data_dir: &Path,
     runtime: &Runtime,
 ) -> anyhow::Result<(Coordinator, ClusterHistory)> {
-    let (log, (handle, inputs)) =
-        (OpenLog::open_or_create(&data_dir.join("log"))?, DriverHandle::new());
+    let (log, (handle, inputs)) = (
+        OpenLog::open_or_create(&data_dir.join("log"))?,
+        DriverHandle::new(),
+    );
     let history = ClusterHistory::start(HistoryConfig {
         data_dir,
         store: SegmentStore::local(data_dir, runtime.handle().clone())?,
@@ -96,7 +98,10 @@ fn coordinator(
         tasks: Box::new(tasks.with_archiver(history.clone(), run_sinks.clone())?),
         run_sinks,
     };
-    Ok((Coordinator::start(config, (handle, inputs), NoWorkers)?, history))
+    Ok((
+        Coordinator::start(config, (handle, inputs), NoWorkers)?,
+        history,
+    ))
 }
 
 fn submission(number: u128, step: &str) -> Command {
@@ -129,7 +134,11 @@ fn allocated_per_run(
     }
     let waiting = (0..waiting_runs).map(|number| submission(100 + number, "{command: x}"));
     let replies = handle.propose_all(waiting.collect())?;
-    assert!(replies.iter().all(|reply| matches!(reply, Reply::Submitted { .. })));
+    assert!(
+        replies
+            .iter()
+            .all(|reply| matches!(reply, Reply::Submitted { .. }))
+    );
     let mut min_bytes = usize::MAX;
     for number in 1..=10 {
         let submit = submission(number, "{type: stub}");
@@ -152,8 +161,10 @@ fn the_cost_of_a_run_does_not_depend_on_other_runs() -> anyhow::Result<()> {
     // The threads of a history may outlive their coordinator by a moment.
     let runtime = Box::leak(Box::new(Runtime::new()?));
     let baseline = allocated_per_run(runtime, 0, 0)?;
-    let (after_many, with_many) =
-        (allocated_per_run(runtime, 3_000, 0)?, allocated_per_run(runtime, 0, 3_000)?);
+    let (after_many, with_many) = (
+        allocated_per_run(runtime, 3_000, 0)?,
+        allocated_per_run(runtime, 0, 3_000)?,
+    );
     println!("{baseline} bytes alone, {after_many} after many runs, {with_many} beside many");
     assert!(after_many.max(with_many) < baseline * 3 / 2);
     Ok(())

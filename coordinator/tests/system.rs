@@ -27,9 +27,17 @@ fn a_snapshot_is_durable_before_its_rename_and_before_log_truncation() {
     let file = temp.path().join("calls");
     let mut command = traced(&writer(temp.path()), &file);
     let mut child = command.spawn().unwrap();
-    let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
+    let lines = BufReader::new(child.stdout.take().unwrap())
+        .lines()
+        .map_while(Result::ok);
     // Without a reader of its output the writer ends.
-    assert_eq!(lines.filter(|line| line.contains("durable ")).take(ENTRIES).count(), ENTRIES);
+    assert_eq!(
+        lines
+            .filter(|line| line.contains("durable "))
+            .take(ENTRIES)
+            .count(),
+        ENTRIES
+    );
     child.wait().unwrap();
     let snapshots = temp.path().join("snapshots").display().to_string();
     let (mut disk, mut renames) = (DiskModel::default(), 0);
@@ -40,7 +48,11 @@ fn a_snapshot_is_durable_before_its_rename_and_before_log_truncation() {
                 renames += 1;
             }
             Syscall::Write { path } if path.ends_with("/log.redb") => {
-                assert_eq!(disk.unsynced(&snapshots), [""; 0], "the log was written first");
+                assert_eq!(
+                    disk.unsynced(&snapshots),
+                    [""; 0],
+                    "the log was written first"
+                );
             }
             _ => {}
         }

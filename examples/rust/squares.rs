@@ -22,13 +22,18 @@ struct Total {
 }
 
 fn square(item: Item) -> Result<Squares<u64>, Failure> {
-    let square = item.number.checked_mul(item.number).ok_or("this number is too large")?;
+    let square = item
+        .number
+        .checked_mul(item.number)
+        .ok_or("this number is too large")?;
     Ok(Squares { square })
 }
 
 /// After a map, each output is a list with one value per item.
 fn add(all: Squares<Vec<u64>>) -> Result<Total, Failure> {
-    Ok(Total { total: all.square.iter().sum() })
+    Ok(Total {
+        total: all.square.iter().sum(),
+    })
 }
 
 fn main() -> Result<ExitCode, Failure> {

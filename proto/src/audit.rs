@@ -28,7 +28,9 @@ pub struct AuditedRequest(MessageDescriptor);
 
 impl AuditedRequest {
     pub fn of_method(path: &str) -> Option<AuditedRequest> {
-        Some(json::find_method(path)?.input()).filter(has_audited_fields).map(AuditedRequest)
+        Some(json::find_method(path)?.input())
+            .filter(has_audited_fields)
+            .map(AuditedRequest)
     }
 
     /// None if the body is malformed.
@@ -40,7 +42,11 @@ impl AuditedRequest {
         let mut audited = Vec::new();
         while !rest.is_empty() {
             let field = take_field(&mut rest)?;
-            if self.0.get_field(field.number).is_some_and(|field| is_audited(&field)) {
+            if self
+                .0
+                .get_field(field.number)
+                .is_some_and(|field| is_audited(&field))
+            {
                 audited.extend_from_slice(field.encoded);
             }
         }
@@ -53,7 +59,9 @@ impl AuditedRequest {
 }
 
 fn is_audited(field: &FieldDescriptor) -> bool {
-    AUDIT_OPTION.as_ref().is_some_and(|option| field.options().has_extension(option))
+    AUDIT_OPTION
+        .as_ref()
+        .is_some_and(|option| field.options().has_extension(option))
 }
 
 fn has_audited_fields(message: &MessageDescriptor) -> bool {
@@ -64,7 +72,10 @@ fn details(message: &DynamicMessage) -> AuditDetails {
     let mut found = AuditDetails::new();
     for (field, value) in message.fields().filter(|(field, _)| is_audited(field)) {
         let name = field.name();
-        match value.as_message().filter(|inner| has_audited_fields(&inner.descriptor())) {
+        match value
+            .as_message()
+            .filter(|inner| has_audited_fields(&inner.descriptor()))
+        {
             Some(inner) => {
                 let inner = details(inner).into_iter();
                 found.extend(inner.map(|(key, value)| (format!("{name}.{key}"), value)));
@@ -78,19 +89,25 @@ fn details(message: &DynamicMessage) -> AuditDetails {
 fn text(field: &FieldDescriptor, value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
-        Value::Bytes(bytes) => {
-            bytes.iter().take(VALUE_CHARS_MAX).map(|byte| format!("{byte:02x}")).collect()
-        }
+        Value::Bytes(bytes) => bytes
+            .iter()
+            .take(VALUE_CHARS_MAX)
+            .map(|byte| format!("{byte:02x}"))
+            .collect(),
         Value::List(items) => {
             Vec::from_iter(items.iter().take(VALUE_CHARS_MAX).map(|it| text(field, it))).join(",")
         }
         Value::EnumNumber(number) => {
-            let variant = field.kind().as_enum().and_then(|kind| kind.get_value(*number));
+            let variant = field
+                .kind()
+                .as_enum()
+                .and_then(|kind| kind.get_value(*number));
             variant.map_or_else(|| number.to_string(), |variant| variant.name().to_owned())
         }
-        Value::Message(message) => {
-            serde_json::to_string(message).unwrap_or_default().trim_matches('"').to_owned()
-        }
+        Value::Message(message) => serde_json::to_string(message)
+            .unwrap_or_default()
+            .trim_matches('"')
+            .to_owned(),
         scalar => scalar.to_string(),
     }
 }
@@ -123,7 +140,10 @@ mod tests {
             r#"{"latest": "true", "mark_succeeded.steps": "load,check", "run_id": "etl-7"}"#
         );
         assert_eq!(method().read_grpc(&body.slice(..9)), None);
-        assert_eq!(method().read_json(br#"{"runId": "etl-8"}"#).unwrap()["run_id"], "etl-8");
+        assert_eq!(
+            method().read_json(br#"{"runId": "etl-8"}"#).unwrap()["run_id"],
+            "etl-8"
+        );
         assert!(AuditedRequest::of_method("/dagmar.v1.AccessService/Join").is_none());
     }
 }

@@ -59,7 +59,10 @@ pub struct RequestType {
 impl RequestType {
     /// For a path such as `/dagmar.v1.RunService/ListRuns`.
     pub fn of_method(path: &str) -> RequestType {
-        let foreign = RequestType { layout: None, is_streamed: true };
+        let foreign = RequestType {
+            layout: None,
+            is_streamed: true,
+        };
         LAYOUTS.methods.get(path).copied().unwrap_or(foreign)
     }
 
@@ -69,7 +72,10 @@ impl RequestType {
 
     /// The bytes of memory that it takes to decode this message and to act on it.
     pub fn footprint(self, message: &[u8]) -> Result<usize, ScanError> {
-        let mut scan = Scan { bytes: message.len() * COPIES, largest_tree: 0 };
+        let mut scan = Scan {
+            bytes: message.len() * COPIES,
+            largest_tree: 0,
+        };
         if let Some(layout) = self.layout {
             scan.message(layout, message, 1)?;
         }
@@ -98,7 +104,9 @@ impl Scan {
             // prost would follow a field beyond the end of its message before it fails.
             let field = take_field(&mut rest).ok_or(ScanError::Malformed)?;
             // Decoders skip unknown fields.
-            let Some(Some(layout)) = fields.get(field.number as usize) else { continue };
+            let Some(Some(layout)) = fields.get(field.number as usize) else {
+                continue;
+            };
             self.bytes += layout.occurrence_bytes;
             self.content(layout.content, field.content, depth)?;
         }
@@ -179,7 +187,9 @@ enum Content {
 
 impl Layouts {
     fn of(pool: &DescriptorPool) -> Layouts {
-        let names = pool.all_messages().map(|message| message.full_name().to_owned());
+        let names = pool
+            .all_messages()
+            .map(|message| message.full_name().to_owned());
         let indices: HashMap<String, usize> = names.zip(0..).collect();
 
         let mut layouts = Layouts::default();
@@ -198,7 +208,13 @@ impl Layouts {
                 let path = format!("/{}/{}", service.full_name(), method.name());
                 let layout = Some(indices[method.input().full_name()]);
                 let is_streamed = method.is_client_streaming();
-                layouts.methods.insert(path, RequestType { layout, is_streamed });
+                layouts.methods.insert(
+                    path,
+                    RequestType {
+                        layout,
+                        is_streamed,
+                    },
+                );
             }
         }
         layouts
@@ -215,7 +231,9 @@ impl FieldLayout {
                 Some((_, message)) => Content::Embedded(indices[*message]),
                 None => Content::Bytes,
             },
-            number => Content::Numbers { width: value_bytes(number) },
+            number => Content::Numbers {
+                width: value_bytes(number),
+            },
         };
         let occurrence_bytes = match content {
             Content::Numbers { .. } => 0,
@@ -223,7 +241,10 @@ impl FieldLayout {
             _ if is_repeated(field) => value_bytes(&kind) + 2 * ALLOCATION_BYTES,
             _ => ALLOCATION_BYTES,
         };
-        FieldLayout { occurrence_bytes, content }
+        FieldLayout {
+            occurrence_bytes,
+            content,
+        }
     }
 }
 
@@ -245,10 +266,18 @@ fn value_bytes(kind: &Kind) -> usize {
 /// A struct has room for all of its fields, even if the message has none of them.
 fn struct_bytes(message: &MessageDescriptor) -> usize {
     let field_bytes = |field: FieldDescriptor| {
-        if is_repeated(&field) { HANDLE_BYTES } else { value_bytes(&field.kind()) }
+        if is_repeated(&field) {
+            HANDLE_BYTES
+        } else {
+            value_bytes(&field.kind())
+        }
     };
-    let plain = message.fields().filter(|field| field.containing_oneof().is_none());
-    let oneofs = message.oneofs().filter_map(|oneof| oneof.fields().map(field_bytes).max());
+    let plain = message
+        .fields()
+        .filter(|field| field.containing_oneof().is_none());
+    let oneofs = message
+        .oneofs()
+        .filter_map(|oneof| oneof.fields().map(field_bytes).max());
     plain.map(field_bytes).chain(oneofs).sum()
 }
 
@@ -282,7 +311,10 @@ mod tests {
 
         let tasks = footprint(&field(5, &field(5, &[]).repeat(COUNT))).unwrap();
         let decoded = COUNT * size_of::<Task>();
-        assert!((decoded..2 * decoded).contains(&tasks), "{tasks} for {decoded}");
+        assert!(
+            (decoded..2 * decoded).contains(&tasks),
+            "{tasks} for {decoded}"
+        );
     }
 
     /// The documentation promises a million nodes or 100,000 tasks in 200 MB.
@@ -299,22 +331,42 @@ mod tests {
             }
             let task = |number| {
                 let argv = ["./train".to_owned(), format!("--seed={number}")].into();
-                Task { function: Function::Process(TaskCommand::Argv(argv)), ..Task::default() }
+                Task {
+                    function: Function::Process(TaskCommand::Argv(argv)),
+                    ..Task::default()
+                }
             };
             let tasks = (0..task_count).map(task).collect();
-            let graph = Graph { tasks, sections: vec![section.finish()], ..Graph::default() };
+            let graph = Graph {
+                tasks,
+                sections: vec![section.finish()],
+                ..Graph::default()
+            };
             footprint(&field(5, &encode(&graph.finish()))).unwrap() / COUNT
         };
 
         assert!(bytes_per_step(1) < 180, "{}", bytes_per_step(1));
-        assert!(bytes_per_step(COUNT as u32) < 1_800, "{}", bytes_per_step(COUNT as u32));
+        assert!(
+            bytes_per_step(COUNT as u32) < 1_800,
+            "{}",
+            bytes_per_step(COUNT as u32)
+        );
     }
 
     #[test]
     fn json_in_a_string_counts_as_a_tree() {
         let with_values = |json: String, count| {
-            let parameters = vec![v1::NamedValue { json, ..<_>::default() }; count];
-            let request = v1::SubmitRunRequest { parameters, ..<_>::default() };
+            let parameters = vec![
+                v1::NamedValue {
+                    json,
+                    ..<_>::default()
+                };
+                count
+            ];
+            let request = v1::SubmitRunRequest {
+                parameters,
+                ..<_>::default()
+            };
             footprint(&request.encode_to_vec()).unwrap()
         };
         let tree = COUNT * size_of::<serde_json::Value>();

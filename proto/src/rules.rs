@@ -25,7 +25,10 @@ pub static METHODS: &[MethodRule] = include!(concat!(env!("OUT_DIR"), "/rules.rs
 
 impl MethodRule {
     pub fn find(path: &str) -> Option<&'static MethodRule> {
-        METHODS.binary_search_by_key(&path, |rule| rule.path).ok().map(|index| &METHODS[index])
+        METHODS
+            .binary_search_by_key(&path, |rule| rule.path)
+            .ok()
+            .map(|index| &METHODS[index])
     }
 
     /// Whether a caller that has this role in the rule's scope may call.

@@ -22,5 +22,9 @@ pub(crate) fn take_field<'a>(rest: &mut &'a [u8]) -> Option<Field<'a>> {
         skip_field(wire_type, number, rest, DecodeContext::default()).ok()?;
         &[]
     };
-    Some(Field { number, content, encoded: &start[..start.len() - rest.len()] })
+    Some(Field {
+        number,
+        content,
+        encoded: &start[..start.len() - rest.len()],
+    })
 }

@@ -29,7 +29,10 @@ pub fn archive(
     let context = run_log.record.context.clone();
     let pipeline = context.pipeline().to_owned();
     let (history, segments) = (project.history(), live.logs());
-    let extras = ArchiveExtras { pipeline: &pipeline, logs: Some(&segments) };
+    let extras = ArchiveExtras {
+        pipeline: &pipeline,
+        logs: Some(&segments),
+    };
     let may_use_cache = run_log.decode_graph()?.has_cached_tasks();
     let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "archived the run");
@@ -84,13 +87,17 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
             continue;
         }
         // A corrupt archive is reported when that run is resumed; it must not block other runs.
-        let Ok(Some(archive)) = Archive::newest(&history, &run) else { continue };
+        let Ok(Some(archive)) = Archive::newest(&history, &run) else {
+            continue;
+        };
         let generation = archive.manifest.record.generation;
         // An archive of an earlier generation: the retry was interrupted, and can be resumed.
         if generation < live_directory::generation(project, &run) {
             continue;
         }
-        let Some(live) = LiveRun::adopt(project, &run)? else { continue };
+        let Some(live) = LiveRun::adopt(project, &run)? else {
+            continue;
+        };
         keep_origin(project, &live)?;
         if Stamp::Local.is_on(live.dir()) {
             // The owner may have delivered it already. An unreachable sink must not block other

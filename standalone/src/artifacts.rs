@@ -67,9 +67,15 @@ pub fn check_single_step(
     let Some((UnsavedFile { name: first, .. }, others)) = files.split_first() else {
         return Ok(());
     };
-    let more =
-        if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-    let message = format!("{}{more} would be overwritten by artifacts of {from}", sanitize(first));
+    let more = if others.is_empty() {
+        String::new()
+    } else {
+        format!(" and {} more", others.len())
+    };
+    let message = format!(
+        "{}{more} would be overwritten by artifacts of {from}",
+        sanitize(first)
+    );
     Err(Error::new(Code::Usage, message)
         .with_detail("the current content is not stored in any run")
         .with_help("rerun with --isolated    runs the step in a copy of the project")
@@ -87,9 +93,15 @@ fn overwritten_by(
         return Ok(Vec::new());
     }
     let store = BlobStore::open(&project.catalog())?;
-    let (stored, directory) = (StoredContents::new(&store), task_directory(task, project.root()));
+    let (stored, directory) = (
+        StoredContents::new(&store),
+        task_directory(task, project.root()),
+    );
     let entries = tree::select_all(&store, &available, &task.catalog.get)?;
-    Ok(entries.iter().filter_map(|entry| unsaved_file(&stored, entry, &directory)).collect())
+    Ok(entries
+        .iter()
+        .filter_map(|entry| unsaved_file(&stored, entry, &directory))
+        .collect())
 }
 
 /// What an entry would replace in `directory`, if the catalog could not bring that back.
@@ -116,18 +128,26 @@ fn unsaved_file(
             file.metadata().ok()?
         }
     };
-    Some(UnsavedFile { name: display_path(&entry.path), modified_at: modified_at(&metadata) })
+    Some(UnsavedFile {
+        name: display_path(&entry.path),
+        modified_at: modified_at(&metadata),
+    })
 }
 
 pub(crate) fn modified_at(metadata: &Metadata) -> WallTime {
     WallTime(
-        metadata.mtime().saturating_mul(1_000_000).saturating_add(metadata.mtime_nsec() / 1_000),
+        metadata
+            .mtime()
+            .saturating_mul(1_000_000)
+            .saturating_add(metadata.mtime_nsec() / 1_000),
     )
 }
 
 pub(crate) fn edited_error(name: &str, run: &RunId) -> Error {
-    let message =
-        format!("{} has local changes that the artifact of {run} would overwrite", sanitize(name));
+    let message = format!(
+        "{} has local changes that the artifact of {run} would overwrite",
+        sanitize(name)
+    );
     let quoted = shell_quote(name);
     Error::new(Code::Usage, message)
         .with_detail("you or another run changed the file, and no step has stored that version")

@@ -89,7 +89,9 @@ impl StandaloneBackend {
         let deadline = Instant::now() + ARCHIVE_TIMEOUT;
         loop {
             let presence = live_directory::presence_of(&self.project, run)?;
-            let Some(RunPresence::Owned(owner)) = &presence else { return Ok(presence) };
+            let Some(RunPresence::Owned(owner)) = &presence else {
+                return Ok(presence);
+            };
             let summary = owner.connect(run).and_then(|owner| owner.summary(run));
             if summary.is_ok_and(|summary| summary.status == RunStatus::Running) {
                 return Ok(presence);
@@ -245,23 +247,38 @@ impl RunBackend for StandaloneBackend {
     }
 
     fn live(&self) -> Result<Vec<RunSummary>, Error> {
-        let live = self.unarchived()?.into_iter().filter_map(|(run, presence)| {
-            Some(self.enrich(self.summary_from_files(&run), &presence.ok()?))
-        });
+        let live = self
+            .unarchived()?
+            .into_iter()
+            .filter_map(|(run, presence)| {
+                Some(self.enrich(self.summary_from_files(&run), &presence.ok()?))
+            });
         Ok(live.collect())
     }
 
     fn live_outlines(&self) -> Result<Vec<RunSummary>, Error> {
-        let readable = self.unarchived()?.into_iter().filter(|(_, presence)| presence.is_ok());
-        Ok(readable.map(|(run, _)| self.summary_from_files(&run)).collect())
+        let readable = self
+            .unarchived()?
+            .into_iter()
+            .filter(|(_, presence)| presence.is_ok());
+        Ok(readable
+            .map(|(run, _)| self.summary_from_files(&run))
+            .collect())
     }
 
     fn annotate_list(&self, runs: &mut [RunSummary], unreadable: &[UnreadableArchive]) {
         let live = self.unreadable_live_runs().unwrap_or_default();
-        for message in unreadable.iter().map(|archive| &archive.message).chain(&live) {
+        for message in unreadable
+            .iter()
+            .map(|archive| &archive.message)
+            .chain(&live)
+        {
             self.notices.warn(message);
         }
-        for run in runs.iter_mut().filter(|run| run.status != RunStatus::Succeeded) {
+        for run in runs
+            .iter_mut()
+            .filter(|run| run.status != RunStatus::Succeeded)
+        {
             if let Ok(Some(cluster)) = sent_marker::cluster_of(&self.project, &run.run_id) {
                 run.reason = format!("sent to {cluster}");
             }
@@ -283,7 +300,11 @@ impl RunBackend for StandaloneBackend {
         };
         data_parameters::check(&launch.submission, self, &|blobs| {
             let store = self.catalog()?;
-            Ok(blobs.iter().copied().filter(|blob| !store.renew(*blob)).collect())
+            Ok(blobs
+                .iter()
+                .copied()
+                .filter(|blob| !store.renew(*blob))
+                .collect())
         })?;
         let mut started = match mode {
             StartMode::Attached { detail, terminal } => {
@@ -366,13 +387,21 @@ pub fn not_found(run: &RunId) -> Error {
 
 fn started_elsewhere_error(run: &RunId, directory: &Path) -> Error {
     let directory = shell_quote(&directory.to_string_lossy());
-    Error::new(Code::Forbidden, format!("{run} was not started in this directory"))
-        .with_detail("cancelling it would execute its finalizers, and deliver it where it says")
-        .with_help(format!("rm -r {directory}    deletes it"))
-        .with_help(format!("dagmar resume {run}    continues it, if you trust it"))
+    Error::new(
+        Code::Forbidden,
+        format!("{run} was not started in this directory"),
+    )
+    .with_detail("cancelling it would execute its finalizers, and deliver it where it says")
+    .with_help(format!("rm -r {directory}    deletes it"))
+    .with_help(format!(
+        "dagmar resume {run}    continues it, if you trust it"
+    ))
 }
 
 pub fn taken_over_error(run: &RunId) -> Error {
-    Error::new(Code::StillRunning, format!("another process has just taken over {run}"))
-        .with_help(format!("dagmar show {run}"))
+    Error::new(
+        Code::StillRunning,
+        format!("another process has just taken over {run}"),
+    )
+    .with_help(format!("dagmar show {run}"))
 }

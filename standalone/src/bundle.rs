@@ -59,7 +59,9 @@ pub struct BundledFiles {
 pub fn is_bundle(path: &Path) -> bool {
     let mut magic = [0; TAR_MAGIC.len()];
     path.is_file()
-        && File::open(path).and_then(|it| it.read_exact_at(&mut magic, TAR_MAGIC_OFFSET)).is_ok()
+        && File::open(path)
+            .and_then(|it| it.read_exact_at(&mut magic, TAR_MAGIC_OFFSET))
+            .is_ok()
         && magic == TAR_MAGIC
 }
 
@@ -76,7 +78,11 @@ impl Export<'_> {
     pub fn write_local(&self, directory: &StandaloneBackend) -> Result<(), Error> {
         archiving::clean_up(&directory.project)?;
         let archive = ended_archive(directory, self.run)?;
-        let origin = Origin::of(&*directory.service(), self.project, &archive.manifest.record)?;
+        let origin = Origin::of(
+            &*directory.service(),
+            self.project,
+            &archive.manifest.record,
+        )?;
         write(self, directory, &archive, &origin)
     }
 
@@ -91,10 +97,11 @@ impl Export<'_> {
 
 fn ended_archive(directory: &StandaloneBackend, run: &RunId) -> Result<Archive, Error> {
     match directory.settled_presence(run)? {
-        Some(RunPresence::Owned(_)) => {
-            Err(Error::new(Code::StillRunning, format!("{run} is still running"))
-                .with_help(format!("dagmar wait {run}")))
-        }
+        Some(RunPresence::Owned(_)) => Err(Error::new(
+            Code::StillRunning,
+            format!("{run} is still running"),
+        )
+        .with_help(format!("dagmar wait {run}"))),
         Some(RunPresence::Interrupted) => {
             Err(interrupted_error(run).with_help(format!("dagmar cancel {run}    ends the run")))
         }
@@ -135,10 +142,19 @@ fn write(
     if let Some(files) = files {
         let store = directory.catalog()?;
         let mut uses = BlobUses::collect(store, |references| {
-            generations.iter().try_for_each(|it| blobs::follow_run(references, it.run_log()?))
+            generations
+                .iter()
+                .try_for_each(|it| blobs::follow_run(references, it.run_log()?))
         })?;
-        let (included, omissions) =
-            append_inputs(&mut tar, store, export, origin, &generations, &mut uses, files)?;
+        let (included, omissions) = append_inputs(
+            &mut tar,
+            store,
+            export,
+            origin,
+            &generations,
+            &mut uses,
+            files,
+        )?;
         if let missing @ 1.. = append_blobs(&mut tar, store, uses, target)? {
             let count = display::format_count(missing, "file");
             let mut lines = vec![format!("the export is missing {count} of {run}")];
@@ -161,7 +177,10 @@ fn write(
             ));
         }
     }
-    tar.into_inner().map_err(to_error)?.flush().map_err(to_error)?;
+    tar.into_inner()
+        .map_err(to_error)?
+        .flush()
+        .map_err(to_error)?;
     file.commit(Durability::Content).map(drop).map_err(to_error)
 }
 
@@ -177,10 +196,14 @@ fn append_inputs(
     uses: &mut BlobUses,
     options: &BundledFiles,
 ) -> Result<(BTreeSet<PathBuf>, Omissions), Error> {
-    let Export { project, target, .. } = *export;
+    let Export {
+        project, target, ..
+    } = *export;
     // Traces have paths without links. One that no longer exists may have come with an import.
-    let resolve =
-        |path: &PathBuf| path.canonicalize().unwrap_or_else(|_| project.root().join(path));
+    let resolve = |path: &PathBuf| {
+        path.canonicalize()
+            .unwrap_or_else(|_| project.root().join(path))
+    };
     let external: Vec<PathBuf> = options.external.iter().map(resolve).collect();
     let mut inputs = HashOnlyFiles::new(project.root(), store, &external);
     if origin.own().is_none() {
@@ -222,12 +245,16 @@ fn append_inputs(
     let is_secret = |path: &Path| exclusions.iter().any(|it| it.is_private(path));
     let others = BlobUses::collect(store, |references| {
         references.skip_input_files();
-        generations.iter().try_for_each(|it| blobs::follow_run(references, it.run_log()?))
+        generations
+            .iter()
+            .try_for_each(|it| blobs::follow_run(references, it.run_log()?))
     })?;
     let only_inputs = &stored - &others.contents().collect::<HashSet<Digest>>();
     let mut remaining_bytes = options.input_bytes_max;
-    let StoredInputs { mut included, omitted } =
-        inputs.select_stored(&only_inputs, &mut remaining_bytes, is_secret);
+    let StoredInputs {
+        mut included,
+        omitted,
+    } = inputs.select_stored(&only_inputs, &mut remaining_bytes, is_secret);
     uses.remove_files(&omitted);
     let omissions = inputs.collect(
         remaining_bytes,
@@ -238,9 +265,15 @@ fn append_inputs(
             let name = Path::new(BLOBS).join(file.hash.to_string());
             let appended = tar.append_data(&mut header(file.size), name, (&opened).take(file.size));
             // The file was hashed before it was copied.
-            let copied = appended.and_then(|()| (&opened).rewind()).and_then(|()| hash(&opened));
+            let copied = appended
+                .and_then(|()| (&opened).rewind())
+                .and_then(|()| hash(&opened));
             let copied = copied.map_err(|error| Error::storage("write", target, &error))?;
-            if copied == file.hash { Ok(()) } else { Err(changed_while_stored(&file.path)) }
+            if copied == file.hash {
+                Ok(())
+            } else {
+                Err(changed_while_stored(&file.path))
+            }
         },
     )?;
     included.retain(|path| !listed.contains(path));
@@ -250,7 +283,9 @@ fn append_inputs(
 /// The files in copies of the project that are credentials only by their content. They cannot be
 /// left out: where the bundle is imported, they would look like lost files.
 fn files_with_keys(store: &BlobStore, generations: &[&Archive]) -> BTreeSet<PathBuf> {
-    let roots = generations.iter().filter_map(|it| it.manifest.record.context.code_snapshot);
+    let roots = generations
+        .iter()
+        .filter_map(|it| it.manifest.record.context.code_snapshot);
     let (mut reader, mut paths) = (ContentReader::new(store), BTreeSet::new());
     for root in BTreeSet::from_iter(roots) {
         for (path, content) in code_snapshot::load(store, root).unwrap_or_default().files() {
@@ -268,8 +303,9 @@ fn files_with_keys(store: &BlobStore, generations: &[&Archive]) -> BTreeSet<Path
 
 fn describe_omissions(record: &RunRecord, omissions: &Omissions) -> Option<String> {
     let gaps = record.context.snapshot_gaps.iter();
-    let mut lines: Vec<String> =
-        gaps.map(|gap| format!("not recorded: {}", sanitize(gap))).collect();
+    let mut lines: Vec<String> = gaps
+        .map(|gap| format!("not recorded: {}", sanitize(gap)))
+        .collect();
     lines.extend(omissions.lines());
     if omissions.has(Omission::TooLarge) {
         lines.push("--max-input-size SIZE    raises the size limit".to_owned());
@@ -278,8 +314,12 @@ fn describe_omissions(record: &RunRecord, omissions: &Omissions) -> Option<Strin
         lines.push("--external PATH    includes the inputs at or below a path".to_owned());
     }
     let run = &record.run_id;
-    (!lines.is_empty())
-        .then(|| format!("the export leaves out files of {run}\n  {}", lines.join("\n  ")))
+    (!lines.is_empty()).then(|| {
+        format!(
+            "the export leaves out files of {run}\n  {}",
+            lines.join("\n  ")
+        )
+    })
 }
 
 /// Returns the number of blobs that the store lacks. A pack can also hold files of other runs,
@@ -293,10 +333,13 @@ fn append_blobs(
     let to_error = |error| Error::storage("write", target, &error);
     let name = |blob: Digest| Path::new(BLOBS).join(blob.to_string());
     let (blobs, files) = uses.without_other_files(|pack| store.contains(pack));
-    let (mut written, mut missing): (HashSet<_>, HashSet<_>) =
-        blobs.iter().copied().partition(|blob| store.contains(*blob));
+    let (mut written, mut missing): (HashSet<_>, HashSet<_>) = blobs
+        .iter()
+        .copied()
+        .partition(|blob| store.contains(*blob));
     for blob in blobs.into_iter().filter(|blob| written.contains(blob)) {
-        tar.append_file(name(blob), &mut store.read(blob)?).map_err(to_error)?;
+        tar.append_file(name(blob), &mut store.read(blob)?)
+            .map_err(to_error)?;
     }
     let mut reader = ContentReader::new(store);
     for file in files {
@@ -359,7 +402,11 @@ impl OpenBundle {
     /// Adds the artifacts and the code, which [`open`] skips because few commands read them.
     pub(crate) fn unpack_blobs(&self) -> Result<(), Error> {
         let staging = files::private_temp_dir()?;
-        unpack(Path::new(&self.file), staging.path(), Some(self.backend.catalog()?))
+        unpack(
+            Path::new(&self.file),
+            staging.path(),
+            Some(self.backend.catalog()?),
+        )
     }
 }
 
@@ -375,12 +422,17 @@ fn install(
     catalog: Option<&BlobStore>,
 ) -> Result<Vec<RunId>, Error> {
     // In the state directory, so that the archives can be renamed into place.
-    let staging = tempfile::Builder::new().prefix(".imported-").tempdir_in(project.live());
+    let staging = tempfile::Builder::new()
+        .prefix(".imported-")
+        .tempdir_in(project.live());
     let staging = staging.map_err(|error| Error::storage("write", &project.live(), &error))?;
     unpack(file, staging.path(), catalog)?;
     let runs = staging.path().join(RUNS);
     if !runs.is_dir() {
-        return Err(not_a_bundle(file, &format!("the `{RUNS}` directory is missing")));
+        return Err(not_a_bundle(
+            file,
+            &format!("the `{RUNS}` directory is missing"),
+        ));
     }
     let install = |name: &String| {
         let run = check_run_id(name)?;
@@ -395,18 +447,31 @@ fn unpack(file: &Path, staging: &Path, catalog: Option<&BlobStore>) -> Result<()
     let mut tar = tar::Archive::new(BufReader::new(File::open(file).map_err(to_error)?));
     let mut writer = catalog.map(BlobStore::writer).transpose()?;
     // An import skips nothing, so it needs no seeks and can read from a pipe.
-    let entries = if catalog.is_some() { tar.entries() } else { tar.entries_with_seek() };
+    let entries = if catalog.is_some() {
+        tar.entries()
+    } else {
+        tar.entries_with_seek()
+    };
     for entry in entries.map_err(|error| not_a_bundle(file, &error))? {
         let mut entry = entry.map_err(|error| not_a_bundle(file, &error))?;
         let path = entry.path().map_err(to_error)?.into_owned();
-        let is_safe = path.components().all(|part| matches!(part, Component::Normal(_)))
-            && matches!(entry.header().entry_type(), EntryType::Regular | EntryType::Directory);
+        let is_safe = path
+            .components()
+            .all(|part| matches!(part, Component::Normal(_)))
+            && matches!(
+                entry.header().entry_type(),
+                EntryType::Regular | EntryType::Directory
+            );
         if !is_safe {
-            return Err(not_a_bundle(file, &format!("unsafe entry {}", path.display())));
+            return Err(not_a_bundle(
+                file,
+                &format!("unsafe entry {}", path.display()),
+            ));
         }
         if let Ok(name) = path.strip_prefix(BLOBS) {
-            if let Some((writer, blob)) =
-                writer.as_mut().zip(name.to_str().and_then(Digest::from_hex))
+            if let Some((writer, blob)) = writer
+                .as_mut()
+                .zip(name.to_str().and_then(Digest::from_hex))
             {
                 add_blob(writer, blob, &mut entry, file)?;
             }
@@ -420,7 +485,9 @@ fn unpack(file: &Path, staging: &Path, catalog: Option<&BlobStore>) -> Result<()
 /// Whether a path is `runs/RUN/GENERATION/` and a file of an archive. Nothing else is installed.
 fn is_part_of_run(path: &Path) -> bool {
     let parts: Vec<&str> = path.to_str().unwrap_or_default().splitn(4, '/').collect();
-    let [RUNS, _, generation, file] = parts[..] else { return false };
+    let [RUNS, _, generation, file] = parts[..] else {
+        return false;
+    };
     generation.parse::<u32>().is_ok() && is_archive_file(file)
 }
 
@@ -428,7 +495,9 @@ fn is_part_of_run(path: &Path) -> bool {
 fn write_file(path: &Path, content: &mut impl Read) -> Result<(), Error> {
     files::create_dir_all(path.parent().unwrap_or(path))?;
     let written = File::create(path).and_then(|mut file| io::copy(content, &mut file));
-    written.map(drop).map_err(|error| Error::storage("write", path, &error))
+    written
+        .map(drop)
+        .map_err(|error| Error::storage("write", path, &error))
 }
 
 /// The writer verifies the hash.
@@ -441,7 +510,10 @@ fn add_blob(
     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
     loop {
         chunk.clear();
-        let read = content.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
+        let read = content
+            .by_ref()
+            .take(CHUNK_BYTES as u64)
+            .read_to_end(&mut chunk);
         let is_last = read.map_err(|error| Error::storage("read", file, &error))? < CHUNK_BYTES;
         writer.append(blob, &chunk, is_last)?;
         if is_last {
@@ -451,9 +523,12 @@ fn add_blob(
 }
 
 fn not_a_bundle(file: &Path, reason: &impl std::fmt::Display) -> Error {
-    Error::new(Code::Damaged, format!("{} is not a valid run bundle", file.display()))
-        .with_detail(reason.to_string())
-        .with_help("dagmar export RUN    writes a bundle")
+    Error::new(
+        Code::Damaged,
+        format!("{} is not a valid run bundle", file.display()),
+    )
+    .with_detail(reason.to_string())
+    .with_help("dagmar export RUN    writes a bundle")
 }
 
 /// Verifies the unpacked generations of a run, and moves the new ones into the history.
@@ -472,7 +547,10 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
         let (from, to) = (unpacked.join(&generation), run_directory.join(&generation));
         let record = Archive::open_verified(&from)?.manifest.record;
         if record.run_id != *run {
-            return Err(not_a_bundle(&from, &format!("the record belongs to {}", record.run_id)));
+            return Err(not_a_bundle(
+                &from,
+                &format!("the record belongs to {}", record.run_id),
+            ));
         }
         if record.generation.to_string() != generation {
             let reason = format!("the record is that of generation {}", record.generation);
@@ -504,9 +582,15 @@ fn check_same_run(run: &RunId, imported: &Path, existing: &Path) -> Result<(), E
     if manifest(imported)? == manifest(existing)? {
         return Ok(());
     }
-    let help = format!("dagmar rm {}    then import again", shell_quote(run.as_str()));
-    Err(Error::new(Code::RunIdTaken, format!("a different run named {run} already exists"))
-        .with_help(help))
+    let help = format!(
+        "dagmar rm {}    then import again",
+        shell_quote(run.as_str())
+    );
+    Err(Error::new(
+        Code::RunIdTaken,
+        format!("a different run named {run} already exists"),
+    )
+    .with_help(help))
 }
 
 /// The sorted names in a directory.
@@ -514,7 +598,13 @@ fn file_names(directory: &Path) -> Result<Vec<String>, Error> {
     let to_error = |error| Error::storage("read", directory, &error);
     let mut names = Vec::new();
     for entry in fs::read_dir(directory).map_err(to_error)? {
-        names.push(entry.map_err(to_error)?.file_name().to_string_lossy().into_owned());
+        names.push(
+            entry
+                .map_err(to_error)?
+                .file_name()
+                .to_string_lossy()
+                .into_owned(),
+        );
     }
     names.sort();
     Ok(names)

@@ -46,7 +46,13 @@ pub(crate) fn forecast(
     };
     let scope = Arc::new(initial_scope(submission));
     let (indices, maps) = (Vec::new(), Arc::default());
-    walk.frame(&Frame { section: SectionNo(0), scope, indices, maps, reduced: None });
+    walk.frame(&Frame {
+        section: SectionNo(0),
+        scope,
+        indices,
+        maps,
+        reduced: None,
+    });
     walk.forecast
 }
 
@@ -58,7 +64,9 @@ pub(crate) fn changed_variables(
     key: &StepKey,
     secrets: SecretLookups,
 ) -> Vec<KeyPart> {
-    let Submission { run, tag, context, .. } = submission;
+    let Submission {
+        run, tag, context, ..
+    } = submission;
     let name = TrialName {
         namespace: Namespace::DEFAULT,
         run: RunNo::default(),
@@ -92,7 +100,14 @@ pub(crate) fn changed_variables(
     }
 
     // If the key cannot be computed, nothing in it is known to be unchanged.
-    let all = |_| key.parts.keys().filter(|part| part.is_salted()).take(1).cloned().collect();
+    let all = |_| {
+        key.parts
+            .keys()
+            .filter(|part| part.is_salted())
+            .take(1)
+            .cloned()
+            .collect()
+    };
     let mut changed: Vec<KeyPart> = cache.changed_variables(&start, key).unwrap_or_else(all);
     if secrets == SecretLookups::Forbidden {
         changed.retain(|part| !matches!(part, KeyPart::Secret(_)));
@@ -138,13 +153,20 @@ impl Walk<'_> {
             let view = incoming[node.0 as usize].1.take();
             let outputs = self.node(frame, node, view.clone());
             let view = view.zip(outputs).map(|(view, outputs)| {
-                outputs.iter().fold(view, |view, OutputValue { key, value, source }| {
-                    let rank = section.rank(node) << 1 | Rank::from(*source == OutputSource::File);
-                    view.with(key, rank, value.clone())
-                })
+                outputs
+                    .iter()
+                    .fold(view, |view, OutputValue { key, value, source }| {
+                        let rank =
+                            section.rank(node) << 1 | Rank::from(*source == OutputSource::File);
+                        view.with(key, rank, value.clone())
+                    })
             });
             result = join(&result, &view);
-            for (_, next) in section.edges(node).iter().filter(|it| it.0 != EdgeKind::OnFailure) {
+            for (_, next) in section
+                .edges(node)
+                .iter()
+                .filter(|it| it.0 != EdgeKind::OnFailure)
+            {
                 let (edges, joined) = &mut incoming[next.0 as usize];
                 (*edges, *joined) = (*edges + 1, join(joined, &view));
                 ready.extend((*edges == section.incoming(next)).then_some(next));
@@ -164,7 +186,10 @@ impl Walk<'_> {
         let condition = graph.condition(frame.section, node);
         // A finalizer is given the state of the run.
         let view = view.filter(|_| condition.is_none_or(|it| it.finalizer.is_none()));
-        let scope = view.map(|overlay| Scope { overlay, base: Some(frame.scope.clone()) });
+        let scope = view.map(|overlay| Scope {
+            overlay,
+            base: Some(frame.scope.clone()),
+        });
         let outputs = match graph.section(frame.section).kind(node) {
             NodeKind::Stub | NodeKind::Success => Some(Vec::new()),
             NodeKind::Fail | NodeKind::Wait(_) => None,
@@ -187,7 +212,10 @@ impl Walk<'_> {
             Arc::make_mut(&mut task).returns.clone_from(returns);
         }
         let start = scope.and_then(|scope| self.trial(frame, node, &task, scope));
-        let step = self.forecast.entry(self.graph.path(frame.section, node, &[])).or_default();
+        let step = self
+            .forecast
+            .entry(self.graph.path(frame.section, node, &[]))
+            .or_default();
         match start.map(|start| self.cache.predict(&start)) {
             Some(Ok(CachePrediction::Hit(mut outputs))) => {
                 step.hits += 1;
@@ -215,17 +243,22 @@ impl Walk<'_> {
         scope: Scope,
     ) -> Option<Vec<OutputValue>> {
         let scope = Arc::new(scope);
-        let names = composite.items().map_or_else(MapNames::default, |items| MapNames {
-            lists: items.source_names().map(Arc::from).collect(),
-            items: items.item_names().map(Arc::from).collect(),
-        });
+        let names = composite
+            .items()
+            .map_or_else(MapNames::default, |items| MapNames {
+                lists: items.source_names().map(Arc::from).collect(),
+                items: items.item_names().map(Arc::from).collect(),
+            });
         let maps: Arc<[MapNames]> = parent.maps.iter().cloned().chain([names]).collect();
         // Every frame is followed, also after one whose result is unknown.
         let mut results = Vec::new();
         for (index, overlay) in (0..).zip(self.frame_values(composite, &scope)?) {
             results.push(self.frame(&Frame {
                 section: composite.body(index),
-                scope: Arc::new(Scope { overlay, base: Some(scope.clone()) }),
+                scope: Arc::new(Scope {
+                    overlay,
+                    base: Some(scope.clone()),
+                }),
                 indices: [&parent.indices[..], &[index]].concat(),
                 maps: maps.clone(),
                 reduced: None,
@@ -233,15 +266,25 @@ impl Walk<'_> {
         }
         let results = results.into_iter().collect::<Option<Vec<_>>>()?;
         let mut outputs = self.merge(composite, &results);
-        let Some(section) = composite.reducer() else { return Some(outputs) };
+        let Some(section) = composite.reducer() else {
+            return Some(outputs);
+        };
 
         let (inputs, returns) = self.reducer_inputs(&mut outputs);
         if !returns.is_empty() {
             let reduced = self.frame(&Frame {
                 section,
-                scope: Arc::new(Scope { overlay: inputs, base: Some(scope) }),
+                scope: Arc::new(Scope {
+                    overlay: inputs,
+                    base: Some(scope),
+                }),
                 indices: [&parent.indices[..], &[results.len() as u32]].concat(),
-                maps: parent.maps.iter().cloned().chain([MapNames::default()]).collect(),
+                maps: parent
+                    .maps
+                    .iter()
+                    .cloned()
+                    .chain([MapNames::default()])
+                    .collect(),
                 reduced: Some(returns),
             })?;
             for output in &mut outputs {
@@ -256,7 +299,11 @@ impl Walk<'_> {
     /// What a reducer is given and returns. An empty list becomes null without it.
     fn reducer_inputs(&self, merged: &mut [OutputValue]) -> (ValueView, Vec<Return>) {
         let is_failures = |name: &str| {
-            let mut allowances = self.graph.composites.iter().filter_map(Composite::allowance);
+            let mut allowances = self
+                .graph
+                .composites
+                .iter()
+                .filter_map(Composite::allowance);
             allowances.any(|allowance| allowance.failures_as == name)
         };
         let mut inputs = ValueView::default();
@@ -278,23 +325,28 @@ impl Walk<'_> {
     /// The values with which each frame of a composite starts.
     fn frame_values(&self, composite: &Composite, scope: &Scope) -> Option<Vec<ValueView>> {
         match &composite.mode {
-            CompositeMode::Map { items, index_as, .. } => {
+            CompositeMode::Map {
+                items, index_as, ..
+            } => {
                 let list = self.items(items, scope)?;
                 let values = |(index, item): (usize, &str)| {
                     let index = index.to_string();
                     let number = index_as.as_deref().map(|name| (name, index.as_str()));
-                    items.bindings(item).chain(number).fold(ValueView::default(), |view, it| {
-                        view.with(&it.0.into(), Rank::MAX, Value::from_raw_json(it.1))
-                    })
+                    items
+                        .bindings(item)
+                        .chain(number)
+                        .fold(ValueView::default(), |view, it| {
+                            view.with(&it.0.into(), Rank::MAX, Value::from_raw_json(it.1))
+                        })
                 };
                 Some(json_list::items(&list).enumerate().map(values).collect())
             }
             CompositeMode::Parallel { branches, .. } => {
                 Some(vec![ValueView::default(); branches.len()])
             }
-            CompositeMode::Nested { arguments, .. } => {
-                Some(vec![StepArgument::resolve_all(arguments, &|it| scope.get(it).cloned()).ok()?])
-            }
+            CompositeMode::Nested { arguments, .. } => Some(vec![
+                StepArgument::resolve_all(arguments, &|it| scope.get(it).cloned()).ok()?,
+            ]),
             CompositeMode::Dynamic { .. }
             | CompositeMode::Conditional { .. }
             | CompositeMode::Loop { .. } => None,
@@ -331,7 +383,11 @@ impl Walk<'_> {
             } else {
                 values.pop()?
             };
-            let source = if is_list { OutputSource::File } else { OutputSource::Variable };
+            let source = if is_list {
+                OutputSource::File
+            } else {
+                OutputSource::Variable
+            };
             Some(OutputValue { key, value, source })
         };
         merged.into_iter().filter_map(output).collect()
@@ -364,10 +420,18 @@ impl Walk<'_> {
     ) -> Option<StartTrial> {
         let bound = task.bind(&|name| scope.get(name).cloned()).ok()?;
         let (scope, maps) = match bound.arguments {
-            Some(overlay) => (Scope { overlay, base: scope.only_artifacts() }, Arc::default()),
+            Some(overlay) => (
+                Scope {
+                    overlay,
+                    base: scope.only_artifacts(),
+                },
+                Arc::default(),
+            ),
             None => (scope, frame.maps.clone()),
         };
-        let Submission { run, tag, context, .. } = self.submission;
+        let Submission {
+            run, tag, context, ..
+        } = self.submission;
         let name = TrialName {
             namespace: Namespace::DEFAULT,
             run: RunNo::default(),

@@ -48,7 +48,11 @@ impl OwnerSocket {
         };
         let builder = std::thread::Builder::new().name("owner-socket".to_owned());
         let thread = builder.spawn(serve).map_err(to_error)?;
-        Ok(OwnerSocket { path, stop: Some(stop), thread: Some(thread) })
+        Ok(OwnerSocket {
+            path,
+            stop: Some(stop),
+            thread: Some(thread),
+        })
     }
 }
 
@@ -111,7 +115,9 @@ fn serve(
     runs: Arc<dyn RunService>,
     stopped: oneshot::Receiver<()>,
 ) -> std::io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let listener = runtime.block_on(async { tokio::net::UnixListener::from_std(listener) })?;
     runtime.block_on(async move {
         let (accepted, connections) = mpsc::channel(1);
@@ -147,7 +153,9 @@ fn serve(
 
 /// Accepts this user and root only, even if the directory was opened to others.
 fn accept_own_user(stream: std::io::Result<UnixStream>) -> Option<std::io::Result<UnixStream>> {
-    let Ok(stream) = stream else { return Some(stream) };
+    let Ok(stream) = stream else {
+        return Some(stream);
+    };
     let own_uid = rustix::process::geteuid().as_raw();
     match stream.peer_cred() {
         Ok(peer) if peer.uid() == own_uid || peer.uid() == 0 => Some(Ok(stream)),

@@ -43,20 +43,32 @@ fn store_error(live_dir: &Path, error: &StoreError) -> Error {
         StoreError::Newer { reason, path } => {
             newer_version_error(&format!("the log of {run} was"), path, reason)
         }
-        StoreError::Retired { path } => {
-            Error::new(Code::Older, format!("{run} was started by Dagmar 0.1.0, and has not ended"))
-                .at(path.display().to_string())
-                .with_detail("this version cannot replay its log; nothing was changed")
-                .with_help(format!("dagmar resume {run}    with 0.1.0, or dagmar cancel {run}"))
-                .with_help(deletion_hint(live_dir))
-        }
+        StoreError::Retired { path } => Error::new(
+            Code::Older,
+            format!("{run} was started by Dagmar 0.1.0, and has not ended"),
+        )
+        .at(path.display().to_string())
+        .with_detail("this version cannot replay its log; nothing was changed")
+        .with_help(format!(
+            "dagmar resume {run}    with 0.1.0, or dagmar cancel {run}"
+        ))
+        .with_help(deletion_hint(live_dir)),
         StoreError::Locked { pid, .. } => {
-            let holder =
-                pid.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"));
-            Error::new(Code::StillRunning, format!("{holder} has the log of {run} open"))
-                .with_help("wait a moment, then rerun the command")
+            let holder = pid.map_or_else(
+                || "another process".to_owned(),
+                |pid| format!("process {pid}"),
+            );
+            Error::new(
+                Code::StillRunning,
+                format!("{holder} has the log of {run} open"),
+            )
+            .with_help("wait a moment, then rerun the command")
         }
-        StoreError::Io { action, path, source } => Error::storage(action, path, source),
+        StoreError::Io {
+            action,
+            path,
+            source,
+        } => Error::storage(action, path, source),
         StoreError::Exists { .. }
         | StoreError::Poisoned { .. }
         | StoreError::NotSnapshotted { .. } => Error::new(Code::Internal, error.to_string()),
@@ -74,15 +86,23 @@ pub fn records_error(live_dir: &Path, error: &std::io::Error) -> Error {
     if error.kind() != ErrorKind::InvalidData {
         return Error::storage("read", &path, error);
     }
-    if error.get_ref().is_some_and(|cause| cause.is::<DamagedWatermark>()) {
+    if error
+        .get_ref()
+        .is_some_and(|cause| cause.is::<DamagedWatermark>())
+    {
         return watermark_error(live_dir);
     }
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<EnvelopeError>());
+    let cause = error
+        .get_ref()
+        .and_then(|cause| cause.downcast_ref::<EnvelopeError>());
     if let Some(newer @ EnvelopeError::UnsupportedVersion { .. }) = cause {
         return newer_version_error(&format!("the worker's records of {run} were"), &path, newer);
     }
     let detail = cause.map_or_else(|| error.to_string(), |cause| format!("a record {cause}"));
-    let error = Error::new(Code::Damaged, format!("the worker's records of {run} are corrupt"));
+    let error = Error::new(
+        Code::Damaged,
+        format!("the worker's records of {run} are corrupt"),
+    );
     let abandoned = abandoned_records_path(live_dir);
     let command = format!("mv {} {}", quoted_path(&path), quoted_path(&abandoned));
     suggest_abandoning_records(live_dir, error.with_detail(detail), &command)
@@ -97,14 +117,20 @@ fn watermark_error(live_dir: &Path) -> Error {
     )
     .at(watermark.display().to_string())
     .with_detail("the records themselves are intact")
-    .with_help(format!("rm {}    then dagmar resume {run}", quoted_path(&watermark)))
+    .with_help(format!(
+        "rm {}    then dagmar resume {run}",
+        quoted_path(&watermark)
+    ))
 }
 
 /// Error for missing records, when the log shows leases of steps that must not run twice.
 pub fn lost_records_error(live_dir: &Path) -> Error {
     let run = run_name(live_dir);
-    let error = Error::new(Code::Damaged, format!("the worker's records of {run} are missing"))
-        .with_detail("non-idempotent steps were assigned to the worker and may have started");
+    let error = Error::new(
+        Code::Damaged,
+        format!("the worker's records of {run} are missing"),
+    )
+    .with_detail("non-idempotent steps were assigned to the worker and may have started");
     suggest_abandoning_records(
         live_dir,
         error,
@@ -122,7 +148,10 @@ fn suggest_abandoning_records(live_dir: &Path, error: Error, command: &str) -> E
     error
         .at(live_dir.join(FILE).display().to_string())
         .with_detail("the records track which steps had started or just finished")
-        .with_help(format!("{command}    then dagmar resume {}", run_name(live_dir)))
+        .with_help(format!(
+            "{command}    then dagmar resume {}",
+            run_name(live_dir)
+        ))
         .with_help(
             "unfinished steps then rerun, except non-idempotent steps, which fail with an unknown \
              outcome",
@@ -138,10 +167,13 @@ fn abandoned_records_path(live_dir: &Path) -> PathBuf {
 }
 
 fn newer_version_error(subject: &str, path: &Path, detail: &dyn std::fmt::Display) -> Error {
-    Error::new(Code::Newer, format!("{subject} written by a newer version of dagmar"))
-        .at(path.display().to_string())
-        .with_detail(detail.to_string())
-        .with_help("use the version that wrote it, or a newer one")
+    Error::new(
+        Code::Newer,
+        format!("{subject} written by a newer version of dagmar"),
+    )
+    .at(path.display().to_string())
+    .with_detail(detail.to_string())
+    .with_help("use the version that wrote it, or a newer one")
 }
 
 /// Error for unreadable output of one attempt.
@@ -159,6 +191,13 @@ pub fn output_error(path: &Path, code: Code, error: &dyn std::fmt::Display) -> E
 }
 
 fn run_name(live_dir: &Path) -> String {
-    debug_assert!(!live_dir.ends_with(LOG), "the directory of a run, not of its store");
-    live_dir.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    debug_assert!(
+        !live_dir.ends_with(LOG),
+        "the directory of a run, not of its store"
+    );
+    live_dir
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned()
 }

@@ -44,7 +44,10 @@ struct Response {
 
 impl Request {
     pub(crate) fn resume(run: &RunId) -> Self {
-        Request { resumed_run: run.to_string(), ..Request::default() }
+        Request {
+            resumed_run: run.to_string(),
+            ..Request::default()
+        }
     }
 }
 
@@ -80,11 +83,16 @@ pub(crate) fn spawn(project: &Project, request: Request) -> Result<StartedRun, E
         Ok(Response::decode(&*response)?)
     };
     let to_error = |cause: &dyn std::fmt::Display| {
-        Error::new(Code::Internal, format!("the background process failed: {cause}"))
-            .with_help("rerun without --detach to see the error")
+        Error::new(
+            Code::Internal,
+            format!("the background process failed: {cause}"),
+        )
+        .with_help("rerun without --detach to see the error")
     };
     match exchange().map_err(|error| to_error(&error))? {
-        Response { error: Some(error), .. } => Err(error.into()),
+        Response {
+            error: Some(error), ..
+        } => Err(error.into()),
         Response { run_id, .. } if run_id.is_empty() => {
             Err(to_error(&"it exited without a response"))
         }
@@ -98,11 +106,19 @@ pub fn accept(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
     let _ = rustix::process::setsid();
     let started = start(directory);
     let response = match &started {
-        Ok(started) => Response { run_id: started.run.to_string(), error: None },
-        Err(error) => Response { run_id: String::new(), error: Some(error.into()) },
+        Ok(started) => Response {
+            run_id: started.run.to_string(),
+            error: None,
+        },
+        Err(error) => Response {
+            run_id: String::new(),
+            error: Some(error.into()),
+        },
     };
     // The run is durable, so it continues even if the parent is gone.
-    let _ = io::stdout().write_all(&response.encode_to_vec()).and_then(|()| io::stdout().flush());
+    let _ = io::stdout()
+        .write_all(&response.encode_to_vec())
+        .and_then(|()| io::stdout().flush());
     let _ = close_output();
     started
 }
@@ -115,9 +131,14 @@ fn start(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
         )
     };
     let mut bytes = Vec::new();
-    io::stdin().read_to_end(&mut bytes).map_err(|error| invalid(&error))?;
+    io::stdin()
+        .read_to_end(&mut bytes)
+        .map_err(|error| invalid(&error))?;
     let request = Request::decode(&*bytes).map_err(|error| invalid(&error))?;
-    let mode = StartMode::Attached { detail: WatchDetail::Steps, terminal: None };
+    let mode = StartMode::Attached {
+        detail: WatchDetail::Steps,
+        terminal: None,
+    };
     let Some(submit) = request.submission else {
         let run = check_run_id(&request.resumed_run)?;
         return directory
@@ -127,7 +148,9 @@ fn start(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
     let generation = request.generation;
     let launch = RunLaunch {
         submission: submission(submit).map_err(|error| invalid(&error))?,
-        import: request.imported_steps.map(|steps| ImportedSteps { generation, steps }),
+        import: request
+            .imported_steps
+            .map(|steps| ImportedSteps { generation, steps }),
     };
     directory.start(launch, mode)
 }

@@ -82,7 +82,9 @@ impl DevCluster {
         fs::create_dir_all(directory).map_err(|e| Error::storage("create", directory, &e))?;
         ignore_if_empty(directory).map_err(|e| Error::storage("write to", directory, &e))?;
         let absolute = directory.canonicalize();
-        Ok(DevCluster(absolute.map_err(|error| Error::storage("find", directory, &error))?))
+        Ok(DevCluster(absolute.map_err(|error| {
+            Error::storage("find", directory, &error)
+        })?))
     }
 
     pub fn path(&self) -> &Path {
@@ -92,8 +94,11 @@ impl DevCluster {
     /// The manifest of the last start.
     pub fn manifest(&self) -> Result<DevManifest, Error> {
         self.read_manifest()?.ok_or_else(|| {
-            Error::new(Code::NotFound, format!("no cluster found in {}", self.0.display()))
-                .with_help("dagmar dev --detach")
+            Error::new(
+                Code::NotFound,
+                format!("no cluster found in {}", self.0.display()),
+            )
+            .with_help("dagmar dev --detach")
         })
     }
 
@@ -106,7 +111,10 @@ impl DevCluster {
             return Err(Error::new(Code::StillRunning, message).with_help("dagmar dev stop"));
         }
         let mut started = StartedCluster {
-            manifest: DevManifest { token_file: self.token_file(), ..DevManifest::default() },
+            manifest: DevManifest {
+                token_file: self.token_file(),
+                ..DevManifest::default()
+            },
             cluster: self.clone(),
             children: Vec::new(),
             interrupts: signals::listen(),
@@ -133,7 +141,10 @@ impl DevCluster {
         if name == "leader" {
             self.record_leader(&mut manifest)?;
         }
-        let leader = manifest.coordinators.iter().find(|it| it.leads && name == "leader");
+        let leader = manifest
+            .coordinators
+            .iter()
+            .find(|it| it.leads && name == "leader");
         let process = leader.map_or_else(|| manifest.process(name), Ok)?;
         self.signal(process, signal);
         // Otherwise a restart would find a process that is about to exit.
@@ -148,15 +159,23 @@ impl DevCluster {
         let mut manifest = self.manifest()?;
         let process = manifest.process(name)?;
         if self.is_running(process) {
-            return Err(Error::new(Code::StillRunning, format!("{name} is already running")));
+            return Err(Error::new(
+                Code::StillRunning,
+                format!("{name} is already running"),
+            ));
         }
         let (restarted, _) = if process.address.is_empty() {
             self.spawn_worker(name, &manifest.addresses())?
         } else {
             self.spawn_coordinator(name, &process.address, &manifest.addresses())?
         };
-        let processes = manifest.coordinators.iter_mut().chain(&mut manifest.workers);
-        processes.filter(|it| it.name == name).for_each(|it| *it = restarted.clone());
+        let processes = manifest
+            .coordinators
+            .iter_mut()
+            .chain(&mut manifest.workers);
+        processes
+            .filter(|it| it.name == name)
+            .for_each(|it| *it = restarted.clone());
         self.write_manifest(&manifest)?;
         Ok(restarted)
     }
@@ -170,7 +189,9 @@ impl DevCluster {
     /// Reads `cluster.json`; None if no cluster was started here.
     fn read_manifest(&self) -> Result<Option<DevManifest>, Error> {
         let path = self.0.join(MANIFEST);
-        let Some(bytes) = files::read_if_exists(&path)? else { return Ok(None) };
+        let Some(bytes) = files::read_if_exists(&path)? else {
+            return Ok(None);
+        };
         serde_json::from_slice(&bytes).map(Some).map_err(|error| {
             Error::new(Code::Damaged, "cannot read cluster.json")
                 .at(path.display().to_string())
@@ -190,7 +211,9 @@ impl DevCluster {
     /// Sets up what all coordinators share: the certificate authority, the token and a store.
     fn create_shared_state(&self, coordinators: &[String]) -> Result<(), Error> {
         files::create_private_dir(&self.0.join(STORE))?;
-        let Some((first, others)) = coordinators.split_first() else { return Ok(()) };
+        let Some((first, others)) = coordinators.split_first() else {
+            return Ok(());
+        };
         let first = self.0.join(first);
         files::create_private_dir(&first)?;
         CertificateAuthority::open(&first)?;
@@ -218,11 +241,25 @@ impl DevCluster {
         let address_file = self.0.join(name).join(ADDRESS);
         // Remove the stale address of an earlier process.
         let _ = fs::remove_file(&address_file);
-        let listen = if address.is_empty() { "127.0.0.1:0" } else { address };
+        let listen = if address.is_empty() {
+            "127.0.0.1:0"
+        } else {
+            address
+        };
         let store = format!("file://{}", self.0.join(STORE).display());
-        let common = ["coordinator", "--listen", listen, "--allow-any-url", "--allow-any-input"];
+        let common = [
+            "coordinator",
+            "--listen",
+            listen,
+            "--allow-any-url",
+            "--allow-any-input",
+        ];
         let replicated = ["--members", members, "--store", &store];
-        let replicated = if members.contains(',') { &replicated[..] } else { &[] };
+        let replicated = if members.contains(',') {
+            &replicated[..]
+        } else {
+            &[]
+        };
         let mut child = self.spawn(name, &[&common, replicated].concat())?;
         let start = Instant::now();
         loop {
@@ -230,7 +267,15 @@ impl DevCluster {
             let address = text.trim().to_owned();
             if !address.is_empty() && TcpStream::connect(&address).is_ok() {
                 let (name, pid) = (name.to_owned(), child.id());
-                return Ok((DevProcess { name, pid, address, leads: true }, child));
+                return Ok((
+                    DevProcess {
+                        name,
+                        pid,
+                        address,
+                        leads: true,
+                    },
+                    child,
+                ));
             }
             if start.elapsed() > PROCESS_TIMEOUT || matches!(child.try_wait(), Ok(Some(_))) {
                 return Err(self.start_failure(name));
@@ -242,10 +287,25 @@ impl DevCluster {
     fn spawn_worker(&self, name: &str, address: &str) -> Result<(DevProcess, Child), Error> {
         // Steps in a development cluster may write and read whatever its user may.
         let user = rustix::process::geteuid().as_raw().to_string();
-        let worker = ["worker", "--name", name, "--join", address, "--task-user", &user];
+        let worker = [
+            "worker",
+            "--name",
+            name,
+            "--join",
+            address,
+            "--task-user",
+            &user,
+        ];
         let grants = ["--allow-any-input", "--allow-write=*:/", "--mix-namespaces"];
         let child = self.spawn(name, &[&worker[..], &grants].concat())?;
-        Ok((DevProcess { name: name.to_owned(), pid: child.id(), ..DevProcess::default() }, child))
+        Ok((
+            DevProcess {
+                name: name.to_owned(),
+                pid: child.id(),
+                ..DevProcess::default()
+            },
+            child,
+        ))
     }
 
     /// Starts a daemon in a process group of its own, so that a Ctrl-C here does not reach it.
@@ -276,7 +336,8 @@ impl DevCluster {
     fn is_running(&self, process: &DevProcess) -> bool {
         let line = fs::read(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
         let data = self.0.join(&process.name);
-        line.split(|byte| *byte == 0).any(|word| word == data.as_os_str().as_encoded_bytes())
+        line.split(|byte| *byte == 0)
+            .any(|word| word == data.as_os_str().as_encoded_bytes())
     }
 
     /// Sends a signal; a process that has already exited is ignored.
@@ -304,17 +365,24 @@ impl DevCluster {
     /// Stops all processes, including the tasks of killed workers.
     fn stop_all(&self, manifest: &DevManifest) -> Result<(), Error> {
         // A worker's tasks would keep running after SIGTERM.
-        for (processes, signal) in
-            [(&manifest.workers, Signal::INT), (&manifest.coordinators, Signal::TERM)]
-        {
-            processes.iter().for_each(|process| self.signal(process, signal));
+        for (processes, signal) in [
+            (&manifest.workers, Signal::INT),
+            (&manifest.coordinators, Signal::TERM),
+        ] {
+            processes
+                .iter()
+                .for_each(|process| self.signal(process, signal));
             if let Some(DevProcess { name, .. }) = self.wait_for_exit(processes) {
                 return Err(Error::new(Code::Busy, format!("{name} did not stop"))
                     .with_help(format!("dagmar dev kill {name}")));
             }
         }
-        let data = manifest.workers.iter().map(|worker| self.0.join(&worker.name));
-        data.filter(|data| data.exists()).try_for_each(|data| stop_tasks(&data))
+        let data = manifest
+            .workers
+            .iter()
+            .map(|worker| self.0.join(&worker.name));
+        data.filter(|data| data.exists())
+            .try_for_each(|data| stop_tasks(&data))
     }
 
     /// Records the leader in `cluster.json`, waiting for an election if there is none.
@@ -328,12 +396,17 @@ impl DevCluster {
                 break leader.address;
             }
             if start.elapsed() > READY_TIMEOUT {
-                return Err(Error::new(Code::Unreachable, "the coordinators have no leader")
-                    .with_help("dagmar cluster status"));
+                return Err(
+                    Error::new(Code::Unreachable, "the coordinators have no leader")
+                        .with_help("dagmar cluster status"),
+                );
             }
             std::thread::sleep(LEADER_POLL_INTERVAL);
         };
-        manifest.coordinators.iter_mut().for_each(|it| it.leads = it.address == leader);
+        manifest
+            .coordinators
+            .iter_mut()
+            .for_each(|it| it.leads = it.address == leader);
         self.write_manifest(manifest)
     }
 
@@ -352,16 +425,25 @@ impl StartedCluster {
     pub fn run_until_interrupted(mut self) -> Result<(), Error> {
         // Reap processes that were killed, or they remain as zombies.
         while self.interrupts.recv_timeout(REAP_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            self.children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+            self.children
+                .retain_mut(|child| matches!(child.try_wait(), Ok(None)));
         }
         // Processes may have been restarted since.
-        self.cluster.stop_all(&self.cluster.read_manifest()?.unwrap_or(self.manifest))
+        self.cluster
+            .stop_all(&self.cluster.read_manifest()?.unwrap_or(self.manifest))
     }
 
     /// Starts a coordinator for each address, and the workers.
     fn spawn_all(&mut self, addresses: &[String], workers: usize) -> Result<(), Error> {
-        let StartedCluster { manifest, cluster, children, .. } = self;
-        let names: Vec<_> = (1..=addresses.len()).map(|it| format!("coordinator-{it}")).collect();
+        let StartedCluster {
+            manifest,
+            cluster,
+            children,
+            ..
+        } = self;
+        let names: Vec<_> = (1..=addresses.len())
+            .map(|it| format!("coordinator-{it}"))
+            .collect();
         if names.len() > 1 {
             cluster.create_shared_state(&names)?;
         }
@@ -388,7 +470,10 @@ impl StartedCluster {
 impl DevManifest {
     /// The comma-separated addresses for clients.
     pub fn addresses(&self) -> String {
-        let addresses = self.coordinators.iter().map(|coordinator| &*coordinator.address);
+        let addresses = self
+            .coordinators
+            .iter()
+            .map(|coordinator| &*coordinator.address);
         addresses.collect::<Vec<_>>().join(",")
     }
 
@@ -397,11 +482,16 @@ impl DevManifest {
     }
 
     fn process(&self, name: &str) -> Result<&DevProcess, Error> {
-        self.processes().find(|process| process.name == name).ok_or_else(|| {
-            let names: Vec<&str> = self.processes().map(|process| &*process.name).collect();
-            Error::new(Code::NotFound, format!("the cluster has no process {name:?}"))
+        self.processes()
+            .find(|process| process.name == name)
+            .ok_or_else(|| {
+                let names: Vec<&str> = self.processes().map(|process| &*process.name).collect();
+                Error::new(
+                    Code::NotFound,
+                    format!("the cluster has no process {name:?}"),
+                )
                 .with_detail(format!("available processes: {}", names.join(", ")))
-        })
+            })
     }
 
     fn connect(&self) -> Result<Client, Error> {
@@ -413,8 +503,12 @@ impl DevManifest {
 /// Reuses the addresses of the last start, so that existing shells keep working, and allocates new
 /// ones for additional coordinators.
 fn allocate_addresses(previous: DevManifest, count: usize) -> Result<Vec<String>, Error> {
-    let mut all: Vec<_> =
-        previous.coordinators.into_iter().map(|it| it.address).take(count).collect();
+    let mut all: Vec<_> = previous
+        .coordinators
+        .into_iter()
+        .map(|it| it.address)
+        .take(count)
+        .collect();
     let mut listeners = Vec::new();
     while all.len() < count {
         let free = TcpListener::bind("127.0.0.1:0").and_then(|it| Ok((it.local_addr()?, it)));
@@ -436,11 +530,17 @@ fn run_readiness_probe(manifest: &DevManifest) -> Result<(), Error> {
     let start = Instant::now();
     while let Some(left) = READY_TIMEOUT.checked_sub(start.elapsed()) {
         match changes.recv_timeout(left) {
-            Ok(RunChange::Ended { status: RunStatus::Succeeded, .. }) => {
+            Ok(RunChange::Ended {
+                status: RunStatus::Succeeded,
+                ..
+            }) => {
                 // Otherwise it would be listed among the user's pipelines.
                 let run_ids = vec![run.to_string()];
                 return client
-                    .remove(v1::RemoveRunsRequest { run_ids, ..<_>::default() })
+                    .remove(v1::RemoveRunsRequest {
+                        run_ids,
+                        ..<_>::default()
+                    })
                     .map(drop);
             }
             Ok(RunChange::Ended { .. }) | Err(_) => break,
@@ -460,7 +560,10 @@ fn probe_submission() -> Result<Submission, Error> {
     section.node("probe", NodeKind::Task(TaskNo(0)), true);
     let graph = Graph {
         name: "readiness".to_owned(),
-        tasks: vec![Task { function: Function::Noop, ..Task::default() }],
+        tasks: vec![Task {
+            function: Function::Noop,
+            ..Task::default()
+        }],
         sections: vec![section.finish()],
         ..Graph::default()
     };
@@ -492,7 +595,11 @@ mod tests {
             address: "127.0.0.1:9".to_owned(),
             leads: true,
         };
-        let worker = DevProcess { name: "worker-1".to_owned(), pid: 8, ..DevProcess::default() };
+        let worker = DevProcess {
+            name: "worker-1".to_owned(),
+            pid: 8,
+            ..DevProcess::default()
+        };
         let manifest = DevManifest {
             coordinators: vec![coordinator],
             workers: vec![worker],
@@ -501,8 +608,15 @@ mod tests {
         cluster.write_manifest(&manifest).unwrap();
         assert_eq!(cluster.read_manifest(), Ok(Some(manifest.clone())));
         let text = fs::read_to_string(cluster.path().join(MANIFEST)).unwrap();
-        assert!(text.contains("\"leads\": true") && !text.contains("\"leads\": false"), "{text}");
+        assert!(
+            text.contains("\"leads\": true") && !text.contains("\"leads\": false"),
+            "{text}"
+        );
         // These ids belong to other processes, if to any.
-        assert!(!manifest.processes().any(|process| cluster.is_running(process)));
+        assert!(
+            !manifest
+                .processes()
+                .any(|process| cluster.is_running(process))
+        );
     }
 }

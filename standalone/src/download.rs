@@ -54,23 +54,35 @@ pub(crate) fn ended_run(
     let record = run_log.record.clone();
     // The id becomes a path.
     if record.run_id != *run {
-        return Err(Error::new(Code::Damaged, format!("the record of {run} has another run")));
+        return Err(Error::new(
+            Code::Damaged,
+            format!("the record of {run} has another run"),
+        ));
     }
     if record.status == RunStatus::Running {
-        return Err(Error::new(Code::StillRunning, format!("{run} has not ended yet"))
-            .with_help(format!("dagmar wait {run}"))
-            .with_help(format!("dagmar cancel {run}    ends the run")));
+        return Err(
+            Error::new(Code::StillRunning, format!("{run} has not ended yet"))
+                .with_help(format!("dagmar wait {run}"))
+                .with_help(format!("dagmar cancel {run}    ends the run")),
+        );
     }
     project.prepare()?;
     let (history, lost) = (project.history(), Arc::<AtomicU64>::default());
-    let archive_dir = history.run_directory(run)?.join(record.generation.to_string());
+    let archive_dir = history
+        .run_directory(run)?
+        .join(record.generation.to_string());
     let is_new = !archive_dir.exists();
     if is_new {
         Stamp::Own.remove_from(&history.run_directory(run)?)?;
-        let staging = project.live().join(format!(".fetched-{}", std::process::id()));
+        let staging = project
+            .live()
+            .join(format!(".fetched-{}", std::process::id()));
         let segments = LogStore::open(&staging);
         let segments = segments.map_err(|error| Error::storage("create", &staging, &error))?;
-        let query = LogQuery { include_metrics: true, ..LogQuery::default() };
+        let query = LogQuery {
+            include_metrics: true,
+            ..LogQuery::default()
+        };
         let output = OutputCopier {
             fragments: source.logs(run, query)?.into_iter().peekable(),
             segments,
@@ -83,13 +95,19 @@ pub(crate) fn ended_run(
         };
         run_log.entries = with_local_locations(run_log.entries, output);
         let pipeline = &record.context.pipeline_file;
-        let extras = ArchiveExtras { pipeline, logs: Some(&staging) };
+        let extras = ArchiveExtras {
+            pipeline,
+            logs: Some(&staging),
+        };
         let written = archive::write(&history, run_log, extras);
         let _ = fs::remove_dir_all(&staging);
         written?;
     }
     let Some(archive) = Archive::newest(&history, run)? else {
-        return Err(Error::new(Code::Internal, format!("{run} was not archived")));
+        return Err(Error::new(
+            Code::Internal,
+            format!("{run} was not archived"),
+        ));
     };
     let local_record = &archive.manifest.record;
     if (local_record.generation, local_record.submitted_at)
@@ -101,26 +119,29 @@ pub(crate) fn ended_run(
     }
     let store = directory.catalog()?;
     let fetch = |blobs: &[Digest]| source.download_blobs(blobs, store);
-    blobs::download(store, &fetch, &|it| blobs::follow_run(it, archive.run_log()?)).map_err(
-        |error| {
-            let is_missing =
-                |it: &Error| matches!(it.code, Code::NotFound | Code::Damaged | Code::FilesMissing);
-            let is_lost =
-                |blob| !store.contains(blob) && fetch(&[blob]).is_err_and(|it| is_missing(&it));
-            let lost = if is_missing(&error) {
-                lost_results(&archive, store, &is_lost)
-            } else {
-                Vec::new()
-            };
-            lost.into_iter().fold(error, Error::with_detail)
-        },
-    )?;
+    blobs::download(store, &fetch, &|it| {
+        blobs::follow_run(it, archive.run_log()?)
+    })
+    .map_err(|error| {
+        let is_missing =
+            |it: &Error| matches!(it.code, Code::NotFound | Code::Damaged | Code::FilesMissing);
+        let is_lost =
+            |blob| !store.contains(blob) && fetch(&[blob]).is_err_and(|it| is_missing(&it));
+        let lost = if is_missing(&error) {
+            lost_results(&archive, store, &is_lost)
+        } else {
+            Vec::new()
+        };
+        lost.into_iter().fold(error, Error::with_detail)
+    })?;
     if is_new {
         history.add_to_index(&archive.manifest)?;
     }
     if let lost @ 1.. = lost.load(Ordering::Relaxed) {
         let attempts = display::format_count(lost, "attempt");
-        directory.notices.warn(format!("the logs of {attempts} are no longer on the cluster"));
+        directory.notices.warn(format!(
+            "the logs of {attempts} are no longer on the cluster"
+        ));
     }
     Ok(archive)
 }
@@ -132,17 +153,27 @@ pub fn step_inputs(
     submission: &Submission,
 ) -> Result<(), Error> {
     let store = directory.catalog()?;
-    blobs::download(store, &|blobs| source.download_blobs(blobs, store), &|references| {
-        references.values(&submission.parameters)?;
-        submission.context.code_snapshot.map_or(Ok(()), |root| references.tree(root))
-    })
+    blobs::download(
+        store,
+        &|blobs| source.download_blobs(blobs, store),
+        &|references| {
+            references.values(&submission.parameters)?;
+            submission
+                .context
+                .code_snapshot
+                .map_or(Ok(()), |root| references.tree(root))
+        },
+    )
 }
 
 /// Copies the ended runs in a shared store into a directory, and returns those that are new.
 pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>, Error> {
     let project = &directory.project;
     project.prepare()?;
-    let (history, store) = (project.history(), ExportStore::open(url, &project.catalog())?);
+    let (history, store) = (
+        project.history(),
+        ExportStore::open(url, &project.catalog())?,
+    );
     let (segments, mut archives, mut removals) = (store.segments(), Vec::new(), BTreeMap::new());
     for segment in segments.list()? {
         for entry in segments.contents(&segment)? {
@@ -168,7 +199,10 @@ pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>
         }
         let archive = segments.open(&segment, &entry)?;
         if archive.manifest.record.run_id != run {
-            return Err(Error::new(Code::Damaged, format!("the archive of {run} has another run")));
+            return Err(Error::new(
+                Code::Damaged,
+                format!("the archive of {run} has another run"),
+            ));
         }
         store.download_referenced(&|it| blobs::follow_run(it, archive.run_log()?))?;
         Stamp::Own.remove_from(&history.run_directory(&run)?)?;
@@ -199,13 +233,18 @@ impl LocalOutput {
     fn read(archive: Archive) -> Result<LocalOutput, Error> {
         let mut locations = BTreeMap::new();
         for entry in archive.entries() {
-            let RunLogEntry::Node(node) = entry? else { continue };
+            let RunLogEntry::Node(node) = entry? else {
+                continue;
+            };
             let attempts = node.attempts.iter();
             locations.extend(
                 attempts.filter_map(|it| Some(((node.path.clone(), it.started_at), it.log?))),
             );
         }
-        Ok(LocalOutput { directory: archive.logs(), locations })
+        Ok(LocalOutput {
+            directory: archive.logs(),
+            locations,
+        })
     }
 }
 
@@ -238,9 +277,23 @@ impl OutputCopier {
         let (mut omitted, mut end) = (0, None);
         while let (None, Some(Ok(fragment))) = (&end, self.fragments.next_if(is_next)) {
             omitted += fragment.omitted_bytes;
-            let LogFragment { stream, at, omitted_bytes, bytes, .. } = fragment;
+            let LogFragment {
+                stream,
+                at,
+                omitted_bytes,
+                bytes,
+                ..
+            } = fragment;
             if !bytes.is_empty() {
-                self.segments.append(fence, LogText { stream, at, omitted_bytes, bytes: &bytes });
+                self.segments.append(
+                    fence,
+                    LogText {
+                        stream,
+                        at,
+                        omitted_bytes,
+                        bytes: &bytes,
+                    },
+                );
             }
             end = fragment.end;
         }
@@ -248,7 +301,10 @@ impl OutputCopier {
             self.lost.fetch_add(1, Ordering::Relaxed);
             return self.segments.finish(fence, 0, false).location;
         };
-        let location = self.segments.finish(fence, omitted + end.dropped_bytes, false).location;
+        let location = self
+            .segments
+            .finish(fence, omitted + end.dropped_bytes, false)
+            .location;
         self.segments.flush_sealed();
         location
     }
@@ -261,7 +317,10 @@ impl OutputCopier {
             true
         });
         self.lost.fetch_add(read.is_err().into(), Ordering::Relaxed);
-        let location = self.segments.finish(fence, location.dropped_bytes, false).location;
+        let location = self
+            .segments
+            .finish(fence, location.dropped_bytes, false)
+            .location;
         self.segments.flush_sealed();
         location
     }

@@ -101,7 +101,9 @@ impl ProcessShare {
         });
         for start in starts {
             let task = Arc::make_mut(&mut start.task);
-            task.secrets.other_sources.push((SecretSource::default(), self.secrets.masked.clone()));
+            task.secrets
+                .other_sources
+                .push((SecretSource::default(), self.secrets.masked.clone()));
             // This process already runs in the container.
             task.environment.container = None;
         }
@@ -139,10 +141,18 @@ impl EmbeddedCluster {
         share: Option<ProcessShare>,
         snapshot: Option<InPlaceSnapshot>,
     ) -> Result<EmbeddedCluster, Error> {
-        let (directory, project) =
-            (live.dir().to_owned(), crate::fresh_directory::steps_directory(live));
+        let (directory, project) = (
+            live.dir().to_owned(),
+            crate::fresh_directory::steps_directory(live),
+        );
         let working_tree = (project != live.project()).then(|| live.project().to_owned());
-        let settings = EmbeddedConfig { directory, project, working_tree, share, snapshot };
+        let settings = EmbeddedConfig {
+            directory,
+            project,
+            working_tree,
+            share,
+            snapshot,
+        };
         EmbeddedCluster::open(&settings, mode)
     }
 
@@ -166,12 +176,20 @@ impl EmbeddedCluster {
         let mut config =
             ExecutorConfig::in_place(settings.directory.clone(), settings.project.clone());
         // Shared by all runs: this run's directory is `.dagmar/live/RUN`.
-        let state = settings.directory.ancestors().nth(2).unwrap_or(&settings.directory);
+        let state = settings
+            .directory
+            .ancestors()
+            .nth(2)
+            .unwrap_or(&settings.directory);
         if let Some(working_tree) = &settings.working_tree
             && let Some(path) = crate::python_path::redirected(working_tree, &settings.project)
         {
-            config.environment.retain(|(name, _)| name != crate::python_path::VARIABLE);
-            config.environment.push((crate::python_path::VARIABLE.into(), path));
+            config
+                .environment
+                .retain(|(name, _)| name != crate::python_path::VARIABLE);
+            config
+                .environment
+                .push((crate::python_path::VARIABLE.into(), path));
         }
         if settings.share.is_none() {
             config.shared_python = shared_library_dir(&config.environment);
@@ -219,13 +237,25 @@ impl EmbeddedCluster {
             election_timeout: None,
             lost_after: None,
             state_limit: dagmar_common::limits::LOCAL_STATE_BYTES_MAX,
-            tasks: Box::new(TaskThreads::new(handle.within(&Namespace::DEFAULT), blobs, None)),
+            tasks: Box::new(TaskThreads::new(
+                handle.within(&Namespace::DEFAULT),
+                blobs,
+                None,
+            )),
             run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default())
                 .with_alerts(alert_mode),
         };
         let coordinator = Coordinator::start(config, (handle, inputs), transport);
         let coordinator = coordinator.map_err(|error| cannot_start("start a thread", &error))?;
-        Ok(EmbeddedCluster { coordinator, segments, mutexes, blockers, fault, notices, alerts })
+        Ok(EmbeddedCluster {
+            coordinator,
+            segments,
+            mutexes,
+            blockers,
+            fault,
+            notices,
+            alerts,
+        })
     }
 
     pub fn handle(&self) -> &DriverHandle {
@@ -250,13 +280,22 @@ impl EmbeddedCluster {
     pub fn notifier_warnings(&self) -> Vec<String> {
         let names = self.handle().read(|state| {
             let rules = state.runs().flat_map(|run| &run.graph().settings.notify);
-            rules.map(|rule| rule.notifier.clone()).collect::<BTreeSet<_>>()
+            rules
+                .map(|rule| rule.notifier.clone())
+                .collect::<BTreeSet<_>>()
         });
         let warning = |name: String| {
             let refusal = Destinations::unrestricted().named_notifier(&name).err()?;
-            Some(format!("{refusal}; set {} to its URL to send alerts", notifier_variable(&name)))
+            Some(format!(
+                "{refusal}; set {} to its URL to send alerts",
+                notifier_variable(&name)
+            ))
         };
-        names.unwrap_or_default().into_iter().filter_map(warning).collect()
+        names
+            .unwrap_or_default()
+            .into_iter()
+            .filter_map(warning)
+            .collect()
     }
 
     /// Waits briefly for the alerts of the ended run. Returns the reason if one was not delivered.
@@ -272,7 +311,12 @@ impl EmbeddedCluster {
     pub fn runs(&self) -> LiveRuns {
         let (segments, mutexes) = (self.segments.clone(), self.mutexes.clone());
         let (blockers, fault) = (self.blockers.clone(), self.fault.clone());
-        self.coordinator.live_runs(Arc::new(WorkerLogs { segments, mutexes, blockers, fault }))
+        self.coordinator.live_runs(Arc::new(WorkerLogs {
+            segments,
+            mutexes,
+            blockers,
+            fault,
+        }))
     }
 }
 
@@ -281,7 +325,11 @@ fn stages_in_place(settings: &EmbeddedConfig, state: &Path, blockers: Blockers) 
     let (workspaces, blobs) = (settings.directory.join(WORKSPACES), state.join(CATALOG));
     let mut stages = Stages::in_place(&settings.project, &workspaces, &blobs);
     let directories = lock_directories(&settings.project, state);
-    stages.locks = Some(PathLocks::new(directories, settings.directory.clone(), blockers));
+    stages.locks = Some(PathLocks::new(
+        directories,
+        settings.directory.clone(),
+        blockers,
+    ));
     if let Some(snapshot) = settings.snapshot {
         stages.set_snapshot(snapshot);
     }
@@ -321,7 +369,10 @@ pub fn local_capacity(jobs: Option<u32>) -> LocalCapacity {
         amounts.insert(0, (GPUS.to_owned(), 0));
     }
     amounts.insert(0, (PLACEMENT_WILDCARD.to_owned(), u64::MAX));
-    LocalCapacity { cpu_millis, amounts }
+    LocalCapacity {
+        cpu_millis,
+        amounts,
+    }
 }
 
 /// The reason why this host cannot start steps at the moment.
@@ -414,7 +465,11 @@ impl WorkerTransport for InProcessWorker {
     fn exchange(&mut self, arrived: &mut Vec<(StreamNo, StreamEvent)>) -> io::Result<()> {
         let now = clock::now();
         self.driver.tick(now, &mut self.outputs)?;
-        arrived.extend(self.opened.drain(..).map(|stream| (stream, StreamEvent::Opened)));
+        arrived.extend(
+            self.opened
+                .drain(..)
+                .map(|stream| (stream, StreamEvent::Opened)),
+        );
         for output in std::mem::take(&mut self.outputs) {
             match output {
                 DriverOutput::Message { stream, message } => {
@@ -479,7 +534,9 @@ impl LogReader for WorkerLogs {
         location: &LogRange,
         visit: &mut dyn FnMut(LogText<&[u8]>),
     ) -> Result<(), Error> {
-        let Some(location) = self.segments.locate_metrics(location.fence) else { return Ok(()) };
+        let Some(location) = self.segments.locate_metrics(location.fence) else {
+            return Ok(());
+        };
         self.read(&location, &mut |text| {
             visit(text);
             true
@@ -487,10 +544,15 @@ impl LogReader for WorkerLogs {
     }
 
     fn live(&self, location: &LogRange, from: u64) -> Result<Option<LiveOutput>, Error> {
-        let live = self.segments.read_live(location.fence, from, crate::logs::READ_CHUNK_BYTES);
+        let live = self
+            .segments
+            .read_live(location.fence, from, crate::logs::READ_CHUNK_BYTES);
         let live =
             live.map_err(|error| crate::logs::read_error(&self.segments.directory(), &error))?;
-        Ok(live.map(|live| LiveOutput { records: live.texts, next: live.next }))
+        Ok(live.map(|live| LiveOutput {
+            records: live.texts,
+            next: live.next,
+        }))
     }
 
     fn pool_occupancy(&self, pool: &PoolId) -> Option<PoolOccupancy> {
@@ -498,7 +560,9 @@ impl LogReader for WorkerLogs {
     }
 
     fn path_holder(&self, step: &str) -> Option<(String, String)> {
-        self.blockers.get(step).map(|blocker| (blocker.step, blocker.pattern))
+        self.blockers
+            .get(step)
+            .map(|blocker| (blocker.step, blocker.pattern))
     }
 }
 
@@ -510,9 +574,9 @@ fn cannot_start(action: &str, cause: &io::Error) -> Error {
     match cause.kind() {
         io::ErrorKind::WouldBlock => error.with_help(PROCESS_LIMIT_HINT),
         // The process exited before its first message.
-        io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof => {
-            error.with_detail("the process exited immediately").with_help(PROCESS_LIMIT_HINT)
-        }
+        io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof => error
+            .with_detail("the process exited immediately")
+            .with_help(PROCESS_LIMIT_HINT),
         _ => error,
     }
 }

@@ -44,9 +44,10 @@ pub(crate) fn launch(
 ) -> Result<StartedRun, Error> {
     let (project, submission) = (&directory.project, &mut launch.submission);
     let live = match launch.import {
-        Some(ImportedSteps { generation: generation @ 1.., .. }) => {
-            claim_generation(project, &submission.run, generation)?
-        }
+        Some(ImportedSteps {
+            generation: generation @ 1..,
+            ..
+        }) => claim_generation(project, &submission.run, generation)?,
         _ => claim(project, &submission.run, submission.is_id_generated)?,
     };
     (submission.run, submission.is_id_generated) = (live.run().clone(), false);
@@ -62,7 +63,12 @@ pub(crate) fn launch(
         let _ = live.remove();
         return Err(error.with_detail("nothing was submitted"));
     }
-    start(directory, live, FirstCommand::Launch(Box::new(launch)), detail)
+    start(
+        directory,
+        live,
+        FirstCommand::Launch(Box::new(launch)),
+        detail,
+    )
 }
 
 /// A new run has the caller's pipeline, unless it repeats the record of somebody else.
@@ -80,8 +86,10 @@ pub fn claim(project: &Project, run: &RunId, is_generated: bool) -> Result<LiveR
             return Ok(live);
         }
     }
-    Err(Error::new(Code::RunIdTaken, format!("run {run} already exists"))
-        .with_help(format!("dagmar show {run}    or change or omit --run-id")))
+    Err(
+        Error::new(Code::RunIdTaken, format!("run {run} already exists"))
+            .with_help(format!("dagmar show {run}    or change or omit --run-id")),
+    )
 }
 
 /// Claims the next generation of an archived run. It inherits the output of earlier attempts.
@@ -124,11 +132,24 @@ pub fn start(
     if let Err(error) = record_start(directory, &live, &runs, mode) {
         tracing::warn!(%error, "cannot record the pipeline of the run");
     }
-    engine.notifier_warnings().iter().for_each(|warning| directory.notices.warn(warning));
+    engine
+        .notifier_warnings()
+        .iter()
+        .for_each(|warning| directory.notices.warn(warning));
     let service = Registration::open(directory, &live, runs);
     let code = code.and_then(|code| code.watch(directory, &live));
-    let foreground = LocalRun { service, engine, code, live, changes, interrupts };
-    Ok(StartedRun { foreground: Some(Box::new(foreground)), ..StartedRun::detached(run) })
+    let foreground = LocalRun {
+        service,
+        engine,
+        code,
+        live,
+        changes,
+        interrupts,
+    };
+    Ok(StartedRun {
+        foreground: Some(Box::new(foreground)),
+        ..StartedRun::detached(run)
+    })
 }
 
 impl FirstCommand {
@@ -178,7 +199,9 @@ fn record_start(
     if let Origin::Own(own) = Origin::of(&*directory.service(), project, &record)?
         && let Some(changed) = pipeline_files::changed_file(project.root(), own)
     {
-        directory.notices.info(format!("{changed}; {run} continues with the submitted version"));
+        directory.notices.info(format!(
+            "{changed}; {run} continues with the submitted version"
+        ));
     }
     Ok(())
 }
@@ -195,11 +218,12 @@ pub(crate) fn discard_unaccepted(live: LiveRun) -> Error {
     if let Err(error) = live.remove() {
         return error;
     }
-    Error::new(Code::NotFound, format!("{subject} was never accepted, and none of its steps ran"))
-        .with_detail(
-            "the process exited before the submission was saved; its files have been removed",
-        )
-        .with_help(help)
+    Error::new(
+        Code::NotFound,
+        format!("{subject} was never accepted, and none of its steps ran"),
+    )
+    .with_detail("the process exited before the submission was saved; its files have been removed")
+    .with_help(help)
 }
 
 /// Makes a run reachable, in this process and for others, until it is dropped.
@@ -214,8 +238,14 @@ impl Registration {
         directory.owned().insert(live.run().clone(), Arc::new(runs));
         // The run itself does not need the socket.
         let socket = OwnerSocket::open(live, directory.service());
-        let socket = socket.inspect_err(|error| directory.notices.warn(error)).ok();
-        Registration { directory: directory.clone(), run: live.run().clone(), socket }
+        let socket = socket
+            .inspect_err(|error| directory.notices.warn(error))
+            .ok();
+        Registration {
+            directory: directory.clone(),
+            run: live.run().clone(),
+            socket,
+        }
     }
 }
 
@@ -256,10 +286,17 @@ impl ForegroundRun for LocalRun {
     }
 
     fn finish(self: Box<Self>) -> Result<CompletedRun, Error> {
-        let LocalRun { service, engine, live, code, .. } = *self;
+        let LocalRun {
+            service,
+            engine,
+            live,
+            code,
+            ..
+        } = *self;
         let checked = code.map_or(Ok(()), CodeWatch::finish);
-        let archived =
-            checked.and_then(|()| engine.runs().run_log(live.run())).and_then(|run_log| {
+        let archived = checked
+            .and_then(|()| engine.runs().run_log(live.run()))
+            .and_then(|run_log| {
                 let project = &service.directory.project;
                 archiving::archive(project, &live, run_log, engine.lost_output())
             });
@@ -267,7 +304,9 @@ impl ForegroundRun for LocalRun {
         drop((service, engine));
         // Without an archive the live directory is the only copy, so it stays.
         let mut completion = archived.map_err(|error| not_archived(&live, error))?;
-        completion.warnings.extend(undelivered.map(archiving::undelivered_warning));
+        completion
+            .warnings
+            .extend(undelivered.map(archiving::undelivered_warning));
         live.remove()?;
         Ok(completion)
     }
@@ -287,5 +326,7 @@ fn not_archived(live: &LiveRun, error: Error) -> Error {
         .with_detail(format!(
             "{run} has ended and no result is lost, but its archive could not be written"
         ))
-        .with_help(format!("dagmar resume {run}    writes the archive without rerunning any step"))
+        .with_help(format!(
+            "dagmar resume {run}    writes the archive without rerunning any step"
+        ))
 }

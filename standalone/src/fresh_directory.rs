@@ -33,7 +33,11 @@ pub(crate) fn steps_directory(live: &LiveRun) -> PathBuf {
     }
     let path = PathBuf::from(OsString::from_vec(fs::read(marker).unwrap_or_default()));
     let root = live.dir().join(DIRECTORY);
-    if is_plain_path(&path) { root.join(path) } else { root }
+    if is_plain_path(&path) {
+        root.join(path)
+    } else {
+        root
+    }
 }
 
 pub(crate) fn create(
@@ -41,8 +45,10 @@ pub(crate) fn create(
     live: &LiveRun,
     contents: &FreshDirectory,
 ) -> Result<(), Error> {
-    let canonical =
-        |path: &Path| path.canonicalize().map_err(|error| Error::storage("find", path, &error));
+    let canonical = |path: &Path| {
+        path.canonicalize()
+            .map_err(|error| Error::storage("find", path, &error))
+    };
     let working_tree = canonical(live.project())?;
     let nested = working_tree.strip_prefix("/").unwrap_or(&working_tree);
     files::replace_durably(&live.dir().join(MARKER), nested.as_os_str().as_bytes())?;
@@ -67,17 +73,25 @@ fn fill(
     working_tree: &Path,
     directory: &Path,
 ) -> Result<(), Error> {
-    let tree = contents.files.map(|root| Tree::load_root(blobs, root)).transpose()?;
+    let tree = contents
+        .files
+        .map(|root| Tree::load_root(blobs, root))
+        .transpose()?;
     let entries = tree.unwrap_or_default().into_entries().into_iter();
     let (stored, hashed): (Vec<_>, Vec<_>) =
         entries.partition(|entry| entry.content().is_none_or(|content| content.is_available()));
     Unpacker::new(blobs, Existing::ReplaceAll).unpack(&Tree::new(stored)?, directory)?;
-    let directory =
-        directory.canonicalize().map_err(|it| Error::storage("find", directory, &it))?;
+    let directory = directory
+        .canonicalize()
+        .map_err(|it| Error::storage("find", directory, &it))?;
 
     for (path, content) in Tree::new(hashed)?.files() {
         let (from, to) = (working_tree.join(path), new_path(&directory, path)?);
-        let copied = copy(&from, &to, if content.is_executable { 0o777 } else { 0o666 });
+        let copied = copy(
+            &from,
+            &to,
+            if content.is_executable { 0o777 } else { 0o666 },
+        );
         let found = copied.and_then(|()| hash(File::open(&to)?));
         if found.map_err(|error| Error::storage("copy", &from, &error))? != content.hash {
             let message = format!("{} has changed, and is not stored", display_path(path));
@@ -120,7 +134,10 @@ fn copy_credentials(working_tree: &Path, directory: &Path, path: &Path) -> Resul
 /// run, so it must not lead elsewhere.
 fn new_path(directory: &Path, path: &Path) -> Result<PathBuf, Error> {
     let location = directory.join(path);
-    let nearest = location.ancestors().skip(1).find_map(|parent| parent.canonicalize().ok());
+    let nearest = location
+        .ancestors()
+        .skip(1)
+        .find_map(|parent| parent.canonicalize().ok());
     if !is_plain_path(path) || !nearest.is_some_and(|parent| parent.starts_with(directory)) {
         return Err(escapes_directory(path));
     }
@@ -132,7 +149,11 @@ fn new_path(directory: &Path, path: &Path) -> Result<PathBuf, Error> {
 /// change the user's file.
 fn copy(from: &Path, to: &Path, mode: u32) -> io::Result<()> {
     let mut from = regular_file::open(from)?;
-    let mut to = File::options().write(true).create_new(true).mode(mode).open(to)?;
+    let mut to = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(to)?;
     io::copy(&mut from, &mut to).map(drop)
 }
 
@@ -149,8 +170,14 @@ mod tests {
         fs::create_dir(&outside).unwrap();
         let target = outside.display().to_string();
         for (name, path) in [("dots", "../outside/x"), ("link", "a/x")] {
-            let links = [("a".to_owned(), target.clone()), (path.to_owned(), "y".to_owned())];
-            let contents = FreshDirectory { links: links.into(), ..FreshDirectory::default() };
+            let links = [
+                ("a".to_owned(), target.clone()),
+                (path.to_owned(), "y".to_owned()),
+            ];
+            let contents = FreshDirectory {
+                links: links.into(),
+                ..FreshDirectory::default()
+            };
             let error =
                 fill(&NoBlobs, &contents, temp.path(), &temp.path().join(name)).unwrap_err();
             assert_eq!(error.code, Code::BadProject);

@@ -114,10 +114,16 @@ impl<'a> HashOnlyFiles<'a> {
     }
 
     pub fn add_snapshot(&mut self, snapshot: &Tree) {
-        let stored = snapshot.files().filter(|(_, content)| content.is_available());
+        let stored = snapshot
+            .files()
+            .filter(|(_, content)| content.is_available());
         let modules = stored.filter(|(path, _)| path.extension().is_some_and(|it| it == "py"));
-        self.stored_modules.extend(modules.map(|(path, _)| path.to_owned()));
-        for (path, content) in snapshot.files().filter(|(_, content)| !content.is_available()) {
+        self.stored_modules
+            .extend(modules.map(|(path, _)| path.to_owned()));
+        for (path, content) in snapshot
+            .files()
+            .filter(|(_, content)| !content.is_available())
+        {
             let (size, path, hash) = (content.size, path.to_owned(), content.hash);
             self.files.insert(HashOnlyFile { size, path, hash });
         }
@@ -129,10 +135,18 @@ impl<'a> HashOnlyFiles<'a> {
             return Ok(());
         }
         let added = Trace::load(self.store, blob).and_then(|trace| {
-            self.produced.extend(trace.writes.iter().filter_map(|write| write.state.hash()));
+            self.produced
+                .extend(trace.writes.iter().filter_map(|write| write.state.hash()));
             trace.inputs.iter().for_each(|input| self.add_input(input));
-            if trace.shared_inputs.is_some_and(|shared| self.visited.insert(shared)) {
-                trace.load_shared_inputs(self.store)?.0.iter().for_each(|it| self.add_input(it));
+            if trace
+                .shared_inputs
+                .is_some_and(|shared| self.visited.insert(shared))
+            {
+                trace
+                    .load_shared_inputs(self.store)?
+                    .0
+                    .iter()
+                    .for_each(|it| self.add_input(it));
             }
             Ok(())
         });
@@ -149,11 +163,21 @@ impl<'a> HashOnlyFiles<'a> {
             return;
         }
         let (hash, size) = match observed {
-            Observation::State(FileState::File { hash, size: size @ 1.., .. }) => (*hash, *size),
+            Observation::State(FileState::File {
+                hash,
+                size: size @ 1..,
+                ..
+            }) => (*hash, *size),
             // A trace does not have the size of a module.
             Observation::Module(hash) if *hash != Digest::of(b"") => {
                 self.modules.insert(*hash);
-                (*hash, self.root.join(path).metadata().map_or(0, |metadata| metadata.len()))
+                (
+                    *hash,
+                    self.root
+                        .join(path)
+                        .metadata()
+                        .map_or(0, |metadata| metadata.len()),
+                )
             }
             Observation::State(FileState::Credential(_)) => {
                 if !self.is_installed(path) {
@@ -163,7 +187,11 @@ impl<'a> HashOnlyFiles<'a> {
             }
             _ => return,
         };
-        self.files.insert(HashOnlyFile { size, path: path.to_owned(), hash });
+        self.files.insert(HashOnlyFile {
+            size,
+            path: path.to_owned(),
+            hash,
+        });
     }
 
     /// Selects among the inputs whose contents the traces have `stored`, and charges them to
@@ -183,7 +211,11 @@ impl<'a> HashOnlyFiles<'a> {
             let size = if taken.contains(&hash) { 0 } else { size };
             let is_private = self.is_private(&path) || is_secret(&self.root.join(&path));
             if is_private || size > *remaining_bytes {
-                let reason = if is_private { Omission::Private } else { Omission::TooLarge };
+                let reason = if is_private {
+                    Omission::Private
+                } else {
+                    Omission::TooLarge
+                };
                 self.omissions.add(reason, &path);
                 selection.omitted.insert(hash);
             } else {
@@ -245,7 +277,11 @@ impl<'a> HashOnlyFiles<'a> {
         };
         SYSTEM_DIRS.iter().any(|dir| path.starts_with(dir))
             || path.iter().any(|name| name == "site-packages")
-            || path.ancestors().skip(1).filter(|dir| dir.parent().is_some()).any(is_environment)
+            || path
+                .ancestors()
+                .skip(1)
+                .filter(|dir| dir.parent().is_some())
+                .any(is_environment)
     }
 
     /// The trace of an imported run may claim anything about a file.
@@ -298,13 +334,31 @@ mod tests {
         let store = BlobStore::open(&root.join(".dagmar/catalog")).unwrap();
         let mut files = HashOnlyFiles::new(&root, &store, &external);
         let (asked, other) = (external[0].clone(), dir.path().join("other"));
-        let inside = ["a.csv", "edited", "gone", ".env", ".dagmar/salt", "very-large.csv"];
-        for path in inside.map(PathBuf::from).into_iter().chain([asked, other.clone()]) {
+        let inside = [
+            "a.csv",
+            "edited",
+            "gone",
+            ".env",
+            ".dagmar/salt",
+            "very-large.csv",
+        ];
+        for path in inside
+            .map(PathBuf::from)
+            .into_iter()
+            .chain([asked, other.clone()])
+        {
             let text = path.file_name().unwrap().to_str().unwrap();
             fs::write(root.join(&path), text).unwrap();
             let (hash, size) = (Digest::of(text.as_bytes()), text.len() as u64);
-            let observed = Observation::State(FileState::File { hash, size, is_executable: false });
-            files.add_input(&Input { path: TracedPath::new(&path), observed });
+            let observed = Observation::State(FileState::File {
+                hash,
+                size,
+                is_executable: false,
+            });
+            files.add_input(&Input {
+                path: TracedPath::new(&path),
+                observed,
+            });
         }
         fs::write(root.join("edited"), "EDITED").unwrap();
         fs::remove_file(root.join("gone")).unwrap();

@@ -40,11 +40,19 @@ fn replay(live_dir: &Path, leftovers: Leftovers) -> Result<InterruptedRuns, Erro
         opened.map_err(|error| corruption::open_log_error(live_dir, &error))?;
     let logs = Arc::new(StoredLogs(live_dir.join(LOGS)));
     let has_started = |open: &OpenTrial| open.process.is_some() || open.outcome.is_some();
-    let started =
-        leftovers.open.iter().filter(|(_, open)| has_started(open)).map(|(fence, _)| *fence);
+    let started = leftovers
+        .open
+        .iter()
+        .filter(|(_, open)| has_started(open))
+        .map(|(fence, _)| *fence);
     let was_requested = |fence| !leftovers.has_records || leftovers.open.contains_key(&fence);
-    let runs =
-        InterruptedRuns::replay(state, recovered.entries, started.collect(), was_requested, logs);
+    let runs = InterruptedRuns::replay(
+        state,
+        recovered.entries,
+        started.collect(),
+        was_requested,
+        logs,
+    );
     let runs =
         runs.map_err(|error| corruption::log_error(live_dir, &live_dir.join(LOG), error.message))?;
     if !leftovers.has_records

@@ -86,7 +86,11 @@ impl LiveRun {
         let _claims = lock_claims(project, LockMode::Exclusive)?;
         let dir = project.live_dir(run);
         sent_marker::check_not_sent(project, run)?;
-        let archive = project.history().runs_dir().join(run.as_str()).join(generation.to_string());
+        let archive = project
+            .history()
+            .runs_dir()
+            .join(run.as_str())
+            .join(generation.to_string());
         let is_archived = archive.try_exists();
         let is_archived = is_archived.map_err(|it| Error::storage("access", &archive, &it))?;
         if is_archived || !create_live_dir(&dir)? {
@@ -162,7 +166,10 @@ impl LiveRun {
     /// it communicates with a shell.
     pub fn record_terminal(&self, terminal: Option<&Path>) -> Result<(), Error> {
         terminal.map_or(Ok(()), |terminal| {
-            files::replace(&self.dir.join(TERMINAL), terminal.as_os_str().as_encoded_bytes())
+            files::replace(
+                &self.dir.join(TERMINAL),
+                terminal.as_os_str().as_encoded_bytes(),
+            )
         })
     }
 
@@ -190,7 +197,9 @@ impl LiveRun {
     /// Spares only save work, so errors are ignored.
     fn keep_spares(&self, catalog: &Path) {
         // A run that starts holds this lock while it discards spares without a stamp.
-        let Ok(claims) = private_files::open(&self.dir.with_file_name(CLAIMS)) else { return };
+        let Ok(claims) = private_files::open(&self.dir.with_file_name(CLAIMS)) else {
+            return;
+        };
         if claims.lock().is_ok() && keep_spare_inputs(&self.dir, catalog) {
             let _ = Stamp::Local.put_on(&spare_inputs_dir(catalog));
         }
@@ -199,7 +208,12 @@ impl LiveRun {
 
 /// The checkpoint directory of an ended run.
 fn checkpoint_dir(live: &Path, run: &RunId) -> Option<PathBuf> {
-    Some(live.ancestors().nth(2)?.join(CHECKPOINTS).join(run.as_str()))
+    Some(
+        live.ancestors()
+            .nth(2)?
+            .join(CHECKPOINTS)
+            .join(run.as_str()),
+    )
 }
 
 /// Deletes the checkpoints of a removed run.
@@ -210,15 +224,23 @@ pub fn remove_checkpoints(project: &Project, run: &RunId) {
 /// The runs that may have checkpoints: the live ones, and ended ones that have left some.
 pub fn runs_with_checkpoints(project: &Project) -> Vec<RunId> {
     let directories = [project.live(), project.state_dir().join(CHECKPOINTS)];
-    let entries = directories.into_iter().filter_map(|it| fs::read_dir(it).ok()).flatten();
-    entries.flatten().filter_map(|it| check_run_id(it.file_name().to_str()?).ok()).collect()
+    let entries = directories
+        .into_iter()
+        .filter_map(|it| fs::read_dir(it).ok())
+        .flatten();
+    entries
+        .flatten()
+        .filter_map(|it| check_run_id(it.file_name().to_str()?).ok())
+        .collect()
 }
 
 /// The checkpoints of a run, as pairs of key and file listing.
 pub fn checkpoint_listings(project: &Project, run: &RunId) -> Vec<(Digest, Digest)> {
     let ended = project.state_dir().join(CHECKPOINTS).join(run.as_str());
     let live = project.live_dir(run).join(CHECKPOINTS);
-    let files = [ended, live].into_iter().filter_map(|it| fs::read_dir(it).ok());
+    let files = [ended, live]
+        .into_iter()
+        .filter_map(|it| fs::read_dir(it).ok());
     let read = |file: fs::DirEntry| {
         let list = Digest::from_hex(&fs::read_to_string(file.path()).ok()?);
         Digest::from_hex(file.file_name().to_str()?).zip(list)
@@ -289,7 +311,10 @@ pub fn presence_of(project: &Project, run: &RunId) -> Result<Option<RunPresence>
             return Ok(Some(presence));
         }
     }
-    Ok(project.history().contains(run)?.then_some(RunPresence::Ended))
+    Ok(project
+        .history()
+        .contains(run)?
+        .then_some(RunPresence::Ended))
 }
 
 /// Calls `read` on an interrupted run under a shared lock, which delays a new owner until it
@@ -320,7 +345,9 @@ pub fn jobs(dir: &Path) -> Option<u32> {
 
 /// Reads the terminal to which steps of the run in this live directory are connected.
 pub fn terminal(dir: &Path) -> Option<PathBuf> {
-    fs::read_to_string(dir.join(TERMINAL)).ok().map(PathBuf::from)
+    fs::read_to_string(dir.join(TERMINAL))
+        .ok()
+        .map(PathBuf::from)
 }
 
 /// Reads the name of a live run's pipeline; empty if it was not recorded.
@@ -335,7 +362,10 @@ pub fn generation(project: &Project, run: &RunId) -> u32 {
     match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => 0,
         // Newer than any archive, so that the run is not mistaken for an ended one.
-        text => text.ok().and_then(|text| text.parse().ok()).unwrap_or(u32::MAX),
+        text => text
+            .ok()
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(u32::MAX),
     }
 }
 
@@ -353,7 +383,11 @@ pub fn list(project: &Project) -> Result<Vec<ListedRun>, Error> {
     let _claims = lock_claims(project, LockMode::Shared)?;
     let mut runs = Vec::new();
     for entry in entries.flatten() {
-        let Some(run) = entry.file_name().to_str().and_then(|name| check_run_id(name).ok()) else {
+        let Some(run) = entry
+            .file_name()
+            .to_str()
+            .and_then(|name| check_run_id(name).ok())
+        else {
             continue;
         };
         if let Some(presence) = presence_in(&entry.path()).transpose() {
@@ -404,7 +438,12 @@ fn lock_run(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
     }
     discard_foreign_spares(project)?;
     let (run, project) = (run.clone(), project.root().to_owned());
-    let live = LiveRun { run, project, dir, _lock: lock };
+    let live = LiveRun {
+        run,
+        project,
+        dir,
+        _lock: lock,
+    };
     tracing::debug!(run = %live.run, "locked the run");
     let owner = serde_json::json!({
         "run": live.run.as_str(),
@@ -453,12 +492,16 @@ fn lock_to_read(dir: &Path) -> Result<ReadLock, Error> {
 /// Removes claims whose processes died before the submission was acknowledged, and directories
 /// whose removal was interrupted.
 pub fn remove_stale(project: &Project) -> Result<(), Error> {
-    let Ok(entries) = fs::read_dir(project.live()) else { return Ok(()) };
+    let Ok(entries) = fs::read_dir(project.live()) else {
+        return Ok(());
+    };
     let _claims = lock_claims(project, LockMode::Exclusive)?;
     for entry in entries.flatten() {
         let name = entry.file_name();
         let is_run = name.to_str().is_some_and(|name| check_run_id(name).is_ok());
-        let has_ended = name.to_str().is_some_and(|name| name.starts_with(ENDED_PREFIX));
+        let has_ended = name
+            .to_str()
+            .is_some_and(|name| name.starts_with(ENDED_PREFIX));
         if has_ended && !matches!(lock_to_read(&entry.path()), Ok(ReadLock::Denied)) {
             try_remove_dir(&entry.path());
         }
@@ -506,9 +549,15 @@ fn parse_owner(dir: &Path, json: &[u8]) -> Result<Owner, Error> {
         let message = format!("{} is corrupt", dir.join(OWNER).display());
         Error::new(Code::Damaged, message)
             .with_detail("the run's process is alive, but is unreachable without this file")
-            .with_help(format!("fuser {}    shows the process", dir.join(LOCK).display()))
+            .with_help(format!(
+                "fuser {}    shows the process",
+                dir.join(LOCK).display()
+            ))
     })?;
-    Ok(Owner { socket: dir.join(owner.socket), ..owner })
+    Ok(Owner {
+        socket: dir.join(owner.socket),
+        ..owner
+    })
 }
 
 #[cfg(test)]

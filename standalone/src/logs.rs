@@ -49,7 +49,11 @@ pub fn with_locations(
         let length = lengths
             .entry(location.segment)
             .or_insert_with(|| fs::metadata(path).map_or(0, |segment| segment.len()));
-        location.offset.saturating_add(location.length).saturating_sub(*length).min(location.length)
+        location
+            .offset
+            .saturating_add(location.length)
+            .saturating_sub(*length)
+            .min(location.length)
     };
     Box::new(entries.map(move |entry| {
         let mut entry = entry?;
@@ -64,7 +68,9 @@ pub fn with_locations(
                 // Corrupt segments are reported when the output is read.
                 attempt.log = located.unwrap_or(Some(location));
             }
-            let Some(location) = &mut attempt.log else { continue };
+            let Some(location) = &mut attempt.log else {
+                continue;
+            };
             let missing = missing(&directory, location);
             if missing > 0 {
                 lost.fetch_add(1, Ordering::Relaxed);

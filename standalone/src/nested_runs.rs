@@ -12,8 +12,13 @@ use crate::Project;
 
 /// Refuses to detach a run from a step, whose end would kill it.
 pub fn check_detachable() -> Result<(), Error> {
-    let Some(step) = enclosing_step() else { return Ok(()) };
-    let message = format!("--detach cannot be used inside a step ({})", step.display_name());
+    let Some(step) = enclosing_step() else {
+        return Ok(());
+    };
+    let message = format!(
+        "--detach cannot be used inside a step ({})",
+        step.display_name()
+    );
     Err(Error::new(Code::Usage, message)
         .with_detail(
             "all processes of a step, including detached runs, are killed when the step ends",
@@ -26,8 +31,10 @@ pub fn check_detachable() -> Result<(), Error> {
 pub fn check_not_on_cluster() -> Result<(), Error> {
     let step = enclosing_step().filter(|step| step.is_on_cluster);
     let Some(step) = step else { return Ok(()) };
-    let message =
-        format!("`dagmar run` in the cluster step {} needs --on or --local", step.display_name());
+    let message = format!(
+        "`dagmar run` in the cluster step {} needs --on or --local",
+        step.display_name()
+    );
     Err(Error::new(Code::Usage, message)
         .with_detail("a local run would be deleted with the step's workspace, and leave no record")
         .with_help("`type: dag` runs another pipeline as a part of this run")
@@ -46,8 +53,10 @@ impl EnclosingStep {
     /// Reads the step from a process's environment; None if the process is not in a step.
     fn from_environment(variable: impl Fn(&str) -> Option<String>) -> Option<EnclosingStep> {
         let is_on_cluster = variable(ON_CLUSTER).is_some();
-        variable(parent_processes::TRIAL_VARIABLE)
-            .map(|trial| EnclosingStep { trial, is_on_cluster })
+        variable(parent_processes::TRIAL_VARIABLE).map(|trial| EnclosingStep {
+            trial,
+            is_on_cluster,
+        })
     }
 
     fn display_name(&self) -> String {
@@ -67,17 +76,26 @@ fn enclosing_step() -> Option<EnclosingStep> {
 pub fn check_pools(project: &Project, graph: &graph::Graph) -> Result<(), Error> {
     let mut required: Vec<PoolId> = graph.tasks.iter().filter_map(PoolId::of).collect();
     required.dedup();
-    let Some(enclosing) = enclosing_step() else { return Ok(()) };
+    let Some(enclosing) = enclosing_step() else {
+        return Ok(());
+    };
     let holder = enclosing.trial.rsplit_once(':').map(|(step, _)| step);
     let is_held_by_enclosing = |pool: &PoolId| {
         let occupancy = pool_locks::occupancy(&project.mutexes(), pool);
         occupancy.size == Some(1) && occupancy.holders.iter().any(|it| Some(&**it) == holder)
     };
-    let Some(pool) = required.into_iter().find(is_held_by_enclosing) else { return Ok(()) };
+    let Some(pool) = required.into_iter().find(is_held_by_enclosing) else {
+        return Ok(());
+    };
     let (key, step) = (pool.key(), enclosing.display_name());
-    let message = format!("this run would deadlock on the {key} {}", sanitize(&pool.name));
+    let message = format!(
+        "this run would deadlock on the {key} {}",
+        sanitize(&pool.name)
+    );
     Err(Error::new(Code::Usage, message)
-        .with_detail(format!("{step} holds the {key} and is waiting for this run"))
+        .with_detail(format!(
+            "{step} holds the {key} and is waiting for this run"
+        ))
         .with_help(format!("change or remove `{key}` in one of the two steps")))
 }
 
@@ -91,10 +109,17 @@ pub fn refuse_child_runs(submission: &Submission) -> Result<(), Error> {
     }
     let graph = submission.decode_graph()?;
     for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
-        let is_enabled = |node| graph.condition(number, node).is_none_or(|it| it.when.is_some());
+        let is_enabled = |node| {
+            graph
+                .condition(number, node)
+                .is_none_or(|it| it.when.is_some())
+        };
         let starts_child =
             |node| matches!(section.kind(node), NodeKind::Wait(it) if is_child(graph.wait(it)));
-        if let Some(node) = section.nodes().find(|node| starts_child(*node) && is_enabled(*node)) {
+        if let Some(node) = section
+            .nodes()
+            .find(|node| starts_child(*node) && is_enabled(*node))
+        {
             let name = section.name(node);
             let message = format!("step `{name}` has `type: run`, which needs a coordinator");
             return Err(Error::new(Code::Usage, message)

@@ -19,20 +19,37 @@ impl PoolService for StandaloneBackend {
         let locks = self.project.mutexes();
         let directory = pool_locks::create(&locks, &PoolId::pool(name))
             .map_err(|error| Error::storage("create", &locks, &error))?;
-        files::replace_durably(&pool_locks::size_file(&directory), format!("{size}\n").as_bytes())
+        files::replace_durably(
+            &pool_locks::size_file(&directory),
+            format!("{size}\n").as_bytes(),
+        )
     }
 
     fn pools(&self) -> Result<Vec<v1::Pool>, Error> {
         let locks = self.project.mutexes();
-        let entries = std::fs::read_dir(pool_locks::pools_directory(&locks)).into_iter().flatten();
-        let names: BTreeSet<String> =
-            entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
+        let entries = std::fs::read_dir(pool_locks::pools_directory(&locks))
+            .into_iter()
+            .flatten();
+        let names: BTreeSet<String> = entries
+            .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
+            .collect();
         let pools = names.into_iter().map(|name| {
-            let PoolOccupancy { size, used, holders } =
-                pool_locks::occupancy(&locks, &PoolId::pool(&name));
-            v1::Pool { name, size, used_count: used, waiting_count: None, holders }
+            let PoolOccupancy {
+                size,
+                used,
+                holders,
+            } = pool_locks::occupancy(&locks, &PoolId::pool(&name));
+            v1::Pool {
+                name,
+                size,
+                used_count: used,
+                waiting_count: None,
+                holders,
+            }
         });
-        Ok(pools.filter(|pool| pool.size.is_some() || pool.used_count > 0).collect())
+        Ok(pools
+            .filter(|pool| pool.size.is_some() || pool.used_count > 0)
+            .collect())
     }
 
     /// The files of the slots stay, since running steps may hold them.
@@ -49,14 +66,21 @@ impl PoolService for StandaloneBackend {
 
 /// One line for each pool of the graph that does not limit its steps, or holds all of them.
 pub(crate) fn warnings(project: &Project, graph: &Graph) -> Vec<String> {
-    let names: BTreeSet<_> = graph.tasks.iter().filter_map(|task| task.pool.as_deref()).collect();
+    let names: BTreeSet<_> = graph
+        .tasks
+        .iter()
+        .filter_map(|task| task.pool.as_deref())
+        .collect();
     let warning = |name: &str| {
         let state = match pool_locks::occupancy(&project.mutexes(), &PoolId::pool(name)).size {
             None => "is not defined in this directory, so it is unlimited",
             Some(0) => "has no slots, so its steps will wait",
             Some(_) => return None,
         };
-        Some(format!("pool `{name}` {state}: {}", pool::set_command(name)))
+        Some(format!(
+            "pool `{name}` {state}: {}",
+            pool::set_command(name)
+        ))
     };
     names.into_iter().filter_map(warning).collect()
 }

@@ -19,7 +19,12 @@ pub fn make_directory(path: &Path) -> Result<(), Error> {
 /// Opens a file to append to it, and creates it with mode 0600 if necessary.
 pub fn open(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
-    options.create(true).read(true).append(true).mode(0o600).open(path)
+    options
+        .create(true)
+        .read(true)
+        .append(true)
+        .mode(0o600)
+        .open(path)
 }
 
 /// Refuses a state directory of another user: `resume` executes what is written there, so its
@@ -45,12 +50,18 @@ pub fn check_owner(directory: &Path) -> Result<(), Error> {
 }
 
 fn foreign_directory(directory: &Path, owner: u32, own_uid: u32) -> Error {
-    let message =
-        format!("{} belongs to user {owner}, but you are user {own_uid}", directory.display());
+    let message = format!(
+        "{} belongs to user {owner}, but you are user {own_uid}",
+        directory.display()
+    );
     Error::new(Code::Forbidden, message)
         .with_detail("Dagmar does not read or resume another user's runs")
-        .with_help(format!("sudo -u '#{owner}' dagmar …    to use that user's runs"))
-        .with_help(format!("docker run --user {owner} …    to do so in a container"))
+        .with_help(format!(
+            "sudo -u '#{owner}' dagmar …    to use that user's runs"
+        ))
+        .with_help(format!(
+            "docker run --user {owner} …    to do so in a container"
+        ))
         .with_help(format!(
             "export DAGMAR_DIR=.dagmar-{own_uid}    for your own runs in a shared directory"
         ))
@@ -66,7 +77,9 @@ fn sudo_caller() -> Option<u32> {
 /// `directory`: otherwise one `sudo dagmar run` would lock the user out. Call it before any thread
 /// exists. Tasks run as root, and this process can read what root can read.
 pub fn act_as_sudo_caller(directory: &Path) {
-    let (Some(caller), Ok(metadata)) = (sudo_caller(), fs::metadata(directory)) else { return };
+    let (Some(caller), Ok(metadata)) = (sudo_caller(), fs::metadata(directory)) else {
+        return;
+    };
     if metadata.uid() != caller {
         return;
     }
@@ -107,6 +120,11 @@ mod tests {
         // Every file in /proc/1 is root's, and every user can look at them.
         let error = foreign_directory(Path::new("/srv/x/.dagmar"), 1_000, 0);
         assert_eq!(error.code, Code::Forbidden);
-        assert!(error.help.iter().any(|help| help.contains("DAGMAR_DIR=.dagmar-0")));
+        assert!(
+            error
+                .help
+                .iter()
+                .any(|help| help.contains("DAGMAR_DIR=.dagmar-0"))
+        );
     }
 }

@@ -95,7 +95,10 @@ impl Project {
     pub(crate) fn is_own(&self, run: &RunId) -> bool {
         // A run that ends is stamped in the history before its live directory is removed.
         Stamp::Own.is_on(&self.live_dir(run))
-            || self.history().run_directory(run).is_ok_and(|archives| Stamp::Own.is_on(&archives))
+            || self
+                .history()
+                .run_directory(run)
+                .is_ok_and(|archives| Stamp::Own.is_on(&archives))
     }
 
     /// Creates the directory of the development cluster. One that came from elsewhere is refused,
@@ -113,28 +116,41 @@ impl Project {
 
         let name = directory.strip_prefix(self.root()).unwrap_or(&directory);
         let name = shell_quote(&name.to_string_lossy());
-        Err(Error::new(Code::Forbidden, format!("{name} was not created in this directory"))
-            .with_detail("a cluster executes the runs and the schedules in its data")
-            .with_help(format!("rm -r {name}    then start an empty cluster"))
-            .with_help(format!("dagmar dev --data {name}    if you trust it")))
+        Err(Error::new(
+            Code::Forbidden,
+            format!("{name} was not created in this directory"),
+        )
+        .with_detail("a cluster executes the runs and the schedules in its data")
+        .with_help(format!("rm -r {name}    then start an empty cluster"))
+        .with_help(format!("dagmar dev --data {name}    if you trust it")))
     }
 
     /// A file of each live run and of one archive. One is enough, since this build never adds to a
     /// directory that it refuses.
     fn sample_files(&self) -> impl Iterator<Item = PathBuf> {
         let entries = |directory: PathBuf| {
-            std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+            std::fs::read_dir(directory)
+                .into_iter()
+                .flatten()
+                .flatten()
+                .map(|entry| entry.path())
         };
         let logs = entries(self.live())
             .map(|run| LocalLogStore::watermark(&run.join(live_directory::LOG)));
         let generations = entries(self.history().runs_dir()).flat_map(entries);
-        let manifest = generations.map(|it| it.join(MANIFEST_FILE)).find(|file| file.is_file());
+        let manifest = generations
+            .map(|it| it.join(MANIFEST_FILE))
+            .find(|file| file.is_file());
         logs.chain(manifest)
     }
 
     /// Under `sudo`, makes the caller the owner of new files, if the caller owns the directory.
     pub fn act_as_sudo_caller(&self) {
-        let directory = if self.state_dir().exists() { self.state_dir() } else { self.root() };
+        let directory = if self.state_dir().exists() {
+            self.state_dir()
+        } else {
+            self.root()
+        };
         private_files::act_as_sudo_caller(directory);
     }
 
@@ -167,5 +183,9 @@ impl Project {
 
 pub(crate) fn lock_directories(project: &Path, state: &Path) -> LockDirectories {
     let (claims, mutexes) = (state.join(PATH_LOCKS), state.join(MUTEXES));
-    LockDirectories { project: project.to_owned(), claims, mutexes }
+    LockDirectories {
+        project: project.to_owned(),
+        claims,
+        mutexes,
+    }
 }

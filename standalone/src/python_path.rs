@@ -12,20 +12,29 @@ pub(crate) fn redirected(working_tree: &Path, directory: &Path) -> Option<OsStri
     let working_tree = working_tree.canonicalize().ok()?;
     let counterpart = |path: &Path| {
         let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        let relative = resolved.strip_prefix(&working_tree).ok().filter(|_| path.is_absolute())?;
+        let relative = resolved
+            .strip_prefix(&working_tree)
+            .ok()
+            .filter(|_| path.is_absolute())?;
         Some(directory.join(relative).components().collect::<PathBuf>()).filter(|it| it.is_dir())
     };
     let inherited = paths_in(VARIABLE);
-    let mut paths: Vec<PathBuf> =
-        inherited.iter().map(|path| counterpart(path).unwrap_or_else(|| path.clone())).collect();
+    let mut paths: Vec<PathBuf> = inherited
+        .iter()
+        .map(|path| counterpart(path).unwrap_or_else(|| path.clone()))
+        .collect();
     paths.extend(editable_dirs().iter().filter_map(|path| counterpart(path)));
     env::join_paths(&paths).ok().filter(|_| paths != inherited)
 }
 
 /// The source directories of the editable packages of the first Python in `PATH`.
 fn editable_dirs() -> Vec<PathBuf> {
-    let programs = paths_in("PATH").into_iter().find(|dir| dir.join("python3").exists());
-    let libraries = programs.into_iter().flat_map(|dir| entries(&dir.with_file_name("lib")));
+    let programs = paths_in("PATH")
+        .into_iter()
+        .find(|dir| dir.join("python3").exists());
+    let libraries = programs
+        .into_iter()
+        .flat_map(|dir| entries(&dir.with_file_name("lib")));
     let files = libraries.flat_map(|python| entries(&python.join("site-packages")));
     let mut dirs = Vec::new();
     for file in files {
@@ -43,15 +52,24 @@ fn editable_dirs() -> Vec<PathBuf> {
 /// The directories that have the packages in a finder of setuptools, whose line is
 /// `MAPPING = {'name': '/path/name'}`.
 fn mapped_dirs(finder: &str) -> Vec<PathBuf> {
-    let line = finder.lines().find(|line| line.starts_with("MAPPING")).unwrap_or_default();
+    let line = finder
+        .lines()
+        .find(|line| line.starts_with("MAPPING"))
+        .unwrap_or_default();
     let texts: Vec<&str> = line.split('\'').skip(1).step_by(2).collect();
-    let pairs = texts.chunks_exact(2).filter(|pair| Path::new(pair[1]).ends_with(pair[0]));
-    pairs.filter_map(|pair| Some(Path::new(pair[1]).parent()?.to_owned())).collect()
+    let pairs = texts
+        .chunks_exact(2)
+        .filter(|pair| Path::new(pair[1]).ends_with(pair[0]));
+    pairs
+        .filter_map(|pair| Some(Path::new(pair[1]).parent()?.to_owned()))
+        .collect()
 }
 
 fn paths_in(variable: &str) -> Vec<PathBuf> {
     let value = env::var_os(variable).filter(|value| !value.is_empty());
-    value.map(|value| env::split_paths(&value).collect()).unwrap_or_default()
+    value
+        .map(|value| env::split_paths(&value).collect())
+        .unwrap_or_default()
 }
 
 fn entries(directory: &Path) -> Vec<PathBuf> {

@@ -57,8 +57,13 @@ impl RecordedCode {
             return Ok(Some(RecordedCode { context, graph }));
         }
         let run_log = interrupted::open(live.dir()).and_then(|runs| runs.run_log(live.run()));
-        let Ok(RunLog { record, graph, .. }) = run_log else { return Ok(None) };
-        let mut code = RecordedCode { context: record.context, graph };
+        let Ok(RunLog { record, graph, .. }) = run_log else {
+            return Ok(None);
+        };
+        let mut code = RecordedCode {
+            context: record.context,
+            graph,
+        };
         if runs_in_working_tree(&code.context) {
             apply(live.dir(), &mut code.context)?;
             check_interrupted(directory, live.run(), &code.graph, &mut code.context);
@@ -77,7 +82,10 @@ impl RecordedCode {
     /// directory.
     pub fn snapshot(&self) -> Option<InPlaceSnapshot> {
         let context = Some(&self.context).filter(|context| runs_in_working_tree(context))?;
-        Some(InPlaceSnapshot { root: context.in_place_snapshot?, taken_at: context.snapshot_time? })
+        Some(InPlaceSnapshot {
+            root: context.in_place_snapshot?,
+            taken_at: context.snapshot_time?,
+        })
     }
 
     /// Starts to look for changes of the working tree, if steps run in it.
@@ -92,7 +100,9 @@ impl RecordedCode {
             let (started, mut pause) = (Instant::now(), CHECK_INTERVAL_MIN);
             while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
                 let mut checker = shared.lock().unwrap_or_else(PoisonError::into_inner);
-                let Some(checker) = checker.as_mut().filter(|it| !it.has_changed) else { return };
+                let Some(checker) = checker.as_mut().filter(|it| !it.has_changed) else {
+                    return;
+                };
                 checker.load_baseline();
                 let check_started = Instant::now();
                 // The check at the end of the run tries again, and reports the error.
@@ -103,7 +113,10 @@ impl RecordedCode {
         };
         // Without the thread, a change counts against all attempts.
         let _ = spawn_thread("code-watch", poll);
-        Some(CodeWatch { checker, _stop: stop })
+        Some(CodeWatch {
+            checker,
+            _stop: stop,
+        })
     }
 }
 
@@ -139,7 +152,11 @@ pub(crate) fn replace_snapshot(
     in_place_snapshot::record(&*service, project, graph, context, &directory.notices)?;
     if context.in_place_snapshot != snapshot && !earlier.is_empty() {
         // Nothing shows when an interrupted attempt ended, and so which of the changes it made.
-        let replaced = ReplacedSnapshot { until: Some(until), snapshot, ..Default::default() };
+        let replaced = ReplacedSnapshot {
+            until: Some(until),
+            snapshot,
+            ..Default::default()
+        };
         context.replaced_snapshots.push(replaced);
     }
     context.code_identities.splice(..0, earlier);
@@ -155,13 +172,22 @@ pub struct CodeWatch {
 impl CodeWatch {
     /// Checks for the last time, when all attempts have ended.
     pub fn finish(self) -> Result<(), Error> {
-        let Some(mut checker) = self.take() else { return Ok(()) };
+        let Some(mut checker) = self.take() else {
+            return Ok(());
+        };
         checker.check();
-        if checker.has_changed { save(&checker.live, &checker.context) } else { Ok(()) }
+        if checker.has_changed {
+            save(&checker.live, &checker.context)
+        } else {
+            Ok(())
+        }
     }
 
     fn take(&self) -> Option<Checker> {
-        self.checker.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.checker
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take()
     }
 }
 
@@ -194,9 +220,13 @@ impl Checker {
         graph: Bytes,
         context: RunContext,
     ) -> Option<Checker> {
-        context.in_place_snapshot.filter(|_| runs_in_working_tree(&context))?;
-        let (identity, taken_at) =
-            (context.code_identities.last()?.clone(), context.snapshot_time?);
+        context
+            .in_place_snapshot
+            .filter(|_| runs_in_working_tree(&context))?;
+        let (identity, taken_at) = (
+            context.code_identities.last()?.clone(),
+            context.snapshot_time?,
+        );
         let saved = std::fs::read_to_string(live.join(VERIFIED_FILE)).ok();
         let saved = saved.and_then(|text| text.parse().ok()).map(WallTime);
         Some(Checker {
@@ -217,7 +247,13 @@ impl Checker {
             let snapshot = code_snapshot::load(&self.directory, self.context.in_place_snapshot?);
             let outputs = DeclaredOutputs::of(&graph::decode(&self.graph).ok()?, &self.context);
             let (root, commit) = (self.directory.project.root(), &self.identity.identifier);
-            Some(Baseline::new(root, snapshot.ok()?, self.taken_at, commit, &outputs))
+            Some(Baseline::new(
+                root,
+                snapshot.ok()?,
+                self.taken_at,
+                commit,
+                &outputs,
+            ))
         };
         if self.baseline.is_none() {
             self.baseline = load();
@@ -239,8 +275,11 @@ impl Checker {
             Some(Some(changes)) => format!("{changes} changed during the run"),
             None => "the snapshot cannot be read".to_owned(),
         };
-        let mut identity =
-            CodeIdentity { since: self.verified_at, is_change: true, ..self.identity.clone() };
+        let mut identity = CodeIdentity {
+            since: self.verified_at,
+            is_change: true,
+            ..self.identity.clone()
+        };
         identity.add_doubt(&doubt);
         self.context.code_identities.push(identity);
         self.has_changed = true;
@@ -251,7 +290,10 @@ impl Checker {
         if self.has_changed {
             return save(&self.live, &self.context);
         }
-        files::replace(&self.live.join(VERIFIED_FILE), self.verified_at.0.to_string().as_bytes())
+        files::replace(
+            &self.live.join(VERIFIED_FILE),
+            self.verified_at.0.to_string().as_bytes(),
+        )
     }
 }
 
@@ -271,13 +313,20 @@ pub fn check_interrupted(
 
 fn save(live: &Path, context: &RunContext) -> Result<(), Error> {
     let bytes = context.to_bytes();
-    files::replace_durably(&live.join(CONTEXT_FILE), &[&Digest::of(&bytes).0, &bytes[..]].concat())
+    files::replace_durably(
+        &live.join(CONTEXT_FILE),
+        &[&Digest::of(&bytes).0, &bytes[..]].concat(),
+    )
 }
 
 /// Updates the context from a run's log with what its live directory has recorded since.
 pub fn apply(live: &Path, context: &mut RunContext) -> Result<(), Error> {
-    let Some(bytes) = files::read_if_exists(&live.join(CONTEXT_FILE))? else { return Ok(()) };
-    let intact = bytes.split_first_chunk().filter(|(sum, body)| Digest::of(body).0 == **sum);
+    let Some(bytes) = files::read_if_exists(&live.join(CONTEXT_FILE))? else {
+        return Ok(());
+    };
+    let intact = bytes
+        .split_first_chunk()
+        .filter(|(sum, body)| Digest::of(body).0 == **sum);
     let Some(saved) = intact.and_then(|(_, body)| RunContext::from_bytes(body).ok()) else {
         let identities = context.code_identities.iter_mut();
         identities.for_each(|it| it.add_doubt("the record of later changes is corrupt"));
@@ -301,13 +350,19 @@ mod tests {
     fn a_corrupt_record_makes_no_commit_dependable() {
         let live = TempDir::new().unwrap();
         let code_identities = vec![dagmar_fixtures::code_identity()];
-        let logged = RunContext { code_identities, ..RunContext::default() };
+        let logged = RunContext {
+            code_identities,
+            ..RunContext::default()
+        };
         let applied = || {
             let mut context = logged.clone();
             apply(live.path(), &mut context).map(|()| context).unwrap()
         };
         assert_eq!(applied(), logged);
-        let resumed = RunContext { in_place_snapshot: Some(Digest::of(b"x")), ..logged.clone() };
+        let resumed = RunContext {
+            in_place_snapshot: Some(Digest::of(b"x")),
+            ..logged.clone()
+        };
         save(live.path(), &resumed).unwrap();
         assert_eq!(applied(), resumed);
 

@@ -69,7 +69,10 @@ impl KeptFiles {
             return Ok(KeptFiles::default());
         }
         let store = BlobStore::open(&project.catalog())?;
-        let live = LiveFiles { project: project.root(), hashes };
+        let live = LiveFiles {
+            project: project.root(),
+            hashes,
+        };
         let (mut kept, mut traced, mut stored) = (KeptFiles::default(), Vec::new(), Vec::new());
         let mut overwriting = Overwriting {
             project,
@@ -78,7 +81,10 @@ impl KeptFiles {
             unknown,
             store: &store,
             contents: StoredContents::new(&store),
-            outputs: written.all().filter_map(|write| write.state.hash()).collect(),
+            outputs: written
+                .all()
+                .filter_map(|write| write.state.hash())
+                .collect(),
             unsearched: None,
             writers: HashMap::new(),
             unsaved: Vec::new(),
@@ -103,7 +109,10 @@ impl KeptFiles {
                     let entries = kept.artifacts.entry(project.root().join(directory));
                     entries.or_default().push(entry.clone());
                 }
-                WriteOrigin::Traced { mode, stored: entry } => {
+                WriteOrigin::Traced {
+                    mode,
+                    stored: entry,
+                } => {
                     traced.push(Write {
                         path: path.clone(),
                         state: write.state.clone(),
@@ -119,7 +128,10 @@ impl KeptFiles {
             Restoration::plan((&traced, &Tree::new(stored)?), &live, None, &|_, _| true);
         kept.traced = restoration.map_err(|conflict| match &conflict {
             Conflict::WouldLose(path) => edited_error(&path.to_string(), run),
-            _ => Error::new(Code::Usage, format!("cannot restore the files of {run}: {conflict}")),
+            _ => Error::new(
+                Code::Usage,
+                format!("cannot restore the files of {run}: {conflict}"),
+            ),
         })?;
         Ok(kept)
     }
@@ -128,7 +140,9 @@ impl KeptFiles {
     pub fn locked_paths<'a>(&'a self, root: &'a Path) -> Vec<(&'a Path, String)> {
         let traced = self.traced.paths().map(|path| (root, path.as_path()));
         let artifacts = self.artifacts.iter().flat_map(|(directory, entries)| {
-            entries.iter().map(move |entry| (&**directory, &*entry.path))
+            entries
+                .iter()
+                .map(move |entry| (&**directory, &*entry.path))
         });
         let mut paths: Vec<(&Path, &Path)> = traced.chain(artifacts).collect();
         if paths.len() > LOCKED_FILES_MAX {
@@ -137,7 +151,10 @@ impl KeptFiles {
             }
             paths.dedup();
         }
-        paths.into_iter().map(|(base, path)| (base, path.to_string_lossy().into_owned())).collect()
+        paths
+            .into_iter()
+            .map(|(base, path)| (base, path.to_string_lossy().into_owned()))
+            .collect()
     }
 
     pub fn restore(self, project: &Project, notices: &Notices) -> Result<(), Error> {
@@ -160,12 +177,17 @@ impl KeptFiles {
             return Ok(());
         }
         let mut writer = store.writer()?;
-        let blobs = self.unsaved.iter().map(|path| writer.add_file(&root.join(path.as_path())));
+        let blobs = self
+            .unsaved
+            .iter()
+            .map(|path| writer.add_file(&root.join(path.as_path())));
         let blobs = blobs.collect::<Result<Vec<_>, Error>>()?;
         writer.commit_durably()?;
         for (path, (blob, _)) in self.unsaved.iter().zip(blobs) {
             let copy = TracedPath::within(root, &store.path(blob));
-            notices.info(format!("restoring {path}; the replaced version is in {copy}"));
+            notices.info(format!(
+                "restoring {path}; the replaced version is in {copy}"
+            ));
         }
         Ok(())
     }
@@ -246,16 +268,22 @@ impl Overwriting<'_> {
         };
         let history = self.project.history();
         if self.unsearched.is_none() {
-            let runs =
-                history.indexed()?.index.scan(&Default::default(), None, SEARCHED_RUNS_MAX)?.runs;
+            let runs = history
+                .indexed()?
+                .index
+                .scan(&Default::default(), None, SEARCHED_RUNS_MAX)?
+                .runs;
             self.unsearched = Some(runs.into_iter().rev().map(|run| run.run_id).collect());
         }
         while !self.outputs.contains(&hash) && hash != Digest::of(b"") {
-            let Some(run) = self.unsearched.as_mut().and_then(Vec::pop) else { return Ok(false) };
+            let Some(run) = self.unsearched.as_mut().and_then(Vec::pop) else {
+                return Ok(false);
+            };
             // A damaged run must not prevent the retry of another.
             for archive in Archive::all_generations(&history, &run).unwrap_or_default() {
                 let written = WrittenFiles::of(&archive, self.store).unwrap_or_default();
-                self.outputs.extend(written.all().filter_map(|write| write.state.hash()));
+                self.outputs
+                    .extend(written.all().filter_map(|write| write.state.hash()));
             }
         }
         Ok(true)
@@ -269,12 +297,19 @@ impl Overwriting<'_> {
         for_each_step(self.archive.entries(), |step| {
             let was_running = step.attempts.iter().any(|attempt| {
                 let start = attempt.started_at.0.saturating_sub(FILE_TIME_SLACK_MICROS);
-                let end = attempt.started_at.0.saturating_add_unsigned(attempt.duration.0);
+                let end = attempt
+                    .started_at
+                    .0
+                    .saturating_add_unsigned(attempt.duration.0);
                 (start..=end.saturating_add(FILE_TIME_SLACK_MICROS)).contains(&time.0)
             });
             if was_running {
                 let is_discarded = self.plan.discards(&step.path);
-                writer = writer.max(if is_discarded { Writer::Discarded } else { Writer::Kept });
+                writer = writer.max(if is_discarded {
+                    Writer::Discarded
+                } else {
+                    Writer::Kept
+                });
             }
             Ok(())
         })?;
@@ -290,5 +325,8 @@ fn overwritten_error(path: &TracedPath, step: &str, run: &RunId) -> Error {
         format!("{path} has been overwritten since {run}/{step} wrote it"),
     )
     .with_detail("the catalog has only the hash of the file, so it cannot be restored")
-    .with_help(format!("dagmar retry {run} --step {}    writes it again", shell_quote(&step)))
+    .with_help(format!(
+        "dagmar retry {run} --step {}    writes it again",
+        shell_quote(&step)
+    ))
 }

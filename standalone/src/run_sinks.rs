@@ -30,7 +30,9 @@ pub fn deliver(project: &Project, run: &RunId) -> Result<(), Error> {
             SinkKind::RunLogStore => store_run_logs(project, run),
             _ => send(kind, run),
         });
-        let results = sinks.into_iter().chain([store_copies::write(project, archive, run)]);
+        let results = sinks
+            .into_iter()
+            .chain([store_copies::write(project, archive, run)]);
         let errors: Vec<Error> = results.filter_map(Result::err).collect();
         for error in &errors {
             tracing::warn!(run = %run.record.run_id, %error, "cannot deliver the run");
@@ -43,7 +45,11 @@ pub fn deliver(project: &Project, run: &RunId) -> Result<(), Error> {
 pub fn notify(project: &Project, run: &RunId) -> Result<(), Error> {
     with_run(project, run, |_, run| {
         let is_wanted = run.record.context.notifies_of(run.record.status);
-        if is_wanted { send(SinkKind::Notifier, run) } else { Ok(()) }
+        if is_wanted {
+            send(SinkKind::Notifier, run)
+        } else {
+            Ok(())
+        }
     })
 }
 
@@ -52,11 +58,17 @@ fn with_run(
     run: &RunId,
     work: impl FnOnce(&Archive, &EndedRun<'_>) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let Some(archive) = Archive::newest(&project.history(), run)? else { return Ok(()) };
+    let Some(archive) = Archive::newest(&project.history(), run)? else {
+        return Ok(());
+    };
     // Opened on first use, because most runs have no sink.
     let (catalog, store) = (project.catalog(), OnceLock::new());
     let locate_blob: &BlobLocator = &move |blob| {
-        store.get_or_init(|| BlobStore::open(&catalog)).as_ref().map_err(Error::clone)?.locate(blob)
+        store
+            .get_or_init(|| BlobStore::open(&catalog))
+            .as_ref()
+            .map_err(Error::clone)?
+            .locate(blob)
     };
     let logs = StoredLogs(archive.logs());
     work(&archive, &archive.for_sinks(locate_blob, &logs)?)
@@ -80,7 +92,9 @@ fn store_run_logs(project: &Project, run: &EndedRun<'_>) -> Result<(), Error> {
         return Err(error.with_detail("delivery is retried when the next run reaches this store"));
     }
     for entry in fs::read_dir(&undelivered).into_iter().flatten().flatten() {
-        let Ok(earlier) = check_run_id(&entry.file_name().to_string_lossy()) else { continue };
+        let Ok(earlier) = check_run_id(&entry.file_name().to_string_lossy()) else {
+            continue;
+        };
         if project.is_own(&earlier)
             && with_run(project, &earlier, |_, run| send(SinkKind::RunLogStore, run)).is_ok()
         {

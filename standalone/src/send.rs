@@ -34,7 +34,9 @@ pub struct Transfer<'a> {
 
 impl Transfer<'_> {
     pub fn send(&self, run: &RunId) -> Result<StartedRun, Error> {
-        let StandaloneBackend { project, notices, .. } = self.directory;
+        let StandaloneBackend {
+            project, notices, ..
+        } = self.directory;
         let service = self.directory.service();
         let record = service.run_log(run)?.record;
         let own = match Origin::of(&*service, project.dir(), &record)? {
@@ -46,7 +48,9 @@ impl Transfer<'_> {
                     format!("{run} {reason}, so it cannot be sent"),
                 )
                 .with_detail("its pipeline would run in your name, with this directory's files")
-                .with_help(format!("dagmar run FILE --on {cluster}    starts your own run")));
+                .with_help(format!(
+                    "dagmar run FILE --on {cluster}    starts your own run"
+                )));
             }
         };
 
@@ -55,29 +59,46 @@ impl Transfer<'_> {
             // The run stays paused until the cluster has its files. No file is uploaded twice.
             None => {
                 let purpose = format!("to continue on {}", self.cluster_name);
-                end_paused(self.directory, run, &purpose, |draft| self.upload(draft).map(drop))?
+                end_paused(self.directory, run, &purpose, |draft| {
+                    self.upload(draft).map(drop)
+                })?
             }
         };
         let (submission, plan) = self.upload(&archive)?;
         if let Some(changed) = pipeline_files::changed_file(project.root(), own) {
-            notices.info(format!("{changed}; {run} continues with the submitted version"));
+            notices.info(format!(
+                "{changed}; {run} continues with the submitted version"
+            ));
         }
         let generation = archive.manifest.record.generation + 1;
-        let reuse = Some(ResultReuse::Transferred(plan::transferred(&plan, generation)?));
+        let reuse = Some(ResultReuse::Transferred(plan::transferred(
+            &plan, generation,
+        )?));
         // Record this first, because the run may start on the cluster even if no response arrives.
         sent_marker::record(project, run, generation, self.cluster_name)?;
-        let started = self.cluster.submit(SubmitRequest { reuse, ..submission.into() });
+        let started = self.cluster.submit(SubmitRequest {
+            reuse,
+            ..submission.into()
+        });
         if started.is_err() && self.check_name(&archive).is_ok() {
             sent_marker::clear(project, run)?;
         }
-        let plan =
-            v1::RunPlan { generation, reused_count: plan.reused_count(), ..Default::default() };
-        Ok(StartedRun { plan: Some(plan), ..started? })
+        let plan = v1::RunPlan {
+            generation,
+            reused_count: plan.reused_count(),
+            ..Default::default()
+        };
+        Ok(StartedRun {
+            plan: Some(plan),
+            ..started?
+        })
     }
 
     /// Plans the next generation, and uploads all files that it needs.
     fn upload(&self, archive: &Archive) -> Result<(Submission, RetryPlan), Error> {
-        let StandaloneBackend { project, notices, .. } = self.directory;
+        let StandaloneBackend {
+            project, notices, ..
+        } = self.directory;
         let record = &archive.manifest.record;
         self.check_name(archive)?;
         sent_marker::check_not_sent(project, &record.run_id)?;
@@ -97,17 +118,27 @@ impl Transfer<'_> {
         let checkpoints = checkpoints(project, &store, archive, snapshot)?;
         let uses = BlobUses::collect(&store, |references| {
             references.values(&record.initial_parameters)?;
-            let mut earlier = context.replaced_snapshots.iter().filter_map(|it| it.snapshot);
+            let mut earlier = context
+                .replaced_snapshots
+                .iter()
+                .filter_map(|it| it.snapshot);
             earlier.try_for_each(|root| references.tree(root))?;
             plan::follow_results(references, plan.stored_results())?;
             plan::follow_results(references, plan.traces())?;
-            checkpoints.iter().try_for_each(|(_, listing)| references.tree(*listing))
+            checkpoints
+                .iter()
+                .try_for_each(|(_, listing)| references.tree(*listing))
         })?;
         let blobs = Vec::from_iter(uses.resolve(|pack| store.contains(pack)));
-        self.cluster.upload(&|_| {}, &mut |sink| upload::copy_blobs(&store, &blobs, sink))?;
+        self.cluster.upload(&|_| {}, &mut |sink| {
+            upload::copy_blobs(&store, &blobs, sink)
+        })?;
         let mut transfer = RunTransfer::default();
         for (key, listing) in checkpoints {
-            transfer.checkpoints.push(Checkpoint { key: Some(key), tree: Some(listing) });
+            transfer.checkpoints.push(Checkpoint {
+                key: Some(key),
+                tree: Some(listing),
+            });
         }
         context.transfer = Some(transfer);
         Ok((submission, plan))
@@ -128,7 +159,10 @@ impl Transfer<'_> {
         }
         let identity = |other: &RunRecord| (other.generation, other.submitted_at, other.graph);
         let earlier = archive.earlier_generations()?;
-        let mut generations = earlier.iter().map(|other| &other.manifest.record).chain([record]);
+        let mut generations = earlier
+            .iter()
+            .map(|other| &other.manifest.record)
+            .chain([record]);
         if generations.any(|local| identity(local) == identity(&remote)) {
             return Ok(());
         }
@@ -156,14 +190,18 @@ fn checkpoints(
     let (graph, run) = (run_log.decode_graph()?, &run_log.record.run_id);
     if run_log.record.context.code_snapshot.is_some() {
         let listings = live_directory::checkpoint_listings(project, run).into_iter();
-        return Ok(listings.filter(|(_, listing)| store.contains(*listing)).collect());
+        return Ok(listings
+            .filter(|(_, listing)| store.contains(*listing))
+            .collect());
     }
     // In place, all items of a map share their directories.
     let (mut listings, mut checkpoints) = (BTreeMap::new(), Vec::new());
     for_each_step(run_log.entries, |step| {
         if step.status != NodeStatus::Succeeded
             && !step.attempts.is_empty()
-            && let Some(task) = graph.task_at(&step.path).filter(|task| !task.keep.is_empty())
+            && let Some(task) = graph
+                .task_at(&step.path)
+                .filter(|task| !task.keep.is_empty())
         {
             let listing = listings
                 .entry(task)

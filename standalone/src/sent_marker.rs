@@ -15,31 +15,40 @@ use super::Project;
 
 /// Refuses a run that was sent to a cluster and has not been downloaded since.
 pub fn check_not_sent(project: &Project, run: &RunId) -> Result<(), Error> {
-    let Some(cluster) = cluster_of(project, run)? else { return Ok(()) };
+    let Some(cluster) = cluster_of(project, run)? else {
+        return Ok(());
+    };
     let marker = shell_quote(&marker_path(project, run).to_string_lossy());
-    Err(Error::new(Code::RunIdTaken, format!("{run} was sent to {cluster}"))
-        .with_detail("continuing locally would repeat steps that ran on the cluster")
-        .with_help(format!("dagmar show {run} --on {cluster}"))
-        .with_help(format!(
-            "dagmar import {run} --on {cluster}    downloads the run once it has finished"
-        ))
-        .with_help(format!(
-            "rm {marker}    if the cluster lost the run and its steps are safe to repeat"
-        )))
+    Err(
+        Error::new(Code::RunIdTaken, format!("{run} was sent to {cluster}"))
+            .with_detail("continuing locally would repeat steps that ran on the cluster")
+            .with_help(format!("dagmar show {run} --on {cluster}"))
+            .with_help(format!(
+                "dagmar import {run} --on {cluster}    downloads the run once it has finished"
+            ))
+            .with_help(format!(
+                "rm {marker}    if the cluster lost the run and its steps are safe to repeat"
+            )),
+    )
 }
 
 /// The cluster that has a later generation of a run than this directory.
 pub fn cluster_of(project: &Project, run: &RunId) -> Result<Option<String>, Error> {
     let marker = files::read_if_exists(&marker_path(project, run))?.unwrap_or_default();
     let marker = String::from_utf8_lossy(&marker);
-    let Some((sent, cluster)) = marker.split_once(' ') else { return Ok(None) };
+    let Some((sent, cluster)) = marker.split_once(' ') else {
+        return Ok(None);
+    };
     let local_generation =
         Archive::newest(&project.history(), run)?.map(|it| it.manifest.record.generation);
     Ok((local_generation < sent.parse().ok()).then(|| cluster.to_owned()))
 }
 
 pub fn record(project: &Project, run: &RunId, generation: u32, cluster: &str) -> Result<(), Error> {
-    files::replace(&marker_path(project, run), format!("{generation} {cluster}").as_bytes())
+    files::replace(
+        &marker_path(project, run),
+        format!("{generation} {cluster}").as_bytes(),
+    )
 }
 
 pub fn clear(project: &Project, run: &RunId) -> Result<(), Error> {

@@ -69,13 +69,21 @@ impl StepShell {
         }
         let graph = graph::encode(&step.graph).into();
         let recorded = Submission::from_record(record, graph, new_request_id()?);
-        let mut submission = Submission { parameters: step.parameters, ..recorded };
+        let mut submission = Submission {
+            parameters: step.parameters,
+            ..recorded
+        };
         let context = &mut submission.context;
         if snapshot.is_none() && !is_in_place {
             let step = shell_quote(&format!("{run}/{}", format_step_path(path)));
-            let error =
-                Error::new(Code::FilesMissing, format!("the code of {step} was not recorded"));
-            let gaps = context.snapshot_gaps.iter().map(|gap| format!("not recorded: {gap}"));
+            let error = Error::new(
+                Code::FilesMissing,
+                format!("the code of {step} was not recorded"),
+            );
+            let gaps = context
+                .snapshot_gaps
+                .iter()
+                .map(|gap| format!("not recorded: {gap}"));
             return Err(gaps.fold(error, Error::with_detail).with_help(format!(
                 "dagmar shell --in-place {step}    starts the shell in this directory"
             )));
@@ -102,15 +110,24 @@ impl StepShell {
             self.prepare_snapshot(directory, snapshot)?;
         }
         let live = foreground::claim(&directory.project, &run_names::generate(), true)?;
-        if source.local_worker().is_some_and(|worker| worker.is_own(&self.submission.run)) {
+        if source
+            .local_worker()
+            .is_some_and(|worker| worker.is_own(&self.submission.run))
+        {
             Stamp::Own.put_on(live.dir())?;
         }
-        directory
-            .notices
-            .info(format!("type `{STEP_COMMAND}` to run the step's command, or `exit` to leave"));
+        directory.notices.info(format!(
+            "type `{STEP_COMMAND}` to run the step's command, or `exit` to leave"
+        ));
         live.record_terminal(Some(&spawn_shell(&live, directory.notices.clone())?))?;
-        let submission = Submission { run: live.run().clone(), ..self.submission };
-        let command = FirstCommand::Launch(Box::new(RunLaunch { submission, import: None }));
+        let submission = Submission {
+            run: live.run().clone(),
+            ..self.submission
+        };
+        let command = FirstCommand::Launch(Box::new(RunLaunch {
+            submission,
+            import: None,
+        }));
         foreground::start(directory, live, command, WatchDetail::Steps)
     }
 
@@ -120,13 +137,19 @@ impl StepShell {
         directory: &StandaloneBackend,
         root: Digest,
     ) -> Result<(), Error> {
-        let StandaloneBackend { project, notices, .. } = directory;
+        let StandaloneBackend {
+            project, notices, ..
+        } = directory;
         let Submission { run, context, .. } = &mut self.submission;
         code_snapshots::use_recorded(directory, run, context)?;
-        notices.info(format!("using a temporary copy of the code snapshot of {run}"));
+        notices.info(format!(
+            "using a temporary copy of the code snapshot of {run}"
+        ));
         let store = directory.catalog()?;
-        let (mut files, mut writer) =
-            (HashOnlyFiles::new(project.root(), store, &[]), store.writer()?);
+        let (mut files, mut writer) = (
+            HashOnlyFiles::new(project.root(), store, &[]),
+            store.writer()?,
+        );
         files.add_snapshot(&code_snapshot::load(store, root)?);
         let omissions = files.collect(
             SNAPSHOT_HASHED_BYTES_MAX,
@@ -138,8 +161,9 @@ impl StepShell {
         let lines = omissions.lines();
         if !lines.is_empty() {
             let lines = lines.join("\n  ");
-            notices
-                .warn(format!("the copy lacks large files that {run} recorded by hash\n  {lines}"));
+            notices.warn(format!(
+                "the copy lacks large files that {run} recorded by hash\n  {lines}"
+            ));
         }
         Ok(())
     }
@@ -162,15 +186,22 @@ fn spawn_shell(live: &LiveRun, notices: Notices) -> Result<PathBuf, Error> {
         // If the directory is gone, nobody waits for this.
         let _ = fs::write(shared.join("end"), "");
     };
-    std::thread::Builder::new().name("shell".to_owned()).spawn(wait).map_err(to_error)?;
+    std::thread::Builder::new()
+        .name("shell".to_owned())
+        .spawn(wait)
+        .map_err(to_error)?;
     Ok(dir)
 }
 
 fn run_shell(dir: &Path) -> io::Result<()> {
     let read = |name: &str| fs::read(dir.join(name));
     let (argv, environment) = (read("words")?, read("environment")?);
-    let argv = argv.split(|byte| *byte == 0).filter(|word| !word.is_empty());
-    let argv: Vec<_> = argv.map(|word| String::from_utf8_lossy(word).into_owned()).collect();
+    let argv = argv
+        .split(|byte| *byte == 0)
+        .filter(|word| !word.is_empty());
+    let argv: Vec<_> = argv
+        .map(|word| String::from_utf8_lossy(word).into_owned())
+        .collect();
     let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
     // For a step in a container, the shell runs in the container too.
     let (shell, argv) = container::shell_command(&argv, dir).unwrap_or((vec![shell], argv));
@@ -181,15 +212,25 @@ fn run_shell(dir: &Path) -> io::Result<()> {
 
     let entries = environment.split(|byte| *byte == 0).filter_map(|entry| {
         let equals = entry.iter().position(|byte| *byte == b'=')?;
-        Some((OsStr::from_bytes(&entry[..equals]), OsStr::from_bytes(&entry[equals + 1..])))
+        Some((
+            OsStr::from_bytes(&entry[..equals]),
+            OsStr::from_bytes(&entry[equals + 1..]),
+        ))
     });
     let mut path = dir.as_os_str().to_owned();
-    let inherited = entries.clone().find(|(name, _)| *name == "PATH").map(|(_, value)| value);
+    let inherited = entries
+        .clone()
+        .find(|(name, _)| *name == "PATH")
+        .map(|(_, value)| value);
     path.push(":");
     path.push(inherited.unwrap_or(OsStr::new("/usr/local/bin:/usr/bin:/bin")));
     let directory = read("directory")?;
     let directory = OsStr::from_bytes(directory.strip_suffix(b"\n").unwrap_or(&directory));
     let mut command = Command::new(&shell[0]);
-    command.args(&shell[1..]).env_clear().envs(entries).env("PATH", path);
+    command
+        .args(&shell[1..])
+        .env_clear()
+        .envs(entries)
+        .env("PATH", path);
     command.current_dir(directory).status().map(|_| ())
 }

@@ -16,12 +16,20 @@ pub fn listen() -> Receiver<()> {
     let (sender, receiver) = unbounded();
     let (ready, is_ready) = crossbeam_channel::bounded::<()>(1);
     let listen = move || {
-        let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_io().build() else {
+        let Ok(runtime) = tokio::runtime::Builder::new_current_thread()
+            .enable_io()
+            .build()
+        else {
             return;
         };
         runtime.block_on(async move {
-            let handlers = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
-            let (Ok(mut interrupt), Ok(mut terminate)) = handlers else { return };
+            let handlers = (
+                signal(SignalKind::interrupt()),
+                signal(SignalKind::terminate()),
+            );
+            let (Ok(mut interrupt), Ok(mut terminate)) = handlers else {
+                return;
+            };
             // With a handler, a write beyond `ulimit -f` is an error and does not end the process.
             let _too_large = signal(SignalKind::from_raw(Signal::XFSZ.as_raw()));
             drop(ready);
@@ -46,7 +54,11 @@ pub fn listen() -> Receiver<()> {
             }
         });
     };
-    if std::thread::Builder::new().name("signals".to_owned()).spawn(listen).is_ok() {
+    if std::thread::Builder::new()
+        .name("signals".to_owned())
+        .spawn(listen)
+        .is_ok()
+    {
         // The thread drops the sender when it is listening or has failed; either ends this wait.
         let _ = is_ready.recv();
     }

@@ -24,8 +24,12 @@ pub(crate) enum Stamp {
 
 impl Stamp {
     pub(crate) fn put_on(self, directory: &Path) -> Result<(), Error> {
-        let created = self.path(directory).and_then(|path| private_files::open(&path));
-        created.map(drop).map_err(|error| Error::storage("write to", directory, &error))
+        let created = self
+            .path(directory)
+            .and_then(|path| private_files::open(&path));
+        created
+            .map(drop)
+            .map_err(|error| Error::storage("write to", directory, &error))
     }
 
     pub(crate) fn is_on(self, directory: &Path) -> bool {
@@ -33,7 +37,8 @@ impl Stamp {
     }
 
     pub(crate) fn remove_from(self, directory: &Path) -> Result<(), Error> {
-        self.path(directory).map_or(Ok(()), |path| files::remove_if_exists(&path))
+        self.path(directory)
+            .map_or(Ok(()), |path| files::remove_if_exists(&path))
     }
 
     fn path(self, directory: &Path) -> io::Result<PathBuf> {
@@ -43,7 +48,10 @@ impl Stamp {
         };
         let metadata = fs::symlink_metadata(directory)?;
         // Some file systems keep no creation time.
-        let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let created = metadata
+            .created()
+            .ok()
+            .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         let created = created.unwrap_or_default().as_nanos();
         Ok(directory.join(format!(".{name}-{:x}-{created:x}", metadata.ino())))
     }

@@ -15,13 +15,19 @@ pub fn check(project: &Project) -> Result<(), Error> {
     let state = project.state_dir();
     let name = shell_quote(&state.file_name().unwrap_or_default().to_string_lossy());
     if git::tracks(project.root(), state) {
-        return Err(Error::new(Code::Forbidden, format!("{name} is tracked by git"))
-            .with_detail(
-                "Dagmar executes and deletes files in its state directory, so it must not come \
+        return Err(
+            Error::new(Code::Forbidden, format!("{name} is tracked by git"))
+                .with_detail(
+                    "Dagmar executes and deletes files in its state directory, so it must not come \
                  from a repository",
-            )
-            .with_help(format!("git rm -r {name}    if it came with the repository"))
-            .with_help(format!("git rm -r --cached {name}    if you added it yourself")));
+                )
+                .with_help(format!(
+                    "git rm -r {name}    if it came with the repository"
+                ))
+                .with_help(format!(
+                    "git rm -r --cached {name}    if you added it yourself"
+                )),
+        );
     }
     if !state.is_symlink() {
         return files::refuse_links(state, is_searched);
@@ -33,9 +39,13 @@ pub fn check(project: &Project) -> Result<(), Error> {
         return Err(Error::new(Code::Forbidden, message)
             .with_detail("Dagmar deletes files in its state directory")
             .with_help(format!("rm {name}    removes only the link"))
-            .with_help(format!("ln -sfn EMPTY_DIRECTORY {name}    keeps runs on another disk")));
+            .with_help(format!(
+                "ln -sfn EMPTY_DIRECTORY {name}    keeps runs on another disk"
+            )));
     }
-    let target = state.canonicalize().map_err(|error| Error::storage("open", state, &error))?;
+    let target = state
+        .canonicalize()
+        .map_err(|error| Error::storage("open", state, &error))?;
     files::refuse_links(&target, is_searched)
 }
 
@@ -46,7 +56,9 @@ pub(crate) fn is_empty(directory: &Path) -> bool {
 /// A file named `index` is not enough: `.git` has one too.
 fn has_state_layout(project: &Project) -> bool {
     let history = project.history();
-    let Ok(index) = fs::symlink_metadata(history.index_path()) else { return false };
+    let Ok(index) = fs::symlink_metadata(history.index_path()) else {
+        return false;
+    };
     // The empty index is the first file of a new state directory.
     index.is_file() && (index.len() == 0 || history.runs_dir().is_dir() && project.live().is_dir())
 }
@@ -64,9 +76,12 @@ fn is_searched(names: &[&str]) -> bool {
         ["live", _, crate::fresh_directory::DIRECTORY] => false,
         // Files of steps and their virtual environments, which may contain links. They are used only
         // by the steps of that run.
-        ["live" | "bench", _, .., "workspaces" | "scratch" | "inputs" | "tasks" | "dagmar"] => {
-            false
-        }
+        [
+            "live" | "bench",
+            _,
+            ..,
+            "workspaces" | "scratch" | "inputs" | "tasks" | "dagmar",
+        ] => false,
         _ => true,
     }
 }

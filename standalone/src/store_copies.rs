@@ -29,7 +29,9 @@ pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Resu
         let destination = store.as_ref().and_then(|store| store.location.as_deref());
         // Dagmar's own directories need no copy.
         let destination = destination.filter(|destination| !destination.starts_with(STATE_DIR));
-        destination.map(|destination| Destination::parse(destination, project.root())).transpose()
+        destination
+            .map(|destination| Destination::parse(destination, project.root()))
+            .transpose()
     };
     let logs = destination(&context.run_log_store)?;
     let catalog = destination(&context.catalog)?;
@@ -51,7 +53,9 @@ pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Resu
             }
         }
     }
-    catalog.map_or(Ok(()), |destination| copy_files(project, archive, ended, &destination))
+    catalog.map_or(Ok(()), |destination| {
+        copy_files(project, archive, ended, &destination)
+    })
 }
 
 impl Destination {
@@ -92,11 +96,15 @@ fn copy_files(
             let staging = project.state_dir().join(format!(".{run}.logs"));
             let object = |name: &str, path: PathBuf| (format!("{run}/{name}"), path);
             let copied = write_outputs(archive, &logs, &staging).and_then(|()| {
-                let logs = logs.iter().map(|(name, _)| object(name, staging.join(name)));
+                let logs = logs
+                    .iter()
+                    .map(|(name, _)| object(name, staging.join(name)));
                 bucket.put_files_blocking(&logs.collect::<Vec<_>>())?;
                 ended.for_each_batch(&files, |batch| {
-                    let files =
-                        batch.files.iter().map(|file| object(&file.name, file.location.clone()));
+                    let files = batch
+                        .files
+                        .iter()
+                        .map(|file| object(&file.name, file.location.clone()));
                     bucket.put_files_blocking(&files.collect::<Vec<_>>())
                 })
             });

@@ -61,12 +61,18 @@ impl UiServer {
                 .with_detail(describe_io_error(&error))
                 .with_help("dagmar ui    without --port, uses a free port")
         };
-        let listener = runtime.block_on(TcpListener::bind(address)).map_err(listen_error)?;
+        let listener = runtime
+            .block_on(TcpListener::bind(address))
+            .map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
         // Otherwise each small write waits for the previous one to be acknowledged.
         let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
         runtime.spawn(async move { axum::serve(listener, routes).await });
-        Ok(UiServer { address, token, runtime })
+        Ok(UiServer {
+            address,
+            token,
+            runtime,
+        })
     }
 
     /// Stops without waiting for open streams.
@@ -113,15 +119,23 @@ impl UiBackend for Client {
                     Ok(()) => connection.call(request.map(Body::new)).await,
                     Err(error) => Err(error),
                 };
-                response.map(|it| it.map(axum::body::Body::new)).unwrap_or_else(|error| {
-                    let error = Error::new(Code::Unreachable, "the coordinator is not responding")
+                response
+                    .map(|it| it.map(axum::body::Body::new))
+                    .unwrap_or_else(|error| {
+                        let error = Error::new(
+                            Code::Unreachable,
+                            "the coordinator is not responding",
+                        )
                         .with_detail(error.to_string())
                         .with_detail(
                             "runs continue when the coordinator is back; the web UI reconnects \
                              automatically",
                         );
-                    to_status(&error).into_http::<Body>().map(axum::body::Body::new).into_response()
-                })
+                        to_status(&error)
+                            .into_http::<Body>()
+                            .map(axum::body::Body::new)
+                            .into_response()
+                    })
             }
         };
         Ok(Router::new().fallback(forward))
@@ -133,7 +147,10 @@ impl UiBackend for Client {
 }
 
 fn display_name(path: &Path) -> String {
-    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    path.file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned()
 }
 
 /// Adds the service for the texts of large values.
@@ -176,7 +193,10 @@ fn check_access(
         let grant = signer.verify(request.uri(), clock::wall())?;
         return Namespace::from_field(&grant.namespace).map(Some);
     }
-    let header = request.headers().get(AUTHORIZATION).map(|header| header.as_bytes());
+    let header = request
+        .headers()
+        .get(AUTHORIZATION)
+        .map(|header| header.as_bytes());
     let is_authenticated = token.is_some_and(|it| header.is_some_and(|h| it.matches(h)));
     let path = request.uri().path();
     if web::is_static_asset(path) || (is_authenticated && web::is_ui_method(path)) {
@@ -186,9 +206,12 @@ fn check_access(
             .transpose();
     }
     let error = if is_authenticated {
-        Error::new(Code::Forbidden, format!("`dagmar ui` does not serve {}", sanitize(path)))
-            .with_detail("it serves only the methods that the web UI calls")
-            .with_help("send the request to a coordinator instead")
+        Error::new(
+            Code::Forbidden,
+            format!("`dagmar ui` does not serve {}", sanitize(path)),
+        )
+        .with_detail("it serves only the methods that the web UI calls")
+        .with_help("send the request to a coordinator instead")
     } else {
         Error::new(Code::Forbidden, "missing or invalid token")
             .with_help("open the full URL printed by `dagmar ui`")

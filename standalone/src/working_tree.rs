@@ -63,7 +63,10 @@ impl WorkingTree for StandaloneBackend {
 
     fn salt(&self) -> Option<Salt> {
         // Without it, the inputs that need it are reported as unchecked.
-        ResultCache::next_to(&self.project.catalog()).existing_salt().ok().flatten()
+        ResultCache::next_to(&self.project.catalog())
+            .existing_salt()
+            .ok()
+            .flatten()
     }
 
     fn changed_variables(
@@ -90,7 +93,8 @@ impl WorkingTree for StandaloneBackend {
         if submission.run == archive.manifest.record.run_id {
             sent_marker::check_not_sent(&self.project, &submission.run)?;
         }
-        self.kept_files(archive, submission, plan, written, UnknownFile::Refuse).map(drop)
+        self.kept_files(archive, submission, plan, written, UnknownFile::Refuse)
+            .map(drop)
     }
 
     fn restore(
@@ -106,10 +110,13 @@ impl WorkingTree for StandaloneBackend {
         if paths.is_empty() {
             return Ok(());
         }
-        let paths = paths.iter().map(|(directory, path)| (*directory, path.as_str()));
+        let paths = paths
+            .iter()
+            .map(|(directory, path)| (*directory, path.as_str()));
         let directories = self.project.lock_directories();
         let _lock = lock_files(&directories, run, paths, |Blocker { step, pattern }| {
-            self.notices.info(format!("{run}  waits for {step}, which holds `{pattern}`"));
+            self.notices
+                .info(format!("{run}  waits for {step}, which holds `{pattern}`"));
         })?;
         // The files may have changed during the wait.
         let files = self.kept_files(archive, submission, plan, written, UnknownFile::Save)?;
@@ -142,6 +149,13 @@ impl StandaloneBackend {
         if submission.context.code_snapshot.is_some() {
             return Ok(KeptFiles::default());
         }
-        KeptFiles::plan(&self.project, &self.file_hashes(), archive, written, plan, unknown)
+        KeptFiles::plan(
+            &self.project,
+            &self.file_hashes(),
+            archive,
+            written,
+            plan,
+            unknown,
+        )
     }
 }

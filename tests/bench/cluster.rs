@@ -101,10 +101,20 @@ impl Cluster {
         function: Function,
         section: SectionBuilder,
     ) -> Result<String, BoxError> {
-        let task =
-            Task { function, max_attempts: 1, resources: Resources::default(), ..Task::default() };
+        let task = Task {
+            function,
+            max_attempts: 1,
+            resources: Resources::default(),
+            ..Task::default()
+        };
         let (tasks, sections) = (vec![task], vec![section.finish()]);
-        let graph = Graph { name: "figures".into(), tasks, sections, ..Graph::default() }.finish();
+        let graph = Graph {
+            name: "figures".into(),
+            tasks,
+            sections,
+            ..Graph::default()
+        }
+        .finish();
         let request = v1::SubmitRunRequest {
             request_id: clock::boot_us().to_be_bytes().repeat(2),
             graph: encode(&graph).into(),
@@ -136,15 +146,24 @@ impl Cluster {
         let started_at = Instant::now();
         let run = self.submit(function, section).await?;
         let (submitted, mut last, mut hops) = (started_at.elapsed(), Instant::now(), Vec::new());
-        let request = v1::WatchRunRequest { run_id: run, ..v1::WatchRunRequest::default() };
+        let request = v1::WatchRunRequest {
+            run_id: run,
+            ..v1::WatchRunRequest::default()
+        };
         let mut service = RunServiceClient::new(self.connect().await?);
         let mut changes = service.watch_run(request).await?.into_inner();
         while let Some(change) = changes.message().await? {
             hops.push(std::mem::replace(&mut last, Instant::now()).elapsed());
             if let Some(v1::watch_run_response::Change::Ended(ended)) = change.change {
-                let times = RunTimes { submitted, total: started_at.elapsed(), hops };
+                let times = RunTimes {
+                    submitted,
+                    total: started_at.elapsed(),
+                    hops,
+                };
                 let has_succeeded = ended.status() == v1::RunStatus::Succeeded;
-                return has_succeeded.then_some(times).ok_or_else(|| "the run failed".into());
+                return has_succeeded
+                    .then_some(times)
+                    .ok_or_else(|| "the run failed".into());
             }
         }
         Err("the stream ended before the run".into())
@@ -179,9 +198,14 @@ async fn chain(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
 async fn noops(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
     for _ in 0..3 {
         let before = cluster.cpu_time();
-        let RunTimes { submitted, total, .. } = cluster.run(Function::Noop, count, false).await?;
+        let RunTimes {
+            submitted, total, ..
+        } = cluster.run(Function::Noop, count, false).await?;
         let cpu = (cluster.cpu_time() - before).as_secs_f64() * 1e6 / f64::from(count);
-        let (rate, submitted) = (f64::from(count) / total.as_secs_f64(), submitted.as_secs_f64());
+        let (rate, submitted) = (
+            f64::from(count) / total.as_secs_f64(),
+            submitted.as_secs_f64(),
+        );
         println!("{rate:.0} steps/s, {cpu:.1} µs of CPU time each; submitted in {submitted:.2} s");
     }
     Ok(())
@@ -191,10 +215,16 @@ async fn noops(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
 async fn processes(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
     for _ in 0..3 {
         let argv = vec!["/bin/true".to_owned()];
-        let duration = cluster.run(Function::Process(Line::Argv(argv)), count, false).await?.total;
+        let duration = cluster
+            .run(Function::Process(Line::Argv(argv)), count, false)
+            .await?
+            .total;
         let started_at = Instant::now();
         let line = format!("seq {count} | xargs -P $(nproc) -n 1 /bin/true");
-        Command::new("sh").args(["-c", &line]).stdin(Stdio::null()).status()?;
+        Command::new("sh")
+            .args(["-c", &line])
+            .stdin(Stdio::null())
+            .status()?;
         let (dagmar_seconds, xargs_seconds) =
             (duration.as_secs_f64(), started_at.elapsed().as_secs_f64());
         println!(
@@ -217,12 +247,22 @@ async fn graph(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
         });
         parents.for_each(|parent| section.edge(NodeNo(parent), EdgeKind::Needs, node));
     }
-    let before: Vec<u64> = cluster.coordinators.iter().copied().map(resident_kb).collect();
+    let before: Vec<u64> = cluster
+        .coordinators
+        .iter()
+        .copied()
+        .map(resident_kb)
+        .collect();
     let dir = tempfile::tempdir()?;
     let marker = dir.path().join("first-step");
     let script = format!("touch {}; sleep 3600", marker.display());
-    let (argv, started_at) = (["sh", "-c", &script].map(str::to_owned).to_vec(), Instant::now());
-    let run = cluster.submit(Function::Process(Line::Argv(argv)), section).await?;
+    let (argv, started_at) = (
+        ["sh", "-c", &script].map(str::to_owned).to_vec(),
+        Instant::now(),
+    );
+    let run = cluster
+        .submit(Function::Process(Line::Argv(argv)), section)
+        .await?;
     let submitted = started_at.elapsed().as_secs_f64();
     while std::fs::remove_file(&marker).is_err() {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -238,7 +278,12 @@ async fn graph(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
     let mut service = RunServiceClient::new(cluster.connect().await?);
     let request_id = clock::boot_us().to_be_bytes().repeat(2);
     let (run_id, reason) = (run, "measured".to_owned());
-    let request = v1::CancelRunRequest { request_id, run_id, reason, skip_finalizers: false };
+    let request = v1::CancelRunRequest {
+        request_id,
+        run_id,
+        reason,
+        skip_finalizers: false,
+    };
     service.cancel_run(request).await?;
     Ok(())
 }
@@ -247,10 +292,16 @@ async fn graph(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
 async fn idle(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
     let status = async || -> Result<v1::GetStatusResponse, BoxError> {
         let mut service = ClusterServiceClient::new(cluster.connect().await?);
-        Ok(service.get_status(v1::GetStatusRequest {}).await?.into_inner())
+        Ok(service
+            .get_status(v1::GetStatusRequest {})
+            .await?
+            .into_inner())
     };
     let coordinator = cluster.coordinators[0];
-    let (before, expected) = (resident_kb(coordinator), status().await?.ready_worker_count + count);
+    let (before, expected) = (
+        resident_kb(coordinator),
+        status().await?.ready_worker_count + count,
+    );
     for number in 0..count {
         let connection = cluster.connect().await?;
         tokio::spawn(async move {
@@ -278,7 +329,10 @@ async fn idle(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
 async fn run_worker(connection: Connection, number: u32) -> Result<(), String> {
     let identity = WorkerIdentity {
         worker: WorkerId(u128::from(number) + 1),
-        incarnation: Incarnation { number: clock::boot_us(), nonce: 1 },
+        incarnation: Incarnation {
+            number: clock::boot_us(),
+            nonce: 1,
+        },
         name: format!("idle-{number}"),
         cpu_millis: 1_000,
         binary_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -291,18 +345,29 @@ async fn run_worker(connection: Connection, number: u32) -> Result<(), String> {
     let opened = service.lease(UnboundedReceiverStream::new(requests)).await;
     let mut responses = opened.map_err(|status| status.to_string())?.into_inner();
     let (mut agent, stream) = (Agent::new(identity), StreamNo(1));
-    let mut inputs = vec![AgentInput::Connected { stream, local_session: None }];
+    let mut inputs = vec![AgentInput::Connected {
+        stream,
+        local_session: None,
+    }];
     let (mut outputs, mut starts) = (Vec::new(), StartDecoder::default());
     loop {
-        let now = Now { boot: BootTime(clock::boot_us()), wall: WallTime(clock::wall_us()) };
+        let now = Now {
+            boot: BootTime(clock::boot_us()),
+            wall: WallTime(clock::wall_us()),
+        };
         agent.turn(now, &mut inputs, &mut outputs);
         for output in outputs.drain(..) {
             if let AgentOutput::Send { message, .. } = output {
-                messages.send(lease_request(message)).map_err(|error| error.to_string())?;
+                messages
+                    .send(lease_request(message))
+                    .map_err(|error| error.to_string())?;
             }
         }
-        let sleep_micros =
-            agent.next_wakeup().unwrap_or(BootTime(u64::MAX)).0.saturating_sub(now.boot.0);
+        let sleep_micros = agent
+            .next_wakeup()
+            .unwrap_or(BootTime(u64::MAX))
+            .0
+            .saturating_sub(now.boot.0);
         tokio::select! {
             response = responses.message() => {
                 let response = response.map_err(|status| status.to_string())?;
@@ -317,7 +382,10 @@ async fn run_worker(connection: Connection, number: u32) -> Result<(), String> {
 
 /// Keeps the stream for output open, as a worker daemon does.
 async fn hold_log_stream(mut service: WorkerServiceClient<Connection>, worker: WorkerId) {
-    let hello = v1::StoreLogsRequest { worker_id: worker_id_bytes(worker), ..<_>::default() };
+    let hello = v1::StoreLogsRequest {
+        worker_id: worker_id_bytes(worker),
+        ..<_>::default()
+    };
     let requests = tokio_stream::iter([hello]).chain(tokio_stream::pending());
     if let Ok(responses) = service.store_logs(requests).await {
         let mut responses = responses.into_inner();
@@ -328,8 +396,15 @@ async fn hold_log_stream(mut service: WorkerServiceClient<Connection>, worker: W
 /// CPU time of a process and of its children that have ended.
 fn cpu_time(pid: u64) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let fields = stat.rsplit_once(") ").map_or("", |(_, rest)| rest).split(' ');
-    let ticks: u32 = fields.skip(11).take(4).filter_map(|field| field.parse::<u32>().ok()).sum();
+    let fields = stat
+        .rsplit_once(") ")
+        .map_or("", |(_, rest)| rest)
+        .split(' ');
+    let ticks: u32 = fields
+        .skip(11)
+        .take(4)
+        .filter_map(|field| field.parse::<u32>().ok())
+        .sum();
     TICK * ticks
 }
 
@@ -337,5 +412,6 @@ fn cpu_time(pid: u64) -> Duration {
 fn resident_kb(pid: u64) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0)
+    line.and_then(|line| line.split_whitespace().next()?.parse().ok())
+        .unwrap_or(0)
 }

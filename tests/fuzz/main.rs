@@ -31,8 +31,10 @@ fn fuzz(target: &Target) {
             eprintln!("{}, {name}: b\"{escaped}\"", target.name);
             resume_unwind(panic);
         }
-        let message =
-            format!("{}, {name}: {largest} bytes at once for b\"{escaped}\"", target.name);
+        let message = format!(
+            "{}, {name}: {largest} bytes at once for b\"{escaped}\"",
+            target.name
+        );
         assert!(largest <= ALLOCATION_MAX, "{message}");
     }
 }

@@ -12,7 +12,10 @@ pub struct Mutations {
 
 impl Mutations {
     pub fn new(seeds: Vec<Vec<u8>>) -> Self {
-        Mutations { seeds, random: 20_261_121 }
+        Mutations {
+            seeds,
+            random: 20_261_121,
+        }
     }
 
     pub fn next(&mut self) -> Vec<u8> {
@@ -48,7 +51,11 @@ impl Mutations {
                 let number = BOUNDARY_VALUES[self.below(BOUNDARY_VALUES.len())].to_le_bytes();
                 let bytes = 1 << self.below(4);
                 let varint = [&[[251, 252, 253][self.below(3)]], &number[..]].concat();
-                let replacement = if self.below(2) == 0 { &number[..bytes] } else { &varint[..] };
+                let replacement = if self.below(2) == 0 {
+                    &number[..bytes]
+                } else {
+                    &varint[..]
+                };
                 let end = (at + replacement.len()).min(input.len());
                 input.splice(at..end, replacement.iter().copied());
             }

@@ -6,7 +6,11 @@ mod targets;
 use std::path::PathBuf;
 
 fn main() -> std::io::Result<()> {
-    let output_dir = PathBuf::from(std::env::args_os().nth(1).unwrap_or_else(|| "corpus".into()));
+    let output_dir = PathBuf::from(
+        std::env::args_os()
+            .nth(1)
+            .unwrap_or_else(|| "corpus".into()),
+    );
     for target in targets::ALL {
         let directory = output_dir.join(target.name);
         std::fs::create_dir_all(&directory)?;

@@ -29,7 +29,10 @@ pub fn instrument(root: &Path, copy: &Path, mutants: &[Mutant]) -> Result<(), St
             let text = fs::read_to_string(root.join(&edit.file)).unwrap_or_default();
             match edit.locate(&text) {
                 Ok(range) => {
-                    edits.entry(&edit.file).or_default().push((mutant.number, &edit.wrong, range))
+                    edits
+                        .entry(&edit.file)
+                        .or_default()
+                        .push((mutant.number, &edit.wrong, range))
                 }
                 Err(error) => errors.push(format!("{}: {error}", mutant.name)),
             }
@@ -49,7 +52,11 @@ fn copy_tree(from: &Path, to: &Path, edits: &BTreeMap<&str, Edits>) -> std::io::
     };
     for entry in WalkDir::new(from).into_iter().filter_entry(is_source) {
         let entry = entry?;
-        let path = entry.path().strip_prefix(from).unwrap_or(entry.path()).to_string_lossy();
+        let path = entry
+            .path()
+            .strip_prefix(from)
+            .unwrap_or(entry.path())
+            .to_string_lossy();
         if entry.file_type().is_dir() {
             fs::create_dir_all(to.join(&*path))?;
         } else if entry.file_type().is_file() {
@@ -58,8 +65,9 @@ fn copy_tree(from: &Path, to: &Path, edits: &BTreeMap<&str, Edits>) -> std::io::
                 bytes = insert_switches(&String::from_utf8_lossy(&bytes), edits).into_bytes();
             }
             if path == ENV_CLEAR.0 {
-                bytes =
-                    String::from_utf8_lossy(&bytes).replace(ENV_CLEAR.1, ENV_FORWARD).into_bytes();
+                bytes = String::from_utf8_lossy(&bytes)
+                    .replace(ENV_CLEAR.1, ENV_FORWARD)
+                    .into_bytes();
             }
             write_if_changed(&to.join(&*path), &bytes)?;
         }
@@ -90,12 +98,19 @@ fn insert_switches(text: &str, edits: &Edits) -> String {
     let mut insertions = Vec::new();
     for (number, wrong, range) in edits {
         let right = &text[range.clone()];
-        let (open, close) = if right.ends_with([';', '}']) { ("", "") } else { ("(", ")") };
+        let (open, close) = if right.ends_with([';', '}']) {
+            ("", "")
+        } else {
+            ("(", ")")
+        };
         let condition = IS_ENABLED.replace("NUMBER", &number.to_string());
         let prefix = format!("{open}if {condition} {{ {wrong} }} else {{ ");
         let length = range.len() as isize;
         insertions.push(((range.start, 1, -length, *number as isize), prefix));
-        insertions.push(((range.end, 0, length, -(*number as isize)), format!(" }}{close}")));
+        insertions.push((
+            (range.end, 0, length, -(*number as isize)),
+            format!(" }}{close}"),
+        ));
     }
     insertions.sort();
     let (mut out, mut copied) = (String::with_capacity(text.len()), 0);

@@ -19,7 +19,9 @@ use self::runner::Verdict;
 fn main() -> ExitCode {
     let names: Vec<String> = std::env::args().skip(1).collect();
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let root = tests.parent().expect("the tests crate is in the repository");
+    let root = tests
+        .parent()
+        .expect("the tests crate is in the repository");
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or(root.join("target"), PathBuf::from);
     let target = std::path::absolute(target).expect("the target directory has a path");
     match run(root, &target, &names) {
@@ -41,10 +43,13 @@ fn run(root: &Path, target: &Path, names: &[String]) -> Result<usize, String> {
     let build_dir = target.join("mutants");
     let copy = build_dir.join("tree");
     instrument::instrument(root, &copy, &mutants)?;
-    if let Some(unknown) =
-        names.iter().find(|name| mutants.iter().all(|mutant| mutant.name != **name))
+    if let Some(unknown) = names
+        .iter()
+        .find(|name| mutants.iter().all(|mutant| mutant.name != **name))
     {
-        return Err(format!("unknown mutant {unknown}; see tests/mutants/*.toml"));
+        return Err(format!(
+            "unknown mutant {unknown}; see tests/mutants/*.toml"
+        ));
     }
     mutants.retain(|mutant| names.is_empty() || names.contains(&mutant.name));
     let binaries = build::build(&copy, (&build_dir, target), &mutants)?;

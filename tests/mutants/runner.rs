@@ -32,7 +32,9 @@ pub fn run_mutants(
     binaries: &BTreeMap<TestBinary, PathBuf>,
     mutants: &[Mutant],
 ) -> Result<Vec<(Verdict, Duration)>, String> {
-    let tests = mutants.iter().map(|mutant| Test::find(tree, binaries, &mutant.test));
+    let tests = mutants
+        .iter()
+        .map(|mutant| Test::find(tree, binaries, &mutant.test));
     let tests: Vec<Test> = tests.collect::<Result<_, _>>()?;
     // A test that fails anyway would kill every mutant.
     let distinct: BTreeSet<&Test> = tests.iter().collect();
@@ -49,7 +51,12 @@ pub fn run_mutants(
         if output.status.success() {
             (Verdict::Survived, duration)
         } else {
-            (Verdict::Killed { message: panic_message(&output) }, duration)
+            (
+                Verdict::Killed {
+                    message: panic_message(&output),
+                },
+                duration,
+            )
         }
     };
     Ok(results.into_iter().map(verdict).collect())
@@ -74,27 +81,49 @@ impl Test {
         let listing = Command::new(&binary).arg("--list").output();
         let listing = listing.map_err(|error| format!("{}: {error}", binary.display()))?;
         let listing = String::from_utf8_lossy(&listing.stdout).into_owned();
-        let names = listing.lines().filter_map(|line| line.strip_suffix(": test"));
+        let names = listing
+            .lines()
+            .filter_map(|line| line.strip_suffix(": test"));
         let last_segment = |name: &str| name.rsplit("::").next().map(str::to_owned);
-        let found: Vec<&str> =
-            names.filter(|name| last_segment(name) == last_segment(test)).collect();
+        let found: Vec<&str> = names
+            .filter(|name| last_segment(name) == last_segment(test))
+            .collect();
         let [name] = found[..] else {
-            return Err(format!("{} tests are named {test}; expected one", found.len()));
+            return Err(format!(
+                "{} tests are named {test}; expected one",
+                found.len()
+            ));
         };
-        Ok(Test { binary, dir: tree.join(key.package), name: name.to_owned() })
+        Ok(Test {
+            binary,
+            dir: tree.join(key.package),
+            name: name.to_owned(),
+        })
     }
 
     fn run(&self, mutant: Option<&Mutant>) -> (Output, Duration) {
         let mut command = Command::new(&self.binary);
-        command.args(["--exact", &self.name]).current_dir(&self.dir).stdin(Stdio::null());
-        command.env("DAGMAR_SEEDS", if mutant.is_some() { SEEDS } else { BASELINE_SEEDS });
+        command
+            .args(["--exact", &self.name])
+            .current_dir(&self.dir)
+            .stdin(Stdio::null());
+        command.env(
+            "DAGMAR_SEEDS",
+            if mutant.is_some() {
+                SEEDS
+            } else {
+                BASELINE_SEEDS
+            },
+        );
         command.env("DAGMAR_TEST_SEEDS", MODEL_SEEDS);
         if let Some(mutant) = mutant {
             command.env("DAGMAR_MUTANT", mutant.number.to_string());
             command.env("DAGMAR_FIRST_SEED", mutant.seed.to_string());
         }
         let started_at = Instant::now();
-        let output = command.output().expect("a test that was listed can be started");
+        let output = command
+            .output()
+            .expect("a test that was listed can be started");
         (output, started_at.elapsed())
     }
 }
@@ -103,11 +132,23 @@ impl Test {
 fn panic_message(output: &Output) -> String {
     let text = [&output.stdout[..], &output.stderr].concat();
     let text = String::from_utf8_lossy(&text).into_owned();
-    let mut lines = text.lines().skip_while(|line| !line.contains("panicked at "));
-    let location = lines.next().and_then(|line| line.split("panicked at ").nth(1)).unwrap_or("");
-    let message: String = lines.next().unwrap_or("no panic").chars().take(90).collect();
+    let mut lines = text
+        .lines()
+        .skip_while(|line| !line.contains("panicked at "));
+    let location = lines
+        .next()
+        .and_then(|line| line.split("panicked at ").nth(1))
+        .unwrap_or("");
+    let message: String = lines
+        .next()
+        .unwrap_or("no panic")
+        .chars()
+        .take(90)
+        .collect();
     let seed = lines.find_map(|line| line.strip_prefix("seed ")?.split_once(" fails"));
-    let seed = seed.map(|(seed, _)| format!(", seed {seed}")).unwrap_or_default();
+    let seed = seed
+        .map(|(seed, _)| format!(", seed {seed}"))
+        .unwrap_or_default();
     format!("{message} ({}{seed})", location.trim_end_matches(':'))
 }
 
@@ -121,10 +162,17 @@ fn parallel_map<T: Send>(count: usize, job: impl Fn(usize) -> T + Sync) -> Vec<T
                     && index < count
                 {
                     let result = job(index);
-                    results.lock().expect("no job panics with the lock").insert(index, result);
+                    results
+                        .lock()
+                        .expect("no job panics with the lock")
+                        .insert(index, result);
                 }
             });
         }
     });
-    results.into_inner().expect("no job panics with the lock").into_values().collect()
+    results
+        .into_inner()
+        .expect("no job panics with the lock")
+        .into_values()
+        .collect()
 }

@@ -44,8 +44,9 @@ pub fn read(dir: &Path) -> Result<Vec<Mutant>, String> {
     }
     let files = fs::read_dir(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let files = files.filter_map(|file| Some(file.ok()?.path()));
-    let mut files: Vec<_> =
-        files.filter(|file| file.extension() == Some("toml".as_ref())).collect();
+    let mut files: Vec<_> = files
+        .filter(|file| file.extension() == Some("toml".as_ref()))
+        .collect();
     files.sort();
     let mut mutants: Vec<Mutant> = Vec::new();
     for file in files {
@@ -66,8 +67,11 @@ impl Edit {
     pub fn locate(&self, text: &str) -> Result<Range<usize>, String> {
         let (before, marked) = self.right.split_once('«').unwrap_or(("", &self.right));
         let (marked, after) = marked.split_once('»').unwrap_or((marked, ""));
-        let length =
-            |part: &str| part.chars().filter(|character| !character.is_whitespace()).count();
+        let length = |part: &str| {
+            part.chars()
+                .filter(|character| !character.is_whitespace())
+                .count()
+        };
         let pattern: Vec<char> = [before, marked, after]
             .iter()
             .flat_map(|part| part.chars())
@@ -76,12 +80,17 @@ impl Edit {
         let code = code_characters(text);
         let is_match =
             |window: &[(usize, char)]| window.iter().map(|(_, character)| character).eq(&pattern);
-        let matches =
-            code.windows(pattern.len().max(1)).enumerate().filter(|(_, window)| is_match(window));
+        let matches = code
+            .windows(pattern.len().max(1))
+            .enumerate()
+            .filter(|(_, window)| is_match(window));
         let matches: Vec<usize> = matches.map(|(start, _)| start).collect();
         let [start] = matches[..] else {
             let count = matches.len();
-            return Err(format!("the code `{}` occurs {count} times in {}", self.right, self.file));
+            return Err(format!(
+                "the code `{}` occurs {count} times in {}",
+                self.right, self.file
+            ));
         };
         let first = start + length(before);
         let (end, last) = code[first + length(marked) - 1];
@@ -95,8 +104,9 @@ fn code_characters(text: &str) -> Vec<(usize, char)> {
     let mut line_start = 0;
     for line in text.split_inclusive('\n') {
         if !line.trim_start().starts_with("//") {
-            let characters =
-                line.char_indices().filter(|(_, character)| !character.is_whitespace());
+            let characters = line
+                .char_indices()
+                .filter(|(_, character)| !character.is_whitespace());
             code.extend(characters.map(|(at, character)| (line_start + at, character)));
         }
         line_start += line.len();

@@ -129,9 +129,14 @@ impl Disk {
     }
 
     pub fn persist(&mut self, persist: PersistRequest, now: BootTime, random: &mut Random) {
-        let is_write_pending =
-            self.queue.iter().any(|operation| matches!(operation, Operation::Persist(_)));
-        assert!(!is_write_pending, "a second write is issued before the first is acknowledged");
+        let is_write_pending = self
+            .queue
+            .iter()
+            .any(|operation| matches!(operation, Operation::Persist(_)));
+        assert!(
+            !is_write_pending,
+            "a second write is issued before the first is acknowledged"
+        );
         self.enqueue(Operation::Persist(persist), now, random);
     }
 
@@ -160,7 +165,11 @@ impl Disk {
         random: &mut Random,
     ) {
         assert!(self.saving.is_none(), "one snapshot at a time");
-        self.saving = Some(SnapshotWrite::new(meta, Arc::new(chunks), now + draw_latency(random)));
+        self.saving = Some(SnapshotWrite::new(
+            meta,
+            Arc::new(chunks),
+            now + draw_latency(random),
+        ));
     }
 
     /// Receives a snapshot from another replica; false while another one is being received.
@@ -180,12 +189,19 @@ impl Disk {
 
     /// The chunks of a snapshot that can be sent to another replica.
     pub fn snapshot(&self, meta: &SnapshotMeta) -> Option<Chunks> {
-        self.snapshots.iter().find(|file| file.meta == *meta).map(|file| file.chunks.clone())
+        self.snapshots
+            .iter()
+            .find(|file| file.meta == *meta)
+            .map(|file| file.chunks.clone())
     }
 
     pub fn wakes_at(&self) -> Option<BootTime> {
         let operation = (!self.queue.is_empty()).then_some(self.due);
-        let files = self.saving.iter().chain(&self.receiving).map(|saving| saving.due);
+        let files = self
+            .saving
+            .iter()
+            .chain(&self.receiving)
+            .map(|saving| saving.due);
         operation.into_iter().chain(files).min()
     }
 
@@ -200,7 +216,11 @@ impl Disk {
         if self.saving.as_ref().is_some_and(|saving| saving.due <= now) {
             return self.step_saving(now, random);
         }
-        if self.receiving.as_ref().is_some_and(|receiving| receiving.due <= now) {
+        if self
+            .receiving
+            .as_ref()
+            .is_some_and(|receiving| receiving.due <= now)
+        {
             return self.step_receiving(now, random);
         }
         None
@@ -248,7 +268,11 @@ impl Disk {
     }
 
     fn step_receiving(&mut self, now: BootTime, random: &mut Random) -> Option<DiskEvent> {
-        if self.receiving.as_mut()?.write_chunk(now, self.extra_latency, random) {
+        if self
+            .receiving
+            .as_mut()?
+            .write_chunk(now, self.extra_latency, random)
+        {
             return Some(DiskEvent::Reached(DiskCrashPoint::HalfReceived));
         }
         let file = self.receiving.take()?.file;
@@ -258,8 +282,9 @@ impl Disk {
 
     /// Gives a complete snapshot its final name, and drops old ones.
     fn commit_snapshot(&mut self, file: SnapshotFile) {
-        let index =
-            self.snapshots.partition_point(|existing| existing.meta.index <= file.meta.index);
+        let index = self
+            .snapshots
+            .partition_point(|existing| existing.meta.index <= file.meta.index);
         self.snapshots.insert(index, file);
         let surplus = self.snapshots.len().saturating_sub(SNAPSHOTS_RETAINED);
         self.snapshots.drain(..surplus);
@@ -273,7 +298,11 @@ impl Disk {
         match operation {
             Operation::Persist(persist) => log.persist(persist),
             Operation::TruncateBefore(index) => {
-                while log.entries.front().is_some_and(|entry| entry.index < *index) {
+                while log
+                    .entries
+                    .front()
+                    .is_some_and(|entry| entry.index < *index)
+                {
                     log.entries.pop_front();
                 }
             }
@@ -304,14 +333,24 @@ impl Disk {
     /// interrupted, the log is reset to the snapshot, as the real store does it.
     pub fn recover(&mut self) -> (RecoveredLog, Option<Chunks>) {
         let log = self.log.clone().unwrap_or_else(|| Log::new(&self.initial));
-        let newest = self.snapshots.last().filter(|file| file.meta.index >= log.base.index);
+        let newest = self
+            .snapshots
+            .last()
+            .filter(|file| file.meta.index >= log.base.index);
         let is_initial = log.base == self.initial.base;
-        assert!(newest.is_some() || is_initial, "the base snapshot of the log is missing");
+        assert!(
+            newest.is_some() || is_initial,
+            "the base snapshot of the log is missing"
+        );
         let base = newest.map_or(&log.base, |file| &file.meta).clone();
         let found = log.entries.len();
         let last = log.entries.back().map_or(log.base.index, |last| last.index);
         let entries = log.entries.into_iter().collect();
-        let recovered = RecoveredLog { hard_state: log.hard_state, base, entries };
+        let recovered = RecoveredLog {
+            hard_state: log.hard_state,
+            base,
+            entries,
+        };
         let recovered = recovered.reconciled().expect("a durable log is consistent");
         if recovered.entries.len() < found || last < recovered.base.index {
             self.log = Some(Log::new(&recovered));
@@ -321,22 +360,36 @@ impl Disk {
 
     /// The first entry that a new process would apply.
     pub fn first_unapplied(&self) -> LogIndex {
-        let base = self.log.as_ref().map_or(&self.initial.base, |log| &log.base);
-        let newest = self.snapshots.last().map_or(LogIndex(0), |file| file.meta.index);
+        let base = self
+            .log
+            .as_ref()
+            .map_or(&self.initial.base, |log| &log.base);
+        let newest = self
+            .snapshots
+            .last()
+            .map_or(LogIndex(0), |file| file.meta.index);
         LogIndex(newest.max(base.index).0 + 1)
     }
 
     /// The last entry that survives any crash.
     pub fn last_durable(&self) -> LogIndex {
         let last = self.log.as_ref().and_then(|log| log.entries.back());
-        let snapshot = self.snapshots.last().map_or(LogIndex(0), |file| file.meta.index);
+        let snapshot = self
+            .snapshots
+            .last()
+            .map_or(LogIndex(0), |file| file.meta.index);
         last.map_or(snapshot, |entry| entry.index.max(snapshot))
     }
 }
 
 impl SnapshotWrite {
     fn new(meta: SnapshotMeta, chunks: Chunks, due: BootTime) -> Self {
-        SnapshotWrite { file: SnapshotFile { meta, chunks }, written: 0, is_renamed: false, due }
+        SnapshotWrite {
+            file: SnapshotFile { meta, chunks },
+            written: 0,
+            is_renamed: false,
+            due,
+        }
     }
 
     /// Writes the next chunk, unless all are written.
@@ -353,7 +406,11 @@ impl SnapshotWrite {
 impl Log {
     fn new(initial: &RecoveredLog) -> Self {
         let (hard_state, base) = (initial.hard_state, initial.base.clone());
-        Log { hard_state, base, entries: VecDeque::new() }
+        Log {
+            hard_state,
+            base,
+            entries: VecDeque::new(),
+        }
     }
 
     fn persist(&mut self, persist: &PersistRequest) {
@@ -362,12 +419,22 @@ impl Log {
             self.entries.clear();
         }
         if let Some(first) = persist.entries.first() {
-            while self.entries.back().is_some_and(|last| last.index >= first.index) {
+            while self
+                .entries
+                .back()
+                .is_some_and(|last| last.index >= first.index)
+            {
                 self.entries.pop_back();
             }
-            let is_contiguous =
-                self.entries.back().is_none_or(|last| last.index.0 + 1 == first.index.0);
-            assert!(is_contiguous, "entry {} leaves a gap in the log", first.index);
+            let is_contiguous = self
+                .entries
+                .back()
+                .is_none_or(|last| last.index.0 + 1 == first.index.0);
+            assert!(
+                is_contiguous,
+                "entry {} leaves a gap in the log",
+                first.index
+            );
             self.entries.extend(persist.entries.iter().cloned());
         }
         self.hard_state = persist.hard_state;
@@ -392,7 +459,11 @@ mod tests {
     const ID: ReplicaId = ReplicaId(1);
 
     fn replica(disk: &mut Disk) -> Replica {
-        let config = ReplicaConfig { id: ID, seed: 1, boot_nonce: 1 };
+        let config = ReplicaConfig {
+            id: ID,
+            seed: 1,
+            boot_nonce: 1,
+        };
         let mut replica = Replica::new(config, disk.recover().0).expect("the log is consistent");
         replica.campaign();
         replica
@@ -405,7 +476,11 @@ mod tests {
     }
 
     fn step_until(disk: &mut Disk, random: &mut Random, event: &DiskEvent) {
-        while disk.step(BootTime(u64::MAX), random).expect("the event occurs") != *event {}
+        while disk
+            .step(BootTime(u64::MAX), random)
+            .expect("the event occurs")
+            != *event
+        {}
     }
 
     #[test]
@@ -415,12 +490,21 @@ mod tests {
             let (mut disk, mut random) =
                 (Disk::new(RecoveredLog::bootstrap(&[ID])), Random::new(seed));
             let mut replica = replica(&mut disk);
-            replica.propose(b"one".to_vec()).expect("the replica is the leader");
+            replica
+                .propose(b"one".to_vec())
+                .expect("the replica is the leader");
             write(&mut replica, &mut disk, &mut random);
-            step_until(&mut disk, &mut random, &DiskEvent::Reached(DiskCrashPoint::Unsynced));
+            step_until(
+                &mut disk,
+                &mut random,
+                &DiskEvent::Reached(DiskCrashPoint::Unsynced),
+            );
             disk.crash(Crash::Process, &mut random);
             let entries = disk.recover().0.entries.len();
-            assert!(entries == 0 || entries == 2, "{entries} of two entries survived");
+            assert!(
+                entries == 0 || entries == 2,
+                "{entries} of two entries survived"
+            );
             found[usize::from(entries == 2)] += 1;
         }
         assert!(found.iter().all(|count| *count > 20), "{found:?}");
@@ -431,8 +515,15 @@ mod tests {
         let (mut disk, mut random) = (Disk::new(RecoveredLog::bootstrap(&[ID])), Random::new(1));
         let mut replica = replica(&mut disk);
         write(&mut replica, &mut disk, &mut random);
-        step_until(&mut disk, &mut random, &DiskEvent::Reached(DiskCrashPoint::Unacknowledged));
-        let meta = SnapshotMeta { index: LogIndex(2), ..disk.recover().0.base };
+        step_until(
+            &mut disk,
+            &mut random,
+            &DiskEvent::Reached(DiskCrashPoint::Unacknowledged),
+        );
+        let meta = SnapshotMeta {
+            index: LogIndex(2),
+            ..disk.recover().0.base
+        };
         disk.save(meta, vec![vec![1], vec![2]], BootTime(0), &mut random);
         disk.crash(Crash::Power, &mut random);
         let (recovered, chunks) = disk.recover();

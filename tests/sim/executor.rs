@@ -76,7 +76,10 @@ pub struct ProcessProfile {
 
 impl Default for ProcessProfile {
     fn default() -> Self {
-        ProcessProfile { durations_millis: &[1, 20, 400, 3_000, 20_000], output_names: &[] }
+        ProcessProfile {
+            durations_millis: &[1, 20, 400, 3_000, 20_000],
+            output_names: &[],
+        }
     }
 }
 
@@ -85,7 +88,13 @@ impl Executor {
         let (run, path) = (start.name.run, start.name.path.clone());
         let cpu_millis = start.task.resources.cpu_millis;
         let is_synced = start.task.guarantees != ExecutionGuarantees::default();
-        let record = Record { run, path: path.clone(), cpu_millis, is_synced, exit: None };
+        let record = Record {
+            run,
+            path: path.clone(),
+            cpu_millis,
+            is_synced,
+            exit: None,
+        };
         self.records.insert(start.fence, record);
         let duration = random.pick(self.profile.durations_millis) + random.below(50) as u64;
         let ends_at = now + Span::from_millis(duration);
@@ -100,25 +109,36 @@ impl Executor {
             stopped: None,
             is_overdue: false,
         };
-        let duplicate =
-            self.processes.values().find(|other| (other.run, &other.path) == (run, &process.path));
+        let duplicate = self
+            .processes
+            .values()
+            .find(|other| (other.run, &other.path) == (run, &process.path));
         assert!(
             duplicate.is_none(),
             "{} of {run} starts while its older process runs",
             process.path
         );
-        assert!(self.spawned.insert(start.fence), "fence {} is started twice", start.fence);
-        let has_time = self.deadline.is_some_and(|at| now + Span::from_secs(1) <= at);
+        assert!(
+            self.spawned.insert(start.fence),
+            "fence {} is started twice",
+            start.fence
+        );
+        let has_time = self
+            .deadline
+            .is_some_and(|at| now + Span::from_secs(1) <= at);
         let is_late = guarantees.exclusive && !self.is_local && !has_time;
         if is_late || random.chance(1, 40) {
-            self.events.push(AgentInput::ProcessNotStarted { fence: start.fence });
+            self.events
+                .push(AgentInput::ProcessNotStarted { fence: start.fence });
             return;
         }
         self.processes.insert(start.fence, process);
     }
 
     pub fn stop(&mut self, fence: Fence, reason: StopCause, now: BootTime, random: &mut Random) {
-        let Some(process) = self.processes.get_mut(&fence) else { return };
+        let Some(process) = self.processes.get_mut(&fence) else {
+            return;
+        };
         process.stopped = Some(reason);
         let ends_at = now + Span::from_millis(random.pick(&[1, 100, 2_500]));
         process.ends_at = process.ends_at.min(ends_at);
@@ -137,7 +157,8 @@ impl Executor {
     fn extend(&mut self, span: Span, filter: fn(&Process) -> bool) {
         let all = self.processes.values_mut().chain(&mut self.orphans);
         let is_running = |process: &&mut Process| filter(process) && process.stopped.is_none();
-        all.filter(is_running).for_each(|process| process.ends_at = process.ends_at + span);
+        all.filter(is_running)
+            .for_each(|process| process.ends_at = process.ends_at + span);
     }
 
     pub fn extend_deadline(&mut self, deadline: BootTime) {
@@ -159,7 +180,9 @@ impl Executor {
 
     /// Whether files of this trial may have to be stored: it ended by itself.
     pub fn may_publish(&self, fence: Fence) -> bool {
-        self.records.get(&fence).is_some_and(|record| record.exit.is_some())
+        self.records
+            .get(&fence)
+            .is_some_and(|record| record.exit.is_some())
     }
 
     pub fn is_unpublished(&self, fence: Fence) -> bool {
@@ -191,7 +214,10 @@ impl Executor {
     /// Advances to `now`.
     pub fn advance(&mut self, now: BootTime, random: &mut Random) {
         if self.deadline.is_some_and(|at| at <= now) {
-            let late = self.processes.values_mut().filter(|process| process.guarantees.exclusive);
+            let late = self
+                .processes
+                .values_mut()
+                .filter(|process| process.guarantees.exclusive);
             for process in late.filter(|process| process.stopped != Some(StopCause::NotLeased)) {
                 // The supervisor reports a process that it killed itself, so there is no outcome.
                 process.stopped = Some(StopCause::NotLeased);
@@ -216,11 +242,16 @@ impl Executor {
                     let attempt = (process.run, process.path.clone(), process.attempt);
                     self.at_most_once_starts.push((attempt, *fence));
                 }
-                self.events.push(AgentInput::ProcessStarted { fence: *fence, at: wall_time(now) });
+                self.events.push(AgentInput::ProcessStarted {
+                    fence: *fence,
+                    at: wall_time(now),
+                });
             }
         }
         for fence in ended {
-            let Some(process) = self.processes.remove(&fence) else { continue };
+            let Some(process) = self.processes.remove(&fence) else {
+                continue;
+            };
             self.on_exit(fence, process, now, random);
         }
     }
@@ -231,7 +262,8 @@ impl Executor {
             return;
         }
         if process.guarantees.at_most_once && process.started_at.is_none() {
-            self.at_most_once_starts.push(((process.run, process.path, process.attempt), fence));
+            self.at_most_once_starts
+                .push(((process.run, process.path, process.attempt), fence));
         }
         let is_own_kill = process.stopped == Some(StopCause::NotLeased);
         if process.is_overdue || is_own_kill && random.chance(1, 2) {
@@ -258,12 +290,20 @@ impl Executor {
     }
 
     fn draw_outputs(&self, random: &mut Random) -> Vec<OutputValue> {
-        let written = self.profile.output_names.iter().filter(|_| random.chance(1, 3));
+        let written = self
+            .profile
+            .output_names
+            .iter()
+            .filter(|_| random.chance(1, 3));
         let written: Vec<&str> = written.copied().collect();
         let output = |name: &str| {
             let value = random.pick(&["[1, 2]", "[]", "\"a value of some length\"", "7"]);
             let way = random.pick(&[OutputSource::File, OutputSource::Variable]);
-            OutputValue { key: name.into(), value: Value::infer(value), source: way }
+            OutputValue {
+                key: name.into(),
+                value: Value::infer(value),
+                source: way,
+            }
         };
         written.into_iter().map(output).collect()
     }
@@ -272,7 +312,10 @@ impl Executor {
     pub fn wakes_at(&self) -> Option<BootTime> {
         let all = self.processes.values().chain(&self.orphans);
         let next_exit = all.map(|process| process.ends_at).min();
-        let mut exclusive = self.processes.values().filter(|process| process.guarantees.exclusive);
+        let mut exclusive = self
+            .processes
+            .values()
+            .filter(|process| process.guarantees.exclusive);
         let has_deadline = exclusive.any(|process| !process.is_overdue);
         let deadline = has_deadline.then_some(self.deadline);
         next_exit.into_iter().chain(deadline.flatten()).min()
@@ -282,7 +325,8 @@ impl Executor {
     pub fn crash_daemon(&mut self) {
         self.events.clear();
         self.is_daemon_down = true;
-        self.processes.retain(|_, process| process.started_at.is_some());
+        self.processes
+            .retain(|_, process| process.started_at.is_some());
     }
 
     /// Ends the supervisor. Guards kill exclusive processes, and the others live on. The host's
@@ -301,13 +345,20 @@ impl Executor {
     /// Starts a daemon, which kills the processes of an older supervisor.
     pub fn start_daemon(&mut self) {
         self.orphans.clear();
-        self.events.extend(self.unpublished.values().cloned().map(AgentInput::ProcessEnded));
+        self.events.extend(
+            self.unpublished
+                .values()
+                .cloned()
+                .map(AgentInput::ProcessEnded),
+        );
         self.is_daemon_down = false;
     }
 
     /// True if the supervisor has not read all requests yet.
     pub fn has_unread_requests(&self) -> bool {
-        self.processes.values().any(|process| process.started_at.is_none())
+        self.processes
+            .values()
+            .any(|process| process.started_at.is_none())
     }
 
     /// Ends everything on the host. The last records may be lost.
@@ -346,7 +397,9 @@ impl Executor {
                 (None, Some(process)) if process.started_at.is_none() => {
                     RecoveredState::Gone { started: false }
                 }
-                (None, Some(process)) => RecoveredState::Running { stopping: process.stopped },
+                (None, Some(process)) => RecoveredState::Running {
+                    stopping: process.stopped,
+                },
                 (None, None) if self.is_unpublished(*fence) => {
                     RecoveredState::Running { stopping: None }
                 }

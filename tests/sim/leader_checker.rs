@@ -49,10 +49,17 @@ impl LeaderChecker {
         if let StreamEvent::Opened = event {
             self.open.insert(stream);
         }
-        assert!(self.open.contains(&stream), "stream {stream} belongs to an earlier term");
+        assert!(
+            self.open.contains(&stream),
+            "stream {stream} belongs to an earlier term"
+        );
         match event {
-            StreamEvent::Message(Sequenced { message: FromWorker::Hello(hello), .. }) => {
-                self.hellos.insert(stream, (hello.worker, self.rounds.0 + 1));
+            StreamEvent::Message(Sequenced {
+                message: FromWorker::Hello(hello),
+                ..
+            }) => {
+                self.hellos
+                    .insert(stream, (hello.worker, self.rounds.0 + 1));
             }
             StreamEvent::Message(Sequenced {
                 sequence: number,
@@ -73,7 +80,10 @@ impl LeaderChecker {
 
     /// Records an entry that this leader has written.
     pub fn on_write(&mut self, index: LogIndex, batch: &CommandBatch) {
-        self.written.insert(index, batch.commands.iter().filter_map(affected_worker).collect());
+        self.written.insert(
+            index,
+            batch.commands.iter().filter_map(affected_worker).collect(),
+        );
     }
 
     pub fn on_applied(&mut self, index: LogIndex) {
@@ -97,28 +107,52 @@ impl LeaderChecker {
                     panic!("stream {stream} gets a hello answer without a hello");
                 };
                 assert!(self.is_up, "a hello is answered by a leader that is not up");
-                assert!(confirmed >= round, "a hello is answered before its quorum round");
+                assert!(
+                    confirmed >= round,
+                    "a hello is answered before its quorum round"
+                );
                 let is_pending = self.pending.contains_key(&worker);
-                assert!(!is_pending, "a hello is answered while its worker's state may change");
+                assert!(
+                    !is_pending,
+                    "a hello is answered while its worker's state may change"
+                );
                 self.sessions.insert(stream, (worker, answer.session));
             }
             ToWorker::HeartbeatAck { number } => {
-                let round = self.heartbeats.get(&(stream, *number)).copied().unwrap_or(u64::MAX);
-                assert!(confirmed >= round, "a heartbeat is answered before its quorum round");
+                let round = self
+                    .heartbeats
+                    .get(&(stream, *number))
+                    .copied()
+                    .unwrap_or(u64::MAX);
+                assert!(
+                    confirmed >= round,
+                    "a heartbeat is answered before its quorum round"
+                );
                 let Some((worker, session)) = self.sessions.get(&stream) else {
                     panic!("stream {stream} has no session and is acknowledged");
                 };
-                let ready = state.worker(*worker).and_then(|status| status.ready_session);
-                assert_eq!(ready, Some(*session), "acknowledged on a session that is not ready");
-                let ends_readiness =
-                    self.pending.get(worker).is_some_and(|pending| pending.ends_readiness);
+                let ready = state
+                    .worker(*worker)
+                    .and_then(|status| status.ready_session);
+                assert_eq!(
+                    ready,
+                    Some(*session),
+                    "acknowledged on a session that is not ready"
+                );
+                let ends_readiness = self
+                    .pending
+                    .get(worker)
+                    .is_some_and(|pending| pending.ends_readiness);
                 assert!(!ends_readiness, "acknowledged while its readiness may end");
             }
             ToWorker::Stale => {
                 self.stale.insert(stream);
             }
             ToWorker::Release(_) => {
-                assert!(self.is_up, "residents are released by a leader that is not up");
+                assert!(
+                    self.is_up,
+                    "residents are released by a leader that is not up"
+                );
             }
             _ => {}
         }
@@ -127,17 +161,27 @@ impl LeaderChecker {
     /// Checks the leader after its turn: it must close the stream of a worker that sends heartbeats
     /// but is neither ready nor about to be.
     pub fn on_turn_end(&mut self, state: &impl StateView) {
-        let only_heartbeat = self.last_heartbeat.take().filter(|_| self.events_this_turn == 1);
+        let only_heartbeat = self
+            .last_heartbeat
+            .take()
+            .filter(|_| self.events_this_turn == 1);
         self.events_this_turn = 0;
         let Some(stream) =
             only_heartbeat.filter(|stream| self.is_up && !self.stale.contains(stream))
         else {
             return;
         };
-        let Some((worker, session)) = self.sessions.get(&stream) else { return };
-        let ready = state.worker(*worker).and_then(|status| status.ready_session);
+        let Some((worker, session)) = self.sessions.get(&stream) else {
+            return;
+        };
+        let ready = state
+            .worker(*worker)
+            .and_then(|status| status.ready_session);
         let is_wrongly_open = ready != Some(*session) && !self.pending.contains_key(worker);
-        assert!(!is_wrongly_open, "stream {stream} of an unready worker stays open");
+        assert!(
+            !is_wrongly_open,
+            "stream {stream} of an unready worker stays open"
+        );
     }
 }
 
@@ -150,14 +194,19 @@ pub struct ReadinessChecker {
 
 impl ReadinessChecker {
     pub fn observe_state(&mut self, state: &impl StateView) {
-        self.previous_sessions =
-            state.workers().map(|status| (status.id, status.ready_session)).collect();
+        self.previous_sessions = state
+            .workers()
+            .map(|status| (status.id, status.ready_session))
+            .collect();
     }
 
     pub fn on_applied(&mut self, batch: &CommandBatch, effects: &[Effect], state: &impl StateView) {
         for command in &batch.commands {
             match command {
-                Command::Drain { worker, enabled: false } => self.drained.remove(worker),
+                Command::Drain {
+                    worker,
+                    enabled: false,
+                } => self.drained.remove(worker),
                 Command::Drain { worker, .. } if state.worker(*worker).is_some() => {
                     self.drained.insert(*worker)
                 }
@@ -168,22 +217,38 @@ impl ReadinessChecker {
             if let Effect::Start { worker, .. } = effect {
                 let id = state.worker_id(*worker);
                 let is_draining = id.is_some_and(|id| self.drained.contains(&id));
-                assert!(!is_draining, "worker {worker:?} drains and is granted a lease");
+                assert!(
+                    !is_draining,
+                    "worker {worker:?} drains and is granted a lease"
+                );
                 let status = id.and_then(|id| state.worker(id));
                 let is_ready = status.is_some_and(|status| status.ready_session.is_some());
-                assert!(is_ready, "worker {worker:?} is not ready and is granted a lease");
+                assert!(
+                    is_ready,
+                    "worker {worker:?} is not ready and is granted a lease"
+                );
             }
         }
         for command in &batch.commands {
-            let Command::WorkerSuspended { worker, session } = command else { continue };
+            let Command::WorkerSuspended { worker, session } = command else {
+                continue;
+            };
             let is_same_worker =
                 |other: &&Command| affected_worker(other).is_some_and(|(id, _)| id == *worker);
             let is_only_command = batch.commands.iter().filter(is_same_worker).count() == 1
-                && !batch.commands.iter().any(|command| matches!(command, Command::LeaderUp(_)));
+                && !batch
+                    .commands
+                    .iter()
+                    .any(|command| matches!(command, Command::LeaderUp(_)));
             let previous = self.previous_sessions.get(worker).copied().flatten();
             if is_only_command && previous.is_some_and(|previous| previous != *session) {
-                let ready = state.worker(*worker).and_then(|status| status.ready_session);
-                assert_eq!(ready, previous, "the end of another session suspends this one");
+                let ready = state
+                    .worker(*worker)
+                    .and_then(|status| status.ready_session);
+                assert_eq!(
+                    ready, previous,
+                    "the end of another session suspends this one"
+                );
             }
         }
     }
@@ -217,11 +282,17 @@ mod tests {
 
     /// A leader that is up and has received a hello.
     fn checker_after_hello() -> LeaderChecker {
-        let mut checker = LeaderChecker { is_up: true, ..LeaderChecker::default() };
+        let mut checker = LeaderChecker {
+            is_up: true,
+            ..LeaderChecker::default()
+        };
         checker.on_stream_event(STREAM, &StreamEvent::Opened);
         let hello = Hello {
             worker: WORKER,
-            incarnation: Incarnation { number: 1, nonce: 1 },
+            incarnation: Incarnation {
+                number: 1,
+                nonce: 1,
+            },
             name: "worker".into(),
             cpu_millis: 1_000,
             labels: Vec::new(),
@@ -235,24 +306,39 @@ mod tests {
     fn receive(checker: &mut LeaderChecker, number: u64, message: FromWorker) {
         checker.on_stream_event(
             STREAM,
-            &StreamEvent::Message(Sequenced { sequence: number, message }),
+            &StreamEvent::Message(Sequenced {
+                sequence: number,
+                message,
+            }),
         );
     }
 
     fn answer_hello(checker: &mut LeaderChecker) {
-        let answer = HelloResponse { session: Session(1), verdicts: Vec::new() };
+        let answer = HelloResponse {
+            session: Session(1),
+            verdicts: Vec::new(),
+        };
         checker.on_send(STREAM, &ToWorker::HelloResponse(answer), &State::new());
     }
 
     /// A worker that is not ready sends a heartbeat and nothing else.
     fn receive_heartbeat(checker: &mut LeaderChecker) {
         checker.on_turn_end(&State::new());
-        let heartbeat = Heartbeat { received: 1, sent: 0, started_checksum: 0 };
+        let heartbeat = Heartbeat {
+            received: 1,
+            sent: 0,
+            started_checksum: 0,
+        };
         receive(checker, 1, FromWorker::Heartbeat(heartbeat));
     }
 
     fn batch(commands: Vec<Command>) -> CommandBatch {
-        CommandBatch { term: Term(1), at: LogTime(0), wall: WallTime(0), commands }
+        CommandBatch {
+            term: Term(1),
+            at: LogTime(0),
+            wall: WallTime(0),
+            commands,
+        }
     }
 
     #[test]
@@ -276,7 +362,10 @@ mod tests {
     fn detects_a_hello_answered_before_written_entries_are_applied() {
         let mut checker = checker_after_hello();
         checker.rounds = (1, 1);
-        let lost = Command::WorkerSuspended { worker: WORKER, session: Session(1) };
+        let lost = Command::WorkerSuspended {
+            worker: WORKER,
+            session: Session(1),
+        };
         checker.on_write(LogIndex(5), &batch(vec![lost]));
         checker.observe_proposals(std::iter::empty());
         answer_hello(&mut checker);
@@ -317,13 +406,20 @@ mod tests {
     #[should_panic(expected = "stream 1 belongs to an earlier term")]
     fn detects_a_stream_that_outlives_its_leader() {
         checker_after_hello();
-        receive(&mut LeaderChecker::default(), 1, FromWorker::Started(Vec::new()));
+        receive(
+            &mut LeaderChecker::default(),
+            1,
+            FromWorker::Started(Vec::new()),
+        );
     }
 
     #[test]
     #[should_panic(expected = "is not ready and is granted a lease")]
     fn detects_a_grant_to_an_unready_worker() {
-        let start = Effect::Start { worker: WorkerNo(0), fence: Default::default() };
+        let start = Effect::Start {
+            worker: WorkerNo(0),
+            fence: Default::default(),
+        };
         ReadinessChecker::default().on_applied(&batch(Vec::new()), &[start], &State::new());
     }
 
@@ -331,8 +427,14 @@ mod tests {
     #[should_panic(expected = "drains and is granted a lease")]
     fn detects_a_grant_to_a_draining_worker() {
         let state = crate::scenario::state_fixture::state_with_worker(WORKER);
-        let drain = batch(vec![Command::Drain { worker: WORKER, enabled: true }]);
-        let start = Effect::Start { worker: WorkerNo(0), fence: Default::default() };
+        let drain = batch(vec![Command::Drain {
+            worker: WORKER,
+            enabled: true,
+        }]);
+        let start = Effect::Start {
+            worker: WorkerNo(0),
+            fence: Default::default(),
+        };
         ReadinessChecker::default().on_applied(&drain, &[start], &state);
     }
 }

@@ -54,10 +54,17 @@ impl LeaseChecker {
     pub fn on_start_sent(&mut self, start: &StartTrial) {
         let name = &start.name;
         let step = (name.run, name.path.clone());
-        assert!(!self.succeeded.contains(&step), "{step:?} succeeded and is started again");
+        assert!(
+            !self.succeeded.contains(&step),
+            "{step:?} succeeded and is started again"
+        );
         let attempt = (name.run, name.path.clone(), name.attempt);
         let previous = self.attempts.insert(start.fence, attempt.clone());
-        assert!(previous.is_none_or(|previous| previous == attempt), "fence {} twice", start.fence);
+        assert!(
+            previous.is_none_or(|previous| previous == attempt),
+            "fence {} twice",
+            start.fence
+        );
     }
 
     /// Records a grant. From now on, every outcome under an older fence is stale.
@@ -81,43 +88,70 @@ impl LeaseChecker {
     /// messages, each with whether it must run alone.
     pub fn check_placement(&self, worker: &WorkerView<'_>, leases: &[(StartTrial, bool)]) {
         let has_isolated = leases.iter().any(|(_, is_alone)| *is_alone);
-        assert!(!has_isolated || leases.len() == 1, "{} shares an isolated trial", worker.name);
+        assert!(
+            !has_isolated || leases.len() == 1,
+            "{} shares an isolated trial",
+            worker.name
+        );
         let mut used: BTreeMap<&str, u64> = BTreeMap::new();
         for (start, _) in leases {
-            assert!(start.task.placement.allows(worker.labels), "{} lacks a label", worker.name);
+            assert!(
+                start.task.placement.allows(worker.labels),
+                "{} lacks a label",
+                worker.name
+            );
             for (name, amount) in &start.task.placement.amounts {
                 *used.entry(name).or_default() += amount;
             }
         }
         for (name, amount) in used {
             let capacity = amount_of(worker.resources, name);
-            assert!(amount <= capacity, "{} has {capacity} {name} and runs {amount}", worker.name);
+            assert!(
+                amount <= capacity,
+                "{} has {capacity} {name} and runs {amount}",
+                worker.name
+            );
         }
     }
 
     /// Asserts that rejecting an outcome was correct. The latest fence of an attempt without an
     /// outcome always counts, leased or not.
     fn check_rejection(&self, fence: Fence) {
-        let latest = self.latest_fences.iter().find(|(_, latest)| **latest == fence);
+        let latest = self
+            .latest_fences
+            .iter()
+            .find(|(_, latest)| **latest == fence);
         let Some((attempt, _)) = latest else { return };
-        let is_stopped = self.run_ids.get(&attempt.0).is_none_or(|run| self.stopped.contains(run));
+        let is_stopped = self
+            .run_ids
+            .get(&attempt.0)
+            .is_none_or(|run| self.stopped.contains(run));
         let is_stopped = is_stopped || self.cancelled.contains(&attempt.0);
         let is_recorded = self.recorded.contains_key(attempt);
-        assert!(is_stopped || is_recorded, "the outcome of {attempt:?} under {fence} is refused");
+        assert!(
+            is_stopped || is_recorded,
+            "the outcome of {attempt:?} under {fence} is refused"
+        );
     }
 
     /// Asserts that no exclusive trial has two processes at one moment, on any hosts.
     pub fn check_exclusive<'a>(&self, alive: impl Iterator<Item = (RunNo, &'a Arc<str>)>) {
         let mut seen = BTreeSet::new();
         for trial in alive {
-            assert!(seen.insert(trial), "{trial:?} is exclusive and has two processes");
+            assert!(
+                seen.insert(trial),
+                "{trial:?} is exclusive and has two processes"
+            );
         }
     }
 
     /// Records a process of an at-most-once trial.
     pub fn on_at_most_once_start(&mut self, attempt: Attempt, fence: Fence) {
         let previous = self.at_most_once_starts.insert(attempt.clone(), fence);
-        assert_eq!(previous, None, "{attempt:?} is started twice, the second time as {fence}");
+        assert_eq!(
+            previous, None,
+            "{attempt:?} is started twice, the second time as {fence}"
+        );
     }
 
     /// Clients name failed steps, but another client's retry may fix one before the request arrives.
@@ -127,9 +161,17 @@ impl LeaseChecker {
             if let (Command::RemoveWorker { worker }, Reply::Done) = pair {
                 self.removed.insert(*worker);
             }
-            let (Command::RetryStep(retry), Reply::Done) = pair else { continue };
-            let run = self.run_ids.iter().rfind(|(_, id)| **id == retry.run).map(|(run, _)| *run);
-            let Some(run) = run.filter(|_| self.retries.insert(retry.request)) else { continue };
+            let (Command::RetryStep(retry), Reply::Done) = pair else {
+                continue;
+            };
+            let run = self
+                .run_ids
+                .iter()
+                .rfind(|(_, id)| **id == retry.run)
+                .map(|(run, _)| *run);
+            let Some(run) = run.filter(|_| self.retries.insert(retry.request)) else {
+                continue;
+            };
             if self.succeeded.contains(&(run, retry.path.as_str().into())) {
                 let outermost = retry.path.split('.').next();
                 self.succeeded
@@ -157,7 +199,11 @@ impl LeaseChecker {
                 Effect::Kill { fence, .. } => {
                     self.killed.insert(*fence);
                 }
-                Effect::Event(RunEvent::Node { run, status: NodeStatus::Cancelled, .. }) => {
+                Effect::Event(RunEvent::Node {
+                    run,
+                    status: NodeStatus::Cancelled,
+                    ..
+                }) => {
                     self.cancelled.insert(*run);
                 }
                 _ => {}
@@ -212,7 +258,10 @@ impl LeaseChecker {
     /// Path, attempt and outcome of every recorded trial of a run.
     pub fn outcomes_of(&self, run: RunNo) -> impl Iterator<Item = (&Arc<str>, u32, &Outcome)> {
         let from = (run, Arc::from(""), 0);
-        let recorded = self.recorded.range(from..).take_while(move |(at, _)| at.0 == run);
+        let recorded = self
+            .recorded
+            .range(from..)
+            .take_while(move |(at, _)| at.0 == run);
         recorded.map(|((_, path, attempt), outcome)| (path, *attempt, outcome))
     }
 
@@ -232,7 +281,10 @@ impl LeaseChecker {
     /// Asserts that no stream was closed for lost messages, since simulated streams lose none.
     pub fn check_leader_close(&self, reason: CloseReason) {
         assert!(
-            !matches!(reason, CloseReason::OutOfOrder | CloseReason::ChecksumMismatch),
+            !matches!(
+                reason,
+                CloseReason::OutOfOrder | CloseReason::ChecksumMismatch
+            ),
             "closed: {reason:?}"
         );
     }
@@ -267,8 +319,10 @@ mod tests {
     #[test]
     #[should_panic(expected = "is granted endlessly")]
     fn detects_endless_grants_of_one_attempt() {
-        let (mut lease_checker, start) =
-            (LeaseChecker::default(), start_message(ExecutionGuarantees::default()));
+        let (mut lease_checker, start) = (
+            LeaseChecker::default(),
+            start_message(ExecutionGuarantees::default()),
+        );
         (0..GRANTS_MAX).for_each(|_| lease_checker.on_grant(&start));
     }
 

@@ -63,7 +63,11 @@ impl History {
     pub fn complete(&mut self, invocation: Invocation, run: &RunId, result: ObservedResult) {
         self.now += 1;
         self.pending_submissions.remove(&invocation);
-        let operation = Operation { invoked_at: invocation.0, returned_at: self.now, result };
+        let operation = Operation {
+            invoked_at: invocation.0,
+            returned_at: self.now,
+            result,
+        };
         self.runs.entry(run.clone()).or_default().push(operation);
     }
 
@@ -75,8 +79,10 @@ impl History {
     /// Panics if the history of any run is not linearizable.
     pub fn assert_linearizable(&self) {
         for (run, completed) in &self.runs {
-            let pending =
-                self.pending_submissions.iter().filter(|(_, requested)| may_create(requested, run));
+            let pending = self
+                .pending_submissions
+                .iter()
+                .filter(|(_, requested)| may_create(requested, run));
             let pending = pending.map(|(invocation, _)| Operation {
                 invoked_at: invocation.0,
                 returned_at: u64::MAX,
@@ -96,7 +102,10 @@ impl History {
 /// suffix.
 fn may_create(requested: &RunId, run: &RunId) -> bool {
     let (requested, run) = (requested.as_str(), run.as_str());
-    run == requested || run.strip_prefix(requested).is_some_and(|rest| rest.starts_with('-'))
+    run == requested
+        || run
+            .strip_prefix(requested)
+            .is_some_and(|rest| rest.starts_with('-'))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -142,7 +151,9 @@ fn is_linearizable(operations: &mut [Operation]) -> bool {
             return true;
         }
         for index in remaining().take_while(|index| operations[*index].invoked_at < first) {
-            let Some(after) = run.step(operations[index].result) else { continue };
+            let Some(after) = run.step(operations[index].result) else {
+                continue;
+            };
             let candidate = (linearized.with(index), after);
             if visited.insert(candidate.clone()) {
                 stack.push(candidate);
@@ -182,8 +193,11 @@ mod tests {
     const ENDED: ObservedResult = ObservedResult::Ended(RunStatus::Succeeded);
 
     fn check(operations: &[(u64, u64, ObservedResult)], expected: bool) {
-        let operation =
-            |&(invoked_at, returned_at, result)| Operation { invoked_at, returned_at, result };
+        let operation = |&(invoked_at, returned_at, result)| Operation {
+            invoked_at,
+            returned_at,
+            result,
+        };
         let mut operations: Vec<Operation> = operations.iter().map(operation).collect();
         assert_eq!(is_linearizable(&mut operations), expected, "{operations:?}");
     }
@@ -219,8 +233,20 @@ mod tests {
 
     #[test]
     fn concurrent_operations_may_take_effect_in_either_order() {
-        check(&[(1, 4, ObservedResult::Created), (2, 3, ObservedResult::NotFound)], true);
-        check(&[(1, 4, ObservedResult::Created), (2, 3, ObservedResult::Running)], true);
+        check(
+            &[
+                (1, 4, ObservedResult::Created),
+                (2, 3, ObservedResult::NotFound),
+            ],
+            true,
+        );
+        check(
+            &[
+                (1, 4, ObservedResult::Created),
+                (2, 3, ObservedResult::Running),
+            ],
+            true,
+        );
         check(
             &[
                 (1, 6, ObservedResult::Created),
@@ -233,13 +259,27 @@ mod tests {
 
     #[test]
     fn detects_a_stale_read() {
-        check(&[(1, 2, ObservedResult::Created), (3, 4, ObservedResult::NotFound)], false);
         check(
-            &[(1, 2, ObservedResult::Created), (3, 4, ENDED), (5, 6, ObservedResult::Running)],
+            &[
+                (1, 2, ObservedResult::Created),
+                (3, 4, ObservedResult::NotFound),
+            ],
             false,
         );
         check(
-            &[(1, 2, ObservedResult::Created), (3, 4, ENDED), (5, 6, ObservedResult::Cancelled)],
+            &[
+                (1, 2, ObservedResult::Created),
+                (3, 4, ENDED),
+                (5, 6, ObservedResult::Running),
+            ],
+            false,
+        );
+        check(
+            &[
+                (1, 2, ObservedResult::Created),
+                (3, 4, ENDED),
+                (5, 6, ObservedResult::Cancelled),
+            ],
             false,
         );
     }
@@ -248,15 +288,34 @@ mod tests {
     fn detects_phantom_and_duplicate_runs() {
         check(&[(1, 2, ObservedResult::Running)], false);
         check(&[(1, 2, ObservedResult::AlreadyExists)], false);
-        check(&[(1, 2, ObservedResult::Created), (3, 4, ObservedResult::Created)], false);
+        check(
+            &[
+                (1, 2, ObservedResult::Created),
+                (3, 4, ObservedResult::Created),
+            ],
+            false,
+        );
         let failed = ObservedResult::Ended(RunStatus::Failed);
-        check(&[(1, 2, ObservedResult::Created), (3, 4, ENDED), (5, 6, failed)], false);
+        check(
+            &[
+                (1, 2, ObservedResult::Created),
+                (3, 4, ENDED),
+                (5, 6, failed),
+            ],
+            false,
+        );
     }
 
     #[test]
     fn a_pending_operation_may_take_effect_late_or_never() {
         let never = u64::MAX;
-        check(&[(1, never, ObservedResult::Created), (2, 3, ObservedResult::NotFound)], true);
+        check(
+            &[
+                (1, never, ObservedResult::Created),
+                (2, 3, ObservedResult::NotFound),
+            ],
+            true,
+        );
         check(
             &[
                 (1, never, ObservedResult::Created),
@@ -265,7 +324,13 @@ mod tests {
             ],
             true,
         );
-        check(&[(4, never, ObservedResult::Created), (2, 3, ObservedResult::Running)], false);
+        check(
+            &[
+                (4, never, ObservedResult::Created),
+                (2, 3, ObservedResult::Running),
+            ],
+            false,
+        );
     }
 
     #[test]
@@ -290,10 +355,17 @@ mod tests {
         for _ in 0..4_000 {
             let operations = draw_history(&mut random);
             let expected = brute_force(&operations, RunModel::Absent);
-            assert_eq!(is_linearizable(&mut operations.clone()), expected, "{operations:?}");
+            assert_eq!(
+                is_linearizable(&mut operations.clone()),
+                expected,
+                "{operations:?}"
+            );
             linearizable += u32::from(expected);
         }
-        assert!((400..3_600).contains(&linearizable), "{linearizable} of 4,000 are linearizable");
+        assert!(
+            (400..3_600).contains(&linearizable),
+            "{linearizable} of 4,000 are linearizable"
+        );
     }
 
     fn draw_history(random: &mut Random) -> Vec<Operation> {
@@ -322,7 +394,11 @@ mod tests {
     }
 
     fn brute_force(remaining: &[Operation], run: RunModel) -> bool {
-        let Some(first) = remaining.iter().map(|operation| operation.returned_at).min() else {
+        let Some(first) = remaining
+            .iter()
+            .map(|operation| operation.returned_at)
+            .min()
+        else {
             return true;
         };
         first == u64::MAX
@@ -330,7 +406,9 @@ mod tests {
                 let mut rest = remaining.to_vec();
                 rest.remove(index);
                 operation.invoked_at < first
-                    && run.step(operation.result).is_some_and(|run| brute_force(&rest, run))
+                    && run
+                        .step(operation.result)
+                        .is_some_and(|run| brute_force(&rest, run))
             })
     }
 }

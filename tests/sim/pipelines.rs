@@ -7,8 +7,12 @@ use dagmar_common::time::Span;
 use crate::random::Random;
 
 /// The parameters of every run: lists for maps, one of them empty, and a condition.
-pub const PARAMETERS: [(&str, &str); 4] =
-    [("xs", "[1, \"two\", {\"k\": 3}]"), ("ys", "[[1, 2], []]"), ("none", "[]"), ("flag", "true")];
+pub const PARAMETERS: [(&str, &str); 4] = [
+    ("xs", "[1, \"two\", {\"k\": 3}]"),
+    ("ys", "[[1, 2], []]"),
+    ("none", "[]"),
+    ("flag", "true"),
+];
 
 /// Names of outputs that tasks write, for later tasks and maps.
 pub const OUTPUT_NAMES: [&str; 3] = ["out0", "out1", "out2"];
@@ -55,7 +59,11 @@ fn draw_graph(random: &mut Random) -> Graph {
         let function = Fence(text.len() as u64 * 37 + number).hash() % 6;
         if function < 2 && task.function != Function::Noop && !task.guarantees.exclusive {
             let path = format!("work:f{function}");
-            let function = PythonFunction { path, is_resident: true, ..PythonFunction::default() };
+            let function = PythonFunction {
+                path,
+                is_resident: true,
+                ..PythonFunction::default()
+            };
             task.function = Function::Process(TaskCommand::Python(function));
         }
     }
@@ -70,7 +78,9 @@ fn write_section(text: &mut String, indent: usize, depth: usize, random: &mut Ra
     let mut earlier: Vec<String> = Vec::new();
     for chain in 0..1 + random.below(4) {
         let length = 1 + random.below(3);
-        let names: Vec<String> = (0..length).map(|index| format!("c{chain}s{index}")).collect();
+        let names: Vec<String> = (0..length)
+            .map(|index| format!("c{chain}s{index}"))
+            .collect();
         for (index, name) in names.iter().enumerate() {
             write_line(text, indent + 2, &format!("{name}:"));
             let following = &names[index + 1..];
@@ -108,7 +118,11 @@ fn write_step(text: &mut String, indent: usize, depth: usize, random: &mut Rando
         write_line(text, indent, "type: map");
         let list = random.pick(&["xs", "ys", "none", "absent", "out1"]);
         if random.chance(1, 4) {
-            write_line(text, indent, &format!("matrix: {{a{depth}: ${list}, b{depth}: [1]}}"));
+            write_line(
+                text,
+                indent,
+                &format!("matrix: {{a{depth}: ${list}, b{depth}: [1]}}"),
+            );
         } else {
             write_line(text, indent, &format!("iterate_on: {list}"));
         }
@@ -118,7 +132,11 @@ fn write_step(text: &mut String, indent: usize, depth: usize, random: &mut Rando
         }
         write_line(text, indent, &format!("iterate_as: x{depth}"));
         if random.chance(1, 3) {
-            write_line(text, indent, &format!("max_parallel: {}", 1 + random.below(2)));
+            write_line(
+                text,
+                indent,
+                &format!("max_parallel: {}", 1 + random.below(2)),
+            );
         }
         write_line(text, indent, "branch:");
         write_section(text, indent + 2, depth + 1, random);
@@ -128,8 +146,11 @@ fn write_step(text: &mut String, indent: usize, depth: usize, random: &mut Rando
         write_task(text, indent, random);
     }
     if random.chance(1, 10) {
-        let condition =
-            random.pick(&["enabled: false", "when: params.flag", "when: '!params.flag'"]);
+        let condition = random.pick(&[
+            "enabled: false",
+            "when: params.flag",
+            "when: '!params.flag'",
+        ]);
         write_line(text, indent, condition);
     }
 }
@@ -148,7 +169,11 @@ fn write_composite(text: &mut String, indent: usize, depth: usize, random: &mut 
         return write_section(text, indent + 2, depth + 1, random);
     }
     if kind == "conditional" {
-        write_line(text, indent, &format!("parameter: {}", random.pick(&["flag", "absent"])));
+        write_line(
+            text,
+            indent,
+            &format!("parameter: {}", random.pick(&["flag", "absent"])),
+        );
     }
     write_line(text, indent, "branches:");
     for name in ["true", "other"] {
@@ -162,7 +187,11 @@ fn write_task(text: &mut String, indent: usize, random: &mut Random) {
     if random.chance(1, 3) {
         let backoff = random.pick(&["", ", backoff: 100ms", ", backoff: 3s"]);
         let attempts = 1 + random.below(4);
-        write_line(text, indent, &format!("retry: {{max_attempts: {attempts}{backoff}}}"));
+        write_line(
+            text,
+            indent,
+            &format!("retry: {{max_attempts: {attempts}{backoff}}}"),
+        );
     }
     if random.chance(1, 6) {
         write_line(text, indent, &format!("timeout: {}s", 1 + random.below(4)));

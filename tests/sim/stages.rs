@@ -29,25 +29,36 @@ pub enum Stage {
 
 impl Stages {
     pub fn new(seed: u64) -> Self {
-        Stages { random: Some(Random::new(seed)), ..Stages::default() }
+        Stages {
+            random: Some(Random::new(seed)),
+            ..Stages::default()
+        }
     }
 
     /// Whether the next trial has files.
     pub fn has_files(&mut self) -> bool {
-        self.random.as_mut().is_some_and(|random| random.chance(1, 2))
+        self.random
+            .as_mut()
+            .is_some_and(|random| random.chance(1, 2))
     }
 
     /// Starts a stage, which takes some time.
     pub fn start(&mut self, fence: Fence, stage: Stage, now: BootTime) {
-        let duration =
-            self.random.as_mut().map_or(0, |random| random.pick(&[1, 30, 2_000, 30_000]));
-        let previous = self.in_progress.insert(fence, (now + Span::from_millis(duration), stage));
+        let duration = self
+            .random
+            .as_mut()
+            .map_or(0, |random| random.pick(&[1, 30, 2_000, 30_000]));
+        let previous = self
+            .in_progress
+            .insert(fence, (now + Span::from_millis(duration), stage));
         assert!(previous.is_none(), "{fence} is in two stages: {previous:?}");
     }
 
     /// Stops a trial that is in a stage; false if it is in none.
     pub fn abort(&mut self, fence: Fence, now: BootTime) -> bool {
-        let Some((until, stage)) = self.in_progress.get_mut(&fence) else { return false };
+        let Some((until, stage)) = self.in_progress.get_mut(&fence) else {
+            return false;
+        };
         let input = match stage {
             Stage::Preparing(_) => AgentInput::ProcessNotStarted { fence },
             Stage::Publishing(outcome) => AgentInput::ProcessEnded(outcome.clone()),
@@ -63,7 +74,9 @@ impl Stages {
         let is_over =
             |(fence, (until, _)): (&Fence, &(BootTime, Stage))| (*until <= now).then_some(*fence);
         let finished: Vec<Fence> = self.in_progress.iter().filter_map(is_over).collect();
-        let stages = finished.iter().filter_map(|fence| self.in_progress.remove(fence));
+        let stages = finished
+            .iter()
+            .filter_map(|fence| self.in_progress.remove(fence));
         stages.map(|(_, stage)| stage).collect()
     }
 

@@ -44,7 +44,13 @@ impl Streams {
     pub fn open(&mut self, node: usize, worker: usize) -> StreamNo {
         let number = self.next_number();
         let (is_leader_open, is_worker_open) = (true, true);
-        let stream = Stream { is_leader_open, is_worker_open, node, worker, ..Stream::default() };
+        let stream = Stream {
+            is_leader_open,
+            is_worker_open,
+            node,
+            worker,
+            ..Stream::default()
+        };
         self.all.insert(number, stream);
         number
     }
@@ -79,7 +85,9 @@ impl Streams {
     }
 
     fn close_end(&mut self, number: StreamNo, change: impl FnOnce(&mut Stream)) {
-        let Some(stream) = self.all.get_mut(&number) else { return };
+        let Some(stream) = self.all.get_mut(&number) else {
+            return;
+        };
         change(stream);
         stream.is_broken = true;
         if !stream.is_leader_open && !stream.is_worker_open {

@@ -13,9 +13,9 @@ impl Trace {
     /// Adds an event to the digest.
     pub fn record(&mut self, now: BootTime, bytes: &[u8]) {
         let seed = self.digest ^ Fence(now.0).hash();
-        let sum = bytes
-            .iter()
-            .fold(seed, |sum, byte| (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3));
+        let sum = bytes.iter().fold(seed, |sum, byte| {
+            (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+        });
         self.digest = Fence(sum).hash();
     }
 

@@ -51,7 +51,10 @@ impl Worker {
         let mut worker = Worker {
             id: WorkerId(100 + number as u128),
             cpu_millis,
-            incarnation: Incarnation { number: 0, nonce: 0 },
+            incarnation: Incarnation {
+                number: 0,
+                nonce: 0,
+            },
             agent: None,
             stream: None,
             executor: Executor::default(),
@@ -147,7 +150,10 @@ impl Worker {
         (clone.id, clone.salt) = (original.id, salt);
         clone.epoch = salt >> 33 | 1 << 31;
         let nonce = clone.nonce(original.incarnation.number);
-        clone.incarnation = Incarnation { number: original.incarnation.number, nonce };
+        clone.incarnation = Incarnation {
+            number: original.incarnation.number,
+            nonce,
+        };
         clone.executor.profile = original.executor.profile;
         clone.executor.copy_records_from(&original.executor);
         clone.agent = Some(clone.recover_agent());
@@ -158,7 +164,10 @@ impl Worker {
     /// runs here.
     pub fn rejoin(&mut self, number: u64) -> Option<StreamNo> {
         self.id = WorkerId(1_000 + u128::from(number));
-        self.incarnation = Incarnation { number: 1, nonce: number };
+        self.incarnation = Incarnation {
+            number: 1,
+            nonce: number,
+        };
         self.inputs.clear();
         self.agent = Some(self.recover_agent());
         self.stream.take()
@@ -173,7 +182,10 @@ impl Worker {
     pub fn on_connected(&mut self, stream: StreamNo, born_ready: Option<Session>) {
         self.stream = Some(stream);
         self.executor.is_local |= born_ready.is_some();
-        self.inputs.push(AgentInput::Connected { stream, local_session: born_ready });
+        self.inputs.push(AgentInput::Connected {
+            stream,
+            local_session: born_ready,
+        });
     }
 
     pub fn push_input(&mut self, input: AgentInput) {
@@ -188,10 +200,19 @@ impl Worker {
         let Some(agent) = &mut self.agent else { return };
         if let Some(until) = self.full_until {
             let fault = (now < until).then(|| "its disk is full".to_owned());
-            self.inputs.push(AgentInput::HealthChecked { unhealthy_reason: fault });
+            self.inputs.push(AgentInput::HealthChecked {
+                unhealthy_reason: fault,
+            });
         }
         let mut outputs = Vec::new();
-        agent.turn(Now { boot: now, wall: wall_time(now) }, &mut self.inputs, &mut outputs);
+        agent.turn(
+            Now {
+                boot: now,
+                wall: wall_time(now),
+            },
+            &mut self.inputs,
+            &mut outputs,
+        );
         agent.check();
         for output in outputs {
             self.track_residents(&output);
@@ -218,7 +239,10 @@ impl Worker {
         match output {
             AgentOutput::Run(start) => {
                 if let Some(function) = ResidentFunction::of(start) {
-                    self.residents.entry(function).or_default().insert(start.fence);
+                    self.residents
+                        .entry(function)
+                        .or_default()
+                        .insert(start.fence);
                 }
             }
             AgentOutput::ReleaseResidents(function) => {
@@ -229,7 +253,10 @@ impl Worker {
                 assert_eq!(busy, None, "{function:?} is released during a trial");
             }
             AgentOutput::Rejoin => {
-                assert!(self.residents.is_empty(), "the new agent does not know these residents");
+                assert!(
+                    self.residents.is_empty(),
+                    "the new agent does not know these residents"
+                );
             }
             _ => {}
         }
@@ -241,7 +268,8 @@ impl Worker {
             match event {
                 AgentInput::ProcessEnded(outcome) if self.needs_publishing(outcome.fence) => {
                     self.executor.mark_unpublished(&outcome);
-                    self.stages.start(outcome.fence, Stage::Publishing(outcome), now);
+                    self.stages
+                        .start(outcome.fence, Stage::Publishing(outcome), now);
                 }
                 event => self.inputs.push(event),
             }
@@ -264,7 +292,10 @@ impl Worker {
 
     /// Half of the failures fill the disk for a while. The worker of a local run does not check.
     fn fail_staging(&mut self, fence: Fence, now: BootTime) {
-        self.inputs.push(AgentInput::StagingFailed { fence, reason: "no space left".to_owned() });
+        self.inputs.push(AgentInput::StagingFailed {
+            fence,
+            reason: "no space left".to_owned(),
+        });
         if fence.hash().is_multiple_of(24) && !self.executor.is_local {
             self.full_until = Some(now + Span::from_secs(12));
         }

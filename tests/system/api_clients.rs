@@ -25,22 +25,37 @@ fn the_python_example_submits_a_pipeline_and_fetches_its_result() {
     let project = &cluster.project;
     require_python("grpc, grpc_tools", "grpcio-tools");
     let protos = repository_path("proto").display().to_string();
-    let protoc =
-        ["-m", "grpc_tools.protoc", "-I", &protos, "--python_out=.", "--grpc_python_out=."];
+    let protoc = [
+        "-m",
+        "grpc_tools.protoc",
+        "-I",
+        &protos,
+        "--python_out=.",
+        "--grpc_python_out=.",
+    ];
     let files = std::fs::read_dir(repository_path("proto/dagmar/v1")).expect("the API has files");
-    let generated =
-        python(project, &protoc).args(files.map(|it| it.expect("a file").path())).output();
+    let generated = python(project, &protoc)
+        .args(files.map(|it| it.expect("a file").path()))
+        .output();
     stdout_of(&generated.expect("python runs"));
-    let client = repository_path("examples/clients/python/submit.py").display().to_string();
+    let client = repository_path("examples/clients/python/submit.py")
+        .display()
+        .to_string();
     let credentials = [
         ("DAGMAR_TOKEN_FILE", project.path("c/token")),
         ("DAGMAR_CERTIFICATE", join(&cluster, "submitter")),
     ];
     for (variable, path) in credentials {
         let mut outcome = python(project, &[&client, "pipeline.yaml"]);
-        let outcome = outcome.env("DAGMAR_ADDR", &cluster.address).env(variable, path).output();
+        let outcome = outcome
+            .env("DAGMAR_ADDR", &cluster.address)
+            .env(variable, path)
+            .output();
         let output = stdout_of(&outcome.expect("python runs"));
-        assert_eq!(output, "hello from a client\ngreeting = \"hi\"\n", "{variable}");
+        assert_eq!(
+            output, "hello from a client\ngreeting = \"hi\"\n",
+            "{variable}"
+        );
     }
 }
 
@@ -50,7 +65,9 @@ fn the_go_example_builds_a_graph_and_submits_it() {
     let cluster = Cluster::with(PIPELINE);
     let client = repository_path("examples/clients/go/submit.go");
     let mut command = Command::new("go");
-    command.args(["run".as_ref(), client.as_os_str()]).current_dir(cluster.project.path(""));
+    command
+        .args(["run".as_ref(), client.as_os_str()])
+        .current_dir(cluster.project.path(""));
     command.env("DAGMAR_ADDR", &cluster.address);
     command.env("DAGMAR_TOKEN_FILE", cluster.project.path("c/token"));
     let response = stdout_of(&command.output().expect("go runs"));
@@ -70,7 +87,9 @@ fn a_reflection_only_client_finds_and_calls_every_method() {
     let project = &cluster.project;
     require_python("grpc, grpc_reflection", "grpcio-reflection");
     let certificate = join(&cluster, "submitter").display().to_string();
-    let client = repository_path("tests/system/api_clients/raw.py").display().to_string();
+    let client = repository_path("tests/system/api_clients/raw.py")
+        .display()
+        .to_string();
     let outcome = python(project, &[&client, &cluster.address, &certificate]).output();
     let output = stdout_of(&outcome.expect("python runs"));
     assert!(output.ends_with("all is well\n"), "{output}");
@@ -92,5 +111,8 @@ fn the_documented_webhook_starts_one_run() {
             .expect("JSON")
     };
     let (first, second) = (call(), call());
-    assert!(first["runId"].is_string() && first["runId"] == second["runId"], "{first} {second}");
+    assert!(
+        first["runId"].is_string() && first["runId"] == second["runId"],
+        "{first} {second}"
+    );
 }

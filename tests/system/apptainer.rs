@@ -31,8 +31,14 @@ steps:
 fn build_image(project: &TestProject) {
     require_program("apptainer", "apptainer");
     let script = format!("{ROOT_FILE_SYSTEM}apptainer build --force tools.sif root; rm -r root");
-    let built = Command::new("sh").args(["-c", &script]).current_dir(project.path("")).output();
-    assert!(built.as_ref().is_ok_and(|built| built.status.success()), "{built:?}");
+    let built = Command::new("sh")
+        .args(["-c", &script])
+        .current_dir(project.path(""))
+        .output();
+    assert!(
+        built.as_ref().is_ok_and(|built| built.status.success()),
+        "{built:?}"
+    );
 }
 
 #[test]
@@ -40,14 +46,24 @@ fn a_step_runs_in_an_image_file() {
     let project = TestProject::with(STEPS);
     project.write(".env", "KEY=a-secret\n");
     build_image(&project);
-    let run = project.command(&["run", "--run-id", "r"]).env("OUTSIDE", "here").output();
+    let run = project
+        .command(&["run", "--run-id", "r"])
+        .env("OUTSIDE", "here")
+        .output();
     let log = |step| project.dagmar(&["logs", step]).out;
-    assert_eq!(log("r/inside"), "made of tools\n$(Oslo), \"Norway\" 3 8 none\n", "{run:?}");
+    assert_eq!(
+        log("r/inside"),
+        "made of tools\n$(Oslo), \"Norway\" 3 8 none\n",
+        "{run:?}"
+    );
     assert_eq!(log("r/outside"), "text\ntwo 4\n");
     let steps = project.run_log("r").expect("the run has a log")["steps"].take();
     assert_eq!(steps["fails"]["attempts"][0]["message"], "exit 3");
     let image = steps["inside"]["code_identities"][1]["code_identifier"].as_str();
-    assert!(image.is_some_and(|image| image.starts_with("sif:")), "{steps}");
+    assert!(
+        image.is_some_and(|image| image.starts_with("sif:")),
+        "{steps}"
+    );
 
     // A step gets SIGTERM and time to handle it, and leaves no process.
     let script = "trap \"echo bye; exit\" TERM; : > began; sleep 1000 & wait";
@@ -56,7 +72,9 @@ fn a_step_runs_in_an_image_file() {
         &format!("steps: {{a: {{container: tools.sif, command: '{script}'}}}}"),
     );
     let running = project.start(&["run", "--run-id", "stopped"]);
-    wait_until("the step runs", || project.path("began").exists().then_some(()));
+    wait_until("the step runs", || {
+        project.path("began").exists().then_some(())
+    });
     project.dagmar(&["cancel", "stopped"]);
     running.wait();
     assert!(log("stopped/a").contains("bye\n"), "{}", log("stopped/a"));
@@ -67,7 +85,10 @@ fn a_step_runs_in_an_image_file() {
 fn a_cached_step_runs_again_in_a_rebuilt_image() {
     let (images, project) = (TestProject::new(), TestProject::new());
     let image = images.path("tools.sif");
-    let step = format!("container: {}, cache: true, command: 'cat /image'", image.display());
+    let step = format!(
+        "container: {}, cache: true, command: 'cat /image'",
+        image.display()
+    );
     project.write("pipeline.yaml", &format!("steps: {{a: {{{step}}}}}"));
     let is_hit = |run: &str| {
         assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(0));
@@ -100,5 +121,8 @@ steps:
     assert_eq!(run.code, Some(0), "{run:?}");
     let attempts = attempts(&cluster, "r");
     assert_eq!(attempts[0]["message"], "killed: out of memory");
-    assert!(attempts[1]["usage"]["peak_memory_bytes"].as_u64() > Some(128 << 20), "{attempts:?}");
+    assert!(
+        attempts[1]["usage"]["peak_memory_bytes"].as_u64() > Some(128 << 20),
+        "{attempts:?}"
+    );
 }

@@ -13,10 +13,15 @@ fn the_tutorial_runs_on_argo() {
     let terminal = Terminal::new();
     let project = &terminal.project;
     let variables = bucket.variables();
-    let export: String =
-        variables.iter().map(|(name, value)| format!("export {name}='{value}'\n")).collect();
+    let export: String = variables
+        .iter()
+        .map(|(name, value)| format!("export {name}='{value}'\n"))
+        .collect();
     let secret = |key: &str, variable: &str| {
-        let found = variables.iter().find(|(name, _)| name == variable).expect("it exists");
+        let found = variables
+            .iter()
+            .find(|(name, _)| name == variable)
+            .expect("it exists");
         (format!("bucket/{key}"), found.1.clone())
     };
     let secrets = Values::from([
@@ -26,16 +31,23 @@ fn the_tutorial_runs_on_argo() {
     ]);
     project.write("weather.py", &block("argo-module"));
     project.write("weather.yaml", &block("argo-pipeline"));
-    project.write("argo.yaml", &block("argo-tutorial-config").replace("my-bucket", "files"));
+    project.write(
+        "argo.yaml",
+        &block("argo-tutorial-config").replace("my-bucket", "files"),
+    );
     terminal.run_script("variables", &export);
     let mut phases = Vec::new();
     for block in named_blocks("argo-tutorial") {
         for (command, expected) in exchanges(&block.text) {
             if let Some(options) = command.strip_prefix("argo submit -n argo --watch workflow.yaml")
             {
-                let parameters = options.split_once('=').map(|(_, value)| value.trim_matches('\''));
-                let parameters: Vec<_> =
-                    parameters.map(|cities| ("cities", cities)).into_iter().collect();
+                let parameters = options
+                    .split_once('=')
+                    .map(|(_, value)| value.trim_matches('\''));
+                let parameters: Vec<_> = parameters
+                    .map(|cities| ("cities", cities))
+                    .into_iter()
+                    .collect();
                 // The names that the page shows.
                 let run = ["weather-x7k2p", "weather-b9w4d"][phases.len()];
                 let mut controller =
@@ -95,7 +107,14 @@ steps:
         project.write("argo.yaml", &(executor + options));
         export(&project);
         let mut command = std::process::Command::new(&program);
-        let checked = command.arg(project.path("workflow.yaml")).output().expect("it starts");
-        assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stdout));
+        let checked = command
+            .arg(project.path("workflow.yaml"))
+            .output()
+            .expect("it starts");
+        assert!(
+            checked.status.success(),
+            "{}",
+            String::from_utf8_lossy(&checked.stdout)
+        );
     }
 }

@@ -23,7 +23,10 @@ fn secrets_are_read_from_aws_secrets_manager() {
                   client.create_secret(Name='app/KEY', SecretString='a canary')\n\
                   all = json.dumps({'KEY': 'a canary'})\n\
                   client.create_secret(Name='all', SecretString=all)\n";
-    let created = python(&project, &["-c", create]).envs(variables).output().expect("Python runs");
+    let created = python(&project, &["-c", create])
+        .envs(variables)
+        .output()
+        .expect("Python runs");
     assert!(created.status.success(), "{created:?}");
     assert_secret_is_passed(&project, &variables);
     let single_secret = "{type: aws-secrets-manager, location: all, region: eu-west-1}";
@@ -39,5 +42,9 @@ fn secrets_are_read_from_aws_secrets_manager() {
     });
     let run = run.wait();
     assert_eq!(run.code, Some(1));
-    assert!(run.err.contains("cannot read secret `GONE`: "), "{}", run.err);
+    assert!(
+        run.err.contains("cannot read secret `GONE`: "),
+        "{}",
+        run.err
+    );
 }

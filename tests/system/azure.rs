@@ -33,16 +33,24 @@ fn a_large_artifact_travels_through_a_container() {
     let is_large = |name: &String| cluster.project.read_bytes("c/blobs", name).len() == 20_000_000;
     let blobs = cluster.project.list("c/blobs");
     let mut blobs = blobs.iter().filter(|name| name.len() == 64);
-    assert!(!blobs.any(is_large), "the file went through the coordinator");
+    assert!(
+        !blobs.any(is_large),
+        "the file went through the coordinator"
+    );
 }
 
 #[test]
 fn a_rejected_key_names_the_variables_of_azure() {
     let (azurite, project) = (Azurite::start(), TestProject::new());
     let mut command = project.command(&["coordinator", "--data", "c", "--listen", "127.0.0.1:0"]);
-    command.args(["--store", "az://files/team"]).envs(azurite.settings().variables);
+    command
+        .args(["--store", "az://files/team"])
+        .envs(azurite.settings().variables);
     command.env("AZURE_STORAGE_ACCOUNT_KEY", "d3Jvbmc=");
     let output = RunningCommand::start(command).wait();
     assert_eq!(output.code, Some(4), "{output:?}");
-    assert!(output.err.contains("AZURE_STORAGE_ACCOUNT_KEY"), "{output:?}");
+    assert!(
+        output.err.contains("AZURE_STORAGE_ACCOUNT_KEY"),
+        "{output:?}"
+    );
 }

@@ -73,7 +73,10 @@ fn a_step_moves_to_a_worker_that_allows_its_inputs() {
     let cluster = cluster_with_run(&bucket);
     let _narrow = worker(&cluster, "narrow", "s3://files/raw");
     wait_until("`why` names the flag", || {
-        cluster.dagmar(&["why", "r/a"]).out.find("`--allow-input s3://files/raw2`")
+        cluster
+            .dagmar(&["why", "r/a"])
+            .out
+            .find("`--allow-input s3://files/raw2`")
     });
     let _wide = worker(&cluster, "wide", "s3://files");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
@@ -89,7 +92,10 @@ fn an_object_that_has_changed_fails_the_step() {
     let _worker = worker(&cluster, "w", "s3://files");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(1));
     let attempt = attempts(&cluster, "r")[0].to_string();
-    assert!(attempt.contains("s3://files/raw/a.csv has changed"), "{attempt}");
+    assert!(
+        attempt.contains("s3://files/raw/a.csv has changed"),
+        "{attempt}"
+    );
     assert!(!attempt.contains("staging failed"), "{attempt}");
 }
 
@@ -102,7 +108,10 @@ fn a_new_object_in_a_bucket_starts_its_partition() {
          steps: {a: {command: 'echo $day'}}",
     );
     project.write("c.toml", "allow_input = ['s3://files/in']");
-    let settings = ClusterSettings { config: Some("c.toml".into()), ..bucket.settings() };
+    let settings = ClusterSettings {
+        config: Some("c.toml".into()),
+        ..bucket.settings()
+    };
     let cluster = Cluster::with_settings(project, settings);
     bucket.put("in/2025-01-01/_SUCCESS", "");
     assert_eq!(cluster.dagmar(&["deploy"]).code, Some(0));

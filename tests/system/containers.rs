@@ -56,18 +56,38 @@ impl Engine {
         let project = TestProject::new();
         let log = File::create(project.path("log")).expect("the directory is writable");
         let mut command = Command::new("dockerd");
-        for (option, name) in [("--data-root", "data"), ("--exec-root", "run"), ("-p", "pid")] {
+        for (option, name) in [
+            ("--data-root", "data"),
+            ("--exec-root", "run"),
+            ("-p", "pid"),
+        ] {
             command.arg(option).arg(project.path(name));
         }
-        command.args(["--bridge=none", "--iptables=false", "--ip6tables=false", "--host"]);
+        command.args([
+            "--bridge=none",
+            "--iptables=false",
+            "--ip6tables=false",
+            "--host",
+        ]);
         command.arg(format!("unix://{}", project.path("socket").display()));
-        let daemon = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
-        let engine = Engine { project, daemon: daemon.expect("dockerd starts") };
+        let daemon = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log)
+            .spawn();
+        let engine = Engine {
+            project,
+            daemon: daemon.expect("dockerd starts"),
+        };
         wait_until("the engine answers", || {
             engine.docker(&["version"]).status.success().then_some(())
         });
         let import = format!("{ROOT_FILE_SYSTEM}tar -C root -c . | docker import - tools:1");
-        let output = engine.command("sh").args(["-c", &import]).output().expect("sh starts");
+        let output = engine
+            .command("sh")
+            .args(["-c", &import])
+            .output()
+            .expect("sh starts");
         assert!(output.status.success(), "{output:?}");
         engine
     }
@@ -75,12 +95,18 @@ impl Engine {
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command.current_dir(self.project.path(""));
-        command.env("DOCKER_HOST", format!("unix://{}", self.project.path("socket").display()));
+        command.env(
+            "DOCKER_HOST",
+            format!("unix://{}", self.project.path("socket").display()),
+        );
         command
     }
 
     fn docker(&self, arguments: &[&str]) -> std::process::Output {
-        self.command("docker").args(arguments).output().expect("docker starts")
+        self.command("docker")
+            .args(arguments)
+            .output()
+            .expect("docker starts")
     }
 
     /// The names of all containers.
@@ -92,7 +118,10 @@ impl Engine {
     /// Starts the program with this engine.
     fn dagmar(&self, project: &TestProject, arguments: &[&str]) -> RunningCommand {
         let mut command = project.command(arguments);
-        command.env("DOCKER_HOST", format!("unix://{}", self.project.path("socket").display()));
+        command.env(
+            "DOCKER_HOST",
+            format!("unix://{}", self.project.path("socket").display()),
+        );
         command.env("OUTSIDE", "here");
         RunningCommand::start(command)
     }
@@ -112,7 +141,10 @@ fn a_step_runs_in_the_container_that_it_names() {
     let run = engine.dagmar(&project, &["run", "--run-id", "r"]).wait();
     assert_eq!(run.code, Some(1), "{}", run.err);
     let output = |step: &str| project.dagmar(&["logs", &format!("r/{step}")]).out;
-    assert_eq!(output("inside"), format!("Oslo 3 yes none\n{}\n", 64_000_000 / 4096 * 4096));
+    assert_eq!(
+        output("inside"),
+        format!("Oslo 3 yes none\n{}\n", 64_000_000 / 4096 * 4096)
+    );
     assert_eq!(output("outside"), "text\ntwo 4 here\n");
     let record = project.run_log("r").expect("the run has a log");
     let image = engine.docker(&["image", "inspect", "tools:1", "--format", "{{.Id}}"]);
@@ -131,7 +163,9 @@ fn a_step_runs_in_the_container_that_it_names() {
     let executor = "executor: {type: local-container, config: {docker_image: 'tools:1', \
                     environment: {GREETING: hello}}}\n";
     other.write("config.yaml", executor);
-    let run = engine.dagmar(&other, &["run", "--run-id", "o", "-c", "config.yaml"]).wait();
+    let run = engine
+        .dagmar(&other, &["run", "--run-id", "o", "-c", "config.yaml"])
+        .wait();
     assert_eq!(run.code, Some(0), "{}", run.err);
     assert_eq!(other.dagmar(&["logs", "o/a"]).out, "hello\nmade of tools\n");
 
@@ -139,7 +173,11 @@ fn a_step_runs_in_the_container_that_it_names() {
 
     let missing = TestProject::with("steps: {a: {container: 'localhost:1/none', command: x}}\n");
     let run = engine.dagmar(&missing, &["run"]).wait();
-    assert!(run.err.contains("cannot pull image `localhost:1/none`"), "{}", run.err);
+    assert!(
+        run.err.contains("cannot pull image `localhost:1/none`"),
+        "{}",
+        run.err
+    );
 }
 
 fn check_retagged_image(engine: &Engine) {
@@ -147,25 +185,48 @@ fn check_retagged_image(engine: &Engine) {
         "steps: {a: {container: app, cache: true, command: 'echo v=${V:-1} > $DAGMAR_OUTPUT'}}",
     );
     let sh = |text: &str| {
-        let output = engine.command("sh").args(["-c", text]).output().expect("sh starts");
+        let output = engine
+            .command("sh")
+            .args(["-c", text])
+            .output()
+            .expect("sh starts");
         assert!(output.status.success(), "{output:?}");
     };
-    let dagmar = |line: &str| engine.dagmar(&project, &line.split(' ').collect::<Vec<_>>()).wait();
+    let dagmar = |line: &str| {
+        engine
+            .dagmar(&project, &line.split(' ').collect::<Vec<_>>())
+            .wait()
+    };
     sh("docker tag tools:1 app");
     dagmar("run --run-id old");
     dagmar("run --run-id same");
-    assert_eq!(dagmar("why --cache same/a").out, "same/a  cache hit: reused the result of old/a\n");
-    assert_eq!(dagmar("run --dry-run --use-cached old").out, "a  keeps its result\n");
+    assert_eq!(
+        dagmar("why --cache same/a").out,
+        "same/a  cache hit: reused the result of old/a\n"
+    );
+    assert_eq!(
+        dagmar("run --dry-run --use-cached old").out,
+        "a  keeps its result\n"
+    );
     sh("tar -C root -c . | docker import --change 'ENV V=2' - app");
-    assert_eq!(dagmar("run --dry-run --use-cached old").out, "a  runs: image app changed\n");
+    assert_eq!(
+        dagmar("run --dry-run --use-cached old").out,
+        "a  runs: image app changed\n"
+    );
     dagmar("run --run-id new");
-    assert_eq!(project.run_log("new").expect("the run has a log")["parameters"]["v"], 2);
+    assert_eq!(
+        project.run_log("new").expect("the run has a log")["parameters"]["v"],
+        2
+    );
     let rerun = dagmar("reproduce old -v");
     assert!(rerun.out.contains("a  output v  identical"), "{rerun:?}");
     sh("docker rmi tools:1");
     let rerun = dagmar("reproduce old");
     assert!(
-        rerun.code == Some(1) && rerun.out.contains("a  note: ran in another environment: image"),
+        rerun.code == Some(1)
+            && rerun
+                .out
+                .contains("a  note: ran in another environment: image"),
         "{rerun:?}"
     );
 }
@@ -188,13 +249,17 @@ fn a_container_ends_with_its_step() {
         ("its run and its supervisor are killed", &|run| {
             let supervisors = project.processes_of("__supervisor");
             run.signal(Signal::KILL);
-            supervisors.into_iter().for_each(|pid| signal(pid, Signal::KILL));
+            supervisors
+                .into_iter()
+                .for_each(|pid| signal(pid, Signal::KILL));
             run.wait();
         }),
     ];
     for (description, end) in terminations {
         let run = engine.dagmar(&project, &["run"]);
-        wait_until("the step runs", || project.path("began").exists().then_some(()));
+        wait_until("the step runs", || {
+            project.path("began").exists().then_some(())
+        });
         assert_eq!(engine.containers().lines().count(), 1);
         end(run);
         wait_until(description, || engine.containers().is_empty().then_some(()));
@@ -228,7 +293,10 @@ steps:
     assert_eq!(project.dagmar(&["logs", "r/eat:2"]).out, "134217728\n");
     let record = project.run_log("r").expect("the run has a log");
     let step = &record["steps"]["eat"];
-    assert!(step["attempts"][1]["usage"]["peak_memory_bytes"].as_u64() > Some(128 << 20), "{step}");
+    assert!(
+        step["attempts"][1]["usage"]["peak_memory_bytes"].as_u64() > Some(128 << 20),
+        "{step}"
+    );
     assert!(step["code_identities"][2].is_null(), "{step}");
 }
 
@@ -250,16 +318,33 @@ steps:
     );
     project.write(".env", "KEY=hidden-from-all\n");
     project.write("f", "a file\n");
-    assert_eq!(engine.dagmar(&project, &["run", "--run-id", "r"]).wait().code, Some(1));
+    assert_eq!(
+        engine
+            .dagmar(&project, &["run", "--run-id", "r"])
+            .wait()
+            .code,
+        Some(1)
+    );
     assert_eq!(project.dagmar(&["logs", "r/look"]).out, "a file\n");
     assert_eq!(project.read(".env"), "KEY=hidden-from-all\n");
 
     for flags in [&[][..], &["--in-place"]] {
         let mut command = project.command(&[&["shell", "r/look"], flags].concat());
-        command.env("DOCKER_HOST", format!("unix://{}", engine.project.path("socket").display()));
-        let output = run_with_input(command, "echo $city $LEVEL; cat /image; step; echo code $?\n");
+        command.env(
+            "DOCKER_HOST",
+            format!("unix://{}", engine.project.path("socket").display()),
+        );
+        let output = run_with_input(
+            command,
+            "echo $city $LEVEL; cat /image; step; echo code $?\n",
+        );
         assert_eq!(output.code, Some(0), "{output:?}");
-        assert!(output.out.starts_with("Oslo 3\nmade of tools\na file\ncode 7\n"), "{output:?}");
+        assert!(
+            output
+                .out
+                .starts_with("Oslo 3\nmade of tools\na file\ncode 7\n"),
+            "{output:?}"
+        );
     }
     assert_eq!(engine.containers(), "");
 }

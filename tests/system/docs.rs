@@ -22,10 +22,15 @@ fn documented_multi_machine_transcripts_match_the_output() {
 fn run_script(file: &str) {
     let project = TestProject::new();
     let mut runner = Command::new(repository::path("tests/docs/run-scenario"));
-    runner.args([env!("CARGO_BIN_EXE_test-dagmar"), file]).arg(project.path(""));
+    runner
+        .args([env!("CARGO_BIN_EXE_test-dagmar"), file])
+        .arg(project.path(""));
     let output = runner.output().expect("the runner starts");
     let log = String::from_utf8_lossy(&output.stdout);
-    require(output.status.code() != Some(EXIT_SKIPPED), &format!("root and tools: {}", log.trim()));
+    require(
+        output.status.code() != Some(EXIT_SKIPPED),
+        &format!("root and tools: {}", log.trim()),
+    );
     assert!(output.status.success(), "{file}:\n{log}");
     let exchanges = project.list("");
     assert!(!exchanges.is_empty(), "{file} compares nothing");

@@ -24,12 +24,18 @@ fn the_inference_works_as_its_readme_says() {
 
 #[test]
 fn the_sweep_has_the_same_result_everywhere() {
-    compare_results("sweep", "{k: v for k, v in run.result.items() if k not in ('model', 'plot')}");
+    compare_results(
+        "sweep",
+        "{k: v for k, v in run.result.items() if k not in ('model', 'plot')}",
+    );
 }
 
 #[test]
 fn the_inference_has_the_same_result_everywhere() {
-    compare_results("inference", "hashlib.sha256(run.result.read_bytes()).hexdigest()");
+    compare_results(
+        "inference",
+        "hashlib.sha256(run.result.read_bytes()).hexdigest()",
+    );
 }
 
 /// Runs an example inline, locally, on a cluster and as an Argo workflow. `summary` is a Python
@@ -42,7 +48,11 @@ fn compare_results(name: &str, summary: &str) {
     enter_copy(&terminal, name, "");
     let outside = TestProject::new();
     let path_of = |name| outside.path(name).display().to_string();
-    let unpin = if python.is_some() { "sed -i 's/==.*//' requirements.txt" } else { ":" };
+    let unpin = if python.is_some() {
+        "sed -i 's/==.*//' requirements.txt"
+    } else {
+        ":"
+    };
     let (python, venv) = (python.unwrap_or("python3".to_owned()), path_of("venv"));
     let store = path_of("store");
     let install = format!("{python} -m venv {venv}; {venv}/bin/pip install -qr requirements.txt");
@@ -50,8 +60,9 @@ fn compare_results(name: &str, summary: &str) {
     terminal.install("python3", &format!("exec {venv}/bin/python3 \"$@\""));
     let result_of = |run: &str| {
         let imports = format!("import hashlib, dagmar; from pipeline import {name}");
-        let output =
-            terminal.run(&format!("python -c \"{imports}; run = {run}; print({summary})\""));
+        let output = terminal.run(&format!(
+            "python -c \"{imports}; run = {run}; print({summary})\""
+        ));
         assert_eq!(output.code, Some(0), "{run}: {}", output.out);
         output.out.lines().last().unwrap_or_default().to_owned()
     };
@@ -59,7 +70,10 @@ fn compare_results(name: &str, summary: &str) {
     let inline = result_of(&format!("{name}.run(inline=True)"));
     assert_eq!(result_of(&format!("{name}.run()")), inline, "locally");
 
-    terminal.run_script(name, "dagmar dev --workers 2 --detach; eval \"$(dagmar dev env)\"");
+    terminal.run_script(
+        name,
+        "dagmar dev --workers 2 --detach; eval \"$(dagmar dev env)\"",
+    );
     let on_cluster = result_of(&format!("{name}.run()"));
     terminal.run_script(name, "dagmar dev stop; unset DAGMAR_ADDR DAGMAR_TOKEN_FILE");
     assert_eq!(on_cluster, inline, "on a cluster");
@@ -68,7 +82,10 @@ fn compare_results(name: &str, summary: &str) {
         "argo.yaml",
         &format!("executor: {{type: argo, image: x, store: 'file://{store}'}}"),
     );
-    terminal.run_script(name, "dagmar compile pipeline.py --to argo -c argo.yaml -o workflow.yaml");
+    terminal.run_script(
+        name,
+        "dagmar compile pipeline.py --to argo -c argo.yaml -o workflow.yaml",
+    );
     let mut controller = FakeArgoController::submit(project, "workflow.yaml", "there", &[]);
     controller.path = format!("{venv}/bin:{}", controller.path.display()).into();
     assert_eq!(controller.run(), Phase::Succeeded, "{:#?}", controller.pods);
@@ -97,7 +114,10 @@ fn run_example(name: &str) {
         terminal.run_script(name, "python3 -m venv ../venv");
         let bin = terminal.project.path("venv/bin");
         for program in ["python3", "pip"] {
-            terminal.install(program, &format!("exec {} \"$@\"", bin.join(program).display()));
+            terminal.install(
+                program,
+                &format!("exec {} \"$@\"", bin.join(program).display()),
+            );
         }
         run_blocks_named("install");
     }
@@ -107,7 +127,11 @@ fn run_example(name: &str) {
     run_blocks_named("start-cluster");
     terminal.run_page(&page, text);
     let local_runs = terminal.run("dagmar ls --local --quiet");
-    assert_eq!((local_runs.code, local_runs.out.as_str()), (Some(0), ""), "local runs");
+    assert_eq!(
+        (local_runs.code, local_runs.out.as_str()),
+        (Some(0), ""),
+        "local runs"
+    );
     run_blocks_named("on-cluster");
 }
 

@@ -52,14 +52,18 @@ steps: {tick: {command: 'true', resources: {cpus: 0.1}}}
 #[test]
 fn leader_kills_miss_and_double_no_partition_and_exceed_no_limit() {
     let configured = std::env::var("DAGMAR_LEADER_KILLS").ok();
-    let kills = configured.map_or(KILLS, |it| it.parse().expect("DAGMAR_LEADER_KILLS is a number"));
+    let kills = configured.map_or(KILLS, |it| {
+        it.parse().expect("DAGMAR_LEADER_KILLS is a number")
+    });
     let day_count = (kills * 365 / 100).clamp(20, 365);
     let day = |number| WallTime((FIRST_DAY + number as i64) * DAY).rfc3339()[..10].to_owned();
     let days: Vec<String> = (0..day_count).map(day).collect();
 
     let cluster = DevCluster::with(CLOCK);
     let project = &cluster.project;
-    let on = COORDINATORS.map(|name| cluster.coordinator(name).0).join(",");
+    let on = COORDINATORS
+        .map(|name| cluster.coordinator(name).0)
+        .join(",");
     cluster.wait_for_voters(&on);
     let dagmar = |arguments: &[&str]| {
         let output = cluster.dagmar(arguments, &on);
@@ -76,10 +80,18 @@ fn leader_kills_miss_and_double_no_partition_and_exceed_no_limit() {
     dagmar(&["deploy", "ingest.yaml", "-p", &dir]);
     dagmar(&["deploy", "report.yaml", "-p", &dir]);
     let range = format!("{}..{}", days[0], days[day_count - 1]);
-    dagmar(&["backfill", "ingest", &range, "--max", &BACKFILL_MAX.to_string()]);
+    dagmar(&[
+        "backfill",
+        "ingest",
+        &range,
+        "--max",
+        &BACKFILL_MAX.to_string(),
+    ]);
 
     let release = |count: usize| {
-        days[..count].iter().for_each(|day| project.write(&format!("released/{day}"), ""));
+        days[..count]
+            .iter()
+            .for_each(|day| project.write(&format!("released/{day}"), ""));
     };
     for kill in 1..=kills {
         release(day_count * kill / (kills + 1));
@@ -109,7 +121,10 @@ fn leader_kills_miss_and_double_no_partition_and_exceed_no_limit() {
             let time = |field: &str| sortable(run[field].as_str().expect("a time"));
             (time("submitTime"), time("endTime"))
         }));
-        assert!(overlap <= limit, "{overlap} runs of {name} were active at once");
+        assert!(
+            overlap <= limit,
+            "{overlap} runs of {name} were active at once"
+        );
     }
     check_pool(&project.read("marks"), 2 * day_count);
     let minutes = check_schedule(&cluster, deployed_at);
@@ -123,7 +138,10 @@ fn now() -> WallTime {
 
 fn kill_and_restart_leader(cluster: &DevCluster) {
     let output = cluster.dev(&["kill", "leader", "--signal", "KILL"]);
-    let name = COORDINATORS.iter().find(|name| output.contains(*name)).expect("it is named");
+    let name = COORDINATORS
+        .iter()
+        .find(|name| output.contains(*name))
+        .expect("it is named");
     let process = format!("/proc/{}/cmdline", cluster.coordinator(name).1);
     let is_running = || std::fs::read(&process).is_ok_and(|it| !it.is_empty());
     wait_until("the leader has ended", || (!is_running()).then_some(()));
@@ -144,7 +162,11 @@ fn check_pool(marks: &str, steps: usize) {
         }
     }
     assert_eq!(ended.len(), steps, "a step of a successful run never ran");
-    assert_eq!(most_at_once(executions.into_iter()), POOL_SIZE, "the most steps in the pool");
+    assert_eq!(
+        most_at_once(executions.into_iter()),
+        POOL_SIZE,
+        "the most steps in the pool"
+    );
 }
 
 /// Asserts that every minute since the deployment has one run, and returns their number.
@@ -155,10 +177,14 @@ fn check_schedule(cluster: &DevCluster, deployed_at: WallTime) -> usize {
     };
     let first = deployed_at.0 / MINUTE + 1;
     let last = id((now().0 / MINUTE).max(first));
-    let runs = poll_until("the last scheduled time has its run", Duration::from_secs(120), || {
-        sleep(Duration::from_millis(200));
-        list_runs(cluster, "clock").filter(|runs| runs.contains_key(&last))
-    });
+    let runs = poll_until(
+        "the last scheduled time has its run",
+        Duration::from_secs(120),
+        || {
+            sleep(Duration::from_millis(200));
+            list_runs(cluster, "clock").filter(|runs| runs.contains_key(&last))
+        },
+    );
     // A minute may have started between the deployment and its response.
     let first = first - i64::from(runs.contains_key(&id(first - 1)));
     let expected: Vec<String> = (first..).map(id).take(runs.len()).collect();
@@ -169,8 +195,17 @@ fn check_schedule(cluster: &DevCluster, deployed_at: WallTime) -> usize {
 /// The most of these half-open intervals that overlap.
 fn most_at_once<T: Ord>(intervals: impl Iterator<Item = (T, T)>) -> usize {
     let intervals: Vec<_> = intervals.collect();
-    let count = |at: &T| intervals.iter().filter(|(start, end)| start <= at && at < end).count();
-    intervals.iter().map(|(start, _)| count(start)).max().unwrap_or(0)
+    let count = |at: &T| {
+        intervals
+            .iter()
+            .filter(|(start, end)| start <= at && at < end)
+            .count()
+    };
+    intervals
+        .iter()
+        .map(|(start, _)| count(start))
+        .max()
+        .unwrap_or(0)
 }
 
 /// A time in UTC with any number of decimals, as text that sorts by time.
@@ -187,7 +222,10 @@ fn list_runs(cluster: &DevCluster, pipeline: &str) -> Option<BTreeMap<String, Js
         for run in page["runs"].as_array().into_iter().flatten() {
             runs.insert(run["runId"].as_str()?.to_owned(), run.clone());
         }
-        token = page["nextPageToken"].as_str().unwrap_or_default().to_owned();
+        token = page["nextPageToken"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned();
         if token.is_empty() {
             return Some(runs);
         }
@@ -197,7 +235,10 @@ fn list_runs(cluster: &DevCluster, pipeline: &str) -> Option<BTreeMap<String, Js
 /// Calls a method as JSON over HTTP. None while the cluster is unavailable.
 fn post(cluster: &DevCluster, method: &str, request: &Json) -> Option<Json> {
     let (address, _) = cluster.coordinator(COORDINATORS[0]);
-    let (body, token) = (request.to_string(), cluster.project.read("d/coordinator-1/token"));
+    let (body, token) = (
+        request.to_string(),
+        cluster.project.read("d/coordinator-1/token"),
+    );
     // HTTP/1.0, so that the response is not chunked.
     let head = format!(
         "POST /dagmar.v1.{method} HTTP/1.0\r\nhost: {address}\r\nauthorization: Bearer {}\r\n\

@@ -24,7 +24,11 @@ fn trace(project: &TestProject, arguments: &[&str], mut check: impl FnMut(&Sysca
     let file = project.path("calls");
     let mut command = traced(&project.command(arguments), &file);
     let output = command.output().expect("strace starts");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let mut disk = DiskModel::default();
     for call in parse_trace(&fs::read_to_string(&file).expect("strace wrote its file")) {
         check(&call, &disk);
@@ -40,26 +44,43 @@ fn a_start_is_recorded_before_it_is_sent_to_the_supervisor() {
     );
     let dagmar = project.path(".dagmar").display().to_string();
     let records = format!("{dagmar}/live/r/records");
-    let log = ["", "/live", "/live/r", "/live/r/log", "/live/r/log/log.redb"];
+    let log = [
+        "",
+        "/live",
+        "/live/r",
+        "/live/r/log",
+        "/live/r/log/log.redb",
+    ];
     let (mut recorded, mut requests) = (0, Vec::new());
-    trace(&project, &["run", "--run-id", "r"], |call, disk| match call {
-        Syscall::Write { path } if *path == records => recorded += 1,
-        Syscall::Send { text } if text.contains(": first") => {
-            requests.push(("first", recorded));
-            let lost = disk.unsynced(&dagmar);
-            let is_lost = |path: &&str| lost.contains(&format!("{dagmar}{path}").as_str());
-            assert!(!log.iter().any(is_lost), "{lost:?}");
-        }
-        Syscall::Send { text } if text.contains(": second") => {
-            requests.push(("second", recorded));
-            assert_eq!(disk.unsynced(&records), [""; 0], "a step that must not run twice");
-        }
-        _ => {}
-    });
+    trace(
+        &project,
+        &["run", "--run-id", "r"],
+        |call, disk| match call {
+            Syscall::Write { path } if *path == records => recorded += 1,
+            Syscall::Send { text } if text.contains(": first") => {
+                requests.push(("first", recorded));
+                let lost = disk.unsynced(&dagmar);
+                let is_lost = |path: &&str| lost.contains(&format!("{dagmar}{path}").as_str());
+                assert!(!log.iter().any(is_lost), "{lost:?}");
+            }
+            Syscall::Send { text } if text.contains(": second") => {
+                requests.push(("second", recorded));
+                assert_eq!(
+                    disk.unsynced(&records),
+                    [""; 0],
+                    "a step that must not run twice"
+                );
+            }
+            _ => {}
+        },
+    );
     let [(_, first), (_, second), ..] = requests[..] else {
         panic!("the trace lacks a request to the supervisor: {requests:?}");
     };
-    assert!(first > 0 && second > first, "started before it was recorded: {requests:?}");
+    assert!(
+        first > 0 && second > first,
+        "started before it was recorded: {requests:?}"
+    );
 }
 
 #[test]
@@ -69,14 +90,20 @@ fn the_live_directory_is_removed_only_after_the_archive_is_durable() {
     let (live, archive) = (live.display().to_string(), archive.display().to_string());
     let mut is_log_renamed = false;
     trace(&project, &["run", "--run-id", "r"], |call, disk| {
-        let Syscall::Rename { from, to } = call else { return };
+        let Syscall::Rename { from, to } = call else {
+            return;
+        };
         if to.ends_with("/log.redb") {
             is_log_renamed = true;
             assert!(disk.is_data_synced(from), "a log gets its name");
         }
         if *from == live {
             assert!(is_log_renamed, "{to}");
-            assert_eq!(disk.unsynced(&archive), [""; 0], "the live directory goes away");
+            assert_eq!(
+                disk.unsynced(&archive),
+                [""; 0],
+                "the live directory goes away"
+            );
         }
     });
 }
@@ -94,7 +121,10 @@ fn a_resumed_run_replaces_its_records_durably() {
         }
         Syscall::Send { text } if text.contains(": second") => {
             assert_eq!(renames, 1);
-            assert!(!disk.unsynced(&live).contains(&&*live), "the new records have their name");
+            assert!(
+                !disk.unsynced(&live).contains(&&*live),
+                "the new records have their name"
+            );
         }
         _ => {}
     });
@@ -109,7 +139,10 @@ fn the_watermark_is_synced_during_continuous_writes() {
             synced += u32::from(path.ends_with("/highest_durable"));
         }
     });
-    assert!(synced > 1, "the watermark was synced only when the log was created");
+    assert!(
+        synced > 1,
+        "the watermark was synced only when the log was created"
+    );
 }
 
 /// Files that a daemon recreates when it starts, or fetches again.
@@ -140,16 +173,23 @@ fn daemon_files_are_synced_before_they_are_renamed() {
         address.ok().filter(|text| text.ends_with('\n'))
     });
     let address = address.trim();
-    let _worker = start(&["worker", "--data", "w", "--join", address], "worker.calls");
+    let _worker = start(
+        &["worker", "--data", "w", "--join", address],
+        "worker.calls",
+    );
     let output = project.dagmar(&["run", "--run-id", "r", "--on", address]);
     assert_eq!(output.code, Some(0), "{output:?}");
-    wait_until("the run is archived", || project.contains("c/history", "manifest").then_some(()));
+    wait_until("the run is archived", || {
+        project.contains("c/history", "manifest").then_some(())
+    });
     let mut renamed = Vec::new();
     for trace_file in ["coordinator.calls", "worker.calls"] {
         let mut disk = DiskModel::default();
         for call in parse_trace(&project.read(trace_file)) {
             if let Syscall::Rename { from, to } = &call {
-                let name = to.strip_prefix(&project.path("").display().to_string()).unwrap_or(to);
+                let name = to
+                    .strip_prefix(&project.path("").display().to_string())
+                    .unwrap_or(to);
                 let is_durable = !REPLACEABLE.iter().any(|entry| name.starts_with(entry));
                 assert!(
                     !is_durable || disk.unsynced(from).iter().all(|path| path == from),
@@ -184,14 +224,28 @@ fn outputs_are_retained_while_their_record_cannot_be_written() {
     let mut command = std::process::Command::new(plain.get_program());
     command.args(["-f", "-o"]).arg(project.path("calls"));
     command.arg("-P").arg(&records).arg("-P").arg(&output);
-    command.args(["-e", "trace=pwrite64,unlink", "-e", "inject=pwrite64:error=ENOSPC:when=2+"]);
+    command.args([
+        "-e",
+        "trace=pwrite64,unlink",
+        "-e",
+        "inject=pwrite64:error=ENOSPC:when=2+",
+    ]);
     command.arg(run.get_program()).args(run.get_args());
     command.current_dir(project.path(""));
-    command.envs(run.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    command.envs(
+        run.get_envs()
+            .filter_map(|(name, value)| Some((name, value?))),
+    );
     let result = command.output().expect("strace starts");
-    assert!(result.status.success(), "{}", String::from_utf8_lossy(&result.stderr));
+    assert!(
+        result.status.success(),
+        "{}",
+        String::from_utf8_lossy(&result.stderr)
+    );
     let calls = project.read("calls");
     assert!(calls.contains("ENOSPC"), "{calls}");
-    let removed = calls.lines().find(|line| line.contains("unlink(") && line.ends_with("= 0"));
+    let removed = calls
+        .lines()
+        .find(|line| line.contains("unlink(") && line.ends_with("= 0"));
     assert_eq!(removed, None, "{calls}");
 }

@@ -28,10 +28,16 @@ steps:
     project.remove(".dagmar/filler");
     let resumed = project.dagmar(&["resume", "r"]);
     assert_eq!(resumed.code, Some(0), "{resumed:?}");
-    assert!(resumed.err.contains("some step logs were lost"), "{resumed:?}");
+    assert!(
+        resumed.err.contains("some step logs were lost"),
+        "{resumed:?}"
+    );
     let logs = project.dagmar(&["logs", "r"]);
     assert_eq!((logs.code, logs.err.as_str()), (Some(0), ""));
-    assert!(logs.out.contains("of output dropped\n"), "the loss is reported");
+    assert!(
+        logs.out.contains("of output dropped\n"),
+        "the loss is reported"
+    );
     assert!(logs.out.ends_with("after | after\n"));
     drop(disk);
 }
@@ -77,7 +83,9 @@ fn a_coordinator_reports_a_full_disk_and_continues_later() {
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let result = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
     assert_eq!(result.code, Some(0), "{result:?}");
-    wait_until("the first step runs", || cluster.project.path("ran").exists().then_some(()));
+    wait_until("the first step runs", || {
+        cluster.project.path("ran").exists().then_some(())
+    });
     fill(&cluster.project.path("c"));
     cluster.project.write("go", "");
     let output = cluster.coordinator.take().expect("it runs").wait();
@@ -98,12 +106,18 @@ fn a_worker_reports_a_full_disk_and_continues_later() {
     let cluster = Cluster::in_project(project);
     assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
     fill(&cluster.project.path("w"));
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code,
+        Some(0)
+    );
     wait_until("`why` names the full disk", || {
         let why = cluster.dagmar(&["why", "r"]);
         // The health check may notice it before the step arrives.
         let reasons = ["No space left", "free on the disk"];
-        reasons.iter().any(|reason| why.out.contains(reason)).then_some(())
+        reasons
+            .iter()
+            .any(|reason| why.out.contains(reason))
+            .then_some(())
     });
     cluster.project.remove("w/filler");
     assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).out, "one | said\n");
@@ -119,10 +133,15 @@ fn a_coordinator_with_a_full_disk_rejects_new_runs_but_accepts_results() {
     let dir_param = format!("dir={}", project.path("").display());
     let submit = |run| cluster.dagmar(&["run", "--run-id", run, "--detach", "-p", &dir_param]);
     assert_eq!(submit("r").code, Some(0));
-    wait_until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
+    wait_until("the second step runs", || {
+        (project.read("ran") == "two\n").then_some(())
+    });
     std::fs::write(project.path("c/filler"), vec![1; 58 << 20]).expect("the directory is writable");
     let refused = submit("s");
-    assert!(refused.code != Some(0) && refused.err.contains("disk is nearly full"), "{refused:?}");
+    assert!(
+        refused.code != Some(0) && refused.err.contains("disk is nearly full"),
+        "{refused:?}"
+    );
     project.write("go", "");
     assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).code, Some(0));
     assert!(cluster.dagmar(&["show", "r"]).out.contains("✓ done"));
@@ -143,13 +162,18 @@ fn a_worker_with_a_full_disk_evicts_its_cache_and_recovers() {
     assert!(!project.list("w/blobs").is_empty());
     let fill = |name| fs::write(project.path(name), vec![1; 32 << 20]).expect_err("it is too much");
     fill("w/filler");
-    wait_until("the cache is evicted", || project.list("w/blobs").is_empty().then_some(()));
+    wait_until("the cache is evicted", || {
+        project.list("w/blobs").is_empty().then_some(())
+    });
     wait_until("the worker is unhealthy", || {
         // A workspace or the cache may have been removed since.
         fill("w/more");
         (worker_entry(&cluster, "w")["status"] == "unhealthy").then_some(())
     });
-    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
+        Some(0)
+    );
     project.remove("w/filler");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(workers_of(&cluster, "r"), ["w"]);
@@ -169,11 +193,23 @@ steps:
 fn a_step_whose_input_does_not_fit_moves_to_another_worker() {
     let cluster = without_workers(LARGE_INPUT);
     let _disk = SmallDisk::mount(cluster.project.path("small"), 30);
-    let workers =
-        [("writer", "writer", "1GB"), ("small", "reader", "1GB"), ("big", "reader", "1MB")];
+    let workers = [
+        ("writer", "writer", "1GB"),
+        ("small", "reader", "1GB"),
+        ("big", "reader", "1MB"),
+    ];
     let _workers = workers.map(|(name, role, cache)| {
         let label = format!("role={role}");
-        let flags = ["--data", name, "--name", name, "--label", &label, "--cache-size", cache];
+        let flags = [
+            "--data",
+            name,
+            "--name",
+            name,
+            "--label",
+            &label,
+            "--cache-size",
+            cache,
+        ];
         let worker = cluster.spawn_worker(&flags);
         wait_for_status(&cluster, name, "ready");
         worker

@@ -11,8 +11,14 @@ use crate::support::project::{CommandOutput, RunningCommand, TestProject, wait_u
 use crate::support::secrets::assert_not_stored;
 
 fn git(project: &TestProject, arguments: &[&str]) {
-    let status = Command::new("git").args(arguments).current_dir(project.path("")).status();
-    assert!(status.expect("git is installed").success(), "git {arguments:?}");
+    let status = Command::new("git")
+        .args(arguments)
+        .current_dir(project.path(""))
+        .status();
+    assert!(
+        status.expect("git is installed").success(),
+        "git {arguments:?}"
+    );
 }
 
 fn write(project: &TestProject, name: &str, text: &str) {
@@ -24,7 +30,10 @@ fn write(project: &TestProject, name: &str, text: &str) {
 #[track_caller]
 fn assert_refused(output: &CommandOutput) {
     assert_eq!(output.code, Some(4), "{output:?}");
-    assert!(output.err.contains(".dagmar is tracked by git"), "{output:?}");
+    assert!(
+        output.err.contains(".dagmar is tracked by git"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -42,7 +51,18 @@ fn a_state_directory_that_git_tracks_is_refused() {
     };
     assert_refused(&dagmar("run"));
     assert_refused(&dagmar("ls"));
-    git(&project, &["-c", "user.name=a", "-c", "user.email=a@example.org", "commit", "-qm", "a"]);
+    git(
+        &project,
+        &[
+            "-c",
+            "user.name=a",
+            "-c",
+            "user.email=a@example.org",
+            "commit",
+            "-qm",
+            "a",
+        ],
+    );
     git(&project, &["update-index", "--split-index"]);
     assert_refused(&dagmar("run"));
     git(&project, &["update-index", "--no-split-index"]);
@@ -54,13 +74,23 @@ fn a_state_directory_that_git_tracks_is_refused() {
 fn untracked_credential_files_are_not_uploaded() {
     let cluster = Cluster::with("steps:\n  list: {command: 'find . -type f | LC_ALL=C sort'}\n");
     let project = &cluster.project;
-    for name in [".env", ".netrc", "keys/id_rsa", ".aws/credentials", "test.env", ".env.example"] {
+    for name in [
+        ".env",
+        ".netrc",
+        "keys/id_rsa",
+        ".aws/credentials",
+        "test.env",
+        ".env.example",
+    ] {
         write(project, name, "secret");
     }
     let uploaded = |run: &str| {
         let result = cluster.dagmar(&["run", "--run-id", run]);
         assert_eq!(result.code, Some(0), "{result:?}");
-        (cluster.dagmar(&["logs", &format!("{run}/list")]).out, result.err)
+        (
+            cluster.dagmar(&["logs", &format!("{run}/list")]).out,
+            result.err,
+        )
     };
     let (files, warning) = uploaded("without-git");
     assert_eq!(files, "./pipeline.yaml\n");
@@ -81,10 +111,24 @@ fn untracked_credential_files_are_not_uploaded() {
 /// Commits all files, and returns the commit.
 fn commit(project: &TestProject) -> String {
     git(project, &["add", "."]);
-    git(project, &["-c", "user.name=a", "-c", "user.email=a@example.org", "commit", "-qm", "a"]);
+    git(
+        project,
+        &[
+            "-c",
+            "user.name=a",
+            "-c",
+            "user.email=a@example.org",
+            "commit",
+            "-qm",
+            "a",
+        ],
+    );
     let mut head = Command::new("git");
-    head.args(["rev-parse", "HEAD"]).current_dir(project.path(""));
-    stdout_of(&head.output().expect("git is installed")).trim().to_owned()
+    head.args(["rev-parse", "HEAD"])
+        .current_dir(project.path(""));
+    stdout_of(&head.output().expect("git is installed"))
+        .trim()
+        .to_owned()
 }
 
 fn repository(pipeline: &str) -> TestProject {
@@ -96,11 +140,16 @@ fn repository(pipeline: &str) -> TestProject {
 /// The commit of each attempt of a step, and whether it is dependable.
 fn commits(shown: &CommandOutput, step: &str) -> Vec<(String, bool)> {
     let log: Json = serde_json::from_str(&shown.out).expect("stdout is JSON");
-    let attempts = log["steps"][step]["attempts"].as_array().expect("it is a list");
+    let attempts = log["steps"][step]["attempts"]
+        .as_array()
+        .expect("it is a list");
     let of = |attempt: &Json| {
         let code = &attempt["code_identity"];
         let commit = code["code_identifier"].as_str().expect("it is text");
-        (commit.to_owned(), code["code_identifier_dependable"] == true)
+        (
+            commit.to_owned(),
+            code["code_identifier_dependable"] == true,
+        )
     };
     attempts.iter().map(of).collect()
 }
@@ -120,12 +169,16 @@ steps:
     project.write("version", "new");
     let new = commit(&project);
     let owner = project.start_run("r");
-    wait_until("the first step has ended", || project.path("waits").exists().then_some(()));
+    wait_until("the first step has ended", || {
+        project.path("waits").exists().then_some(())
+    });
     // The second check from now has certainly begun after that step.
     for _ in 0..2 {
         let verified = || project.read(".dagmar/live/r/code-verified");
         let earlier = verified();
-        wait_until("the working tree is checked", || (verified() != earlier).then_some(()));
+        wait_until("the working tree is checked", || {
+            (verified() != earlier).then_some(())
+        });
     }
     git(&project, &["checkout", "-q", &old]);
     project.write("go", "");
@@ -141,10 +194,18 @@ fn retry_and_send_keep_the_commit_of_each_attempt() {
     let cluster = Cluster::in_project(TestProject::new());
     let mut expected = Vec::new();
     let send = ["send", "r", &cluster.address];
-    for (command, code) in [(&["run", "--run-id", "r"][..], 2), (&["retry", "r"], 1), (&send, 0)] {
+    for (command, code) in [
+        (&["run", "--run-id", "r"][..], 2),
+        (&["retry", "r"], 1),
+        (&send, 0),
+    ] {
         project.write("version", &format!("exit {code}"));
         expected.push((commit(&project), true));
-        assert_eq!(project.dagmar(command).code, Some(code.min(1)), "{command:?}");
+        assert_eq!(
+            project.dagmar(command).code,
+            Some(code.min(1)),
+            "{command:?}"
+        );
     }
     let shown = cluster.dagmar(&["show", "r", "-o", "json"]);
     assert_eq!(commits(&shown, "b"), expected);
@@ -158,7 +219,11 @@ fn untracked_code_counts_against_a_commit_but_declared_outputs_do_not() {
     let check = |flags: &[&str], is_dependable: bool| {
         assert_success(project.dagmar(&[&["run"], flags].concat()));
         let shown = project.dagmar(&["show", "@latest", "-o", "json"]);
-        assert_eq!(commits(&shown, "a"), [(head.clone(), is_dependable)], "{flags:?}");
+        assert_eq!(
+            commits(&shown, "a"),
+            [(head.clone(), is_dependable)],
+            "{flags:?}"
+        );
     };
     for flags in [&[][..], &[], &["--isolated"]] {
         check(flags, true);
@@ -170,7 +235,10 @@ fn untracked_code_counts_against_a_commit_but_declared_outputs_do_not() {
 
 #[test]
 fn a_tracked_credential_file_is_neither_recorded_in_place_nor_exported() {
-    let (project, other) = (repository("steps: {a: {command: echo}}"), TestProject::new());
+    let (project, other) = (
+        repository("steps: {a: {command: echo}}"),
+        TestProject::new(),
+    );
     project.write(".env", "TOKEN=canary");
     commit(&project);
     assert_success(project.dagmar(&["run"]));
@@ -189,5 +257,8 @@ fn an_export_warns_of_a_tracked_key_with_an_ordinary_name() {
     commit(&project);
     assert_success(project.dagmar(&["run", "--isolated", "--run-id", "r"]));
     let exported = project.dagmar(&["export", "r"]);
-    assert!(exported.err.contains("tokens that git tracks: deploy\n"), "{exported:?}");
+    assert!(
+        exported.err.contains("tokens that git tracks: deploy\n"),
+        "{exported:?}"
+    );
 }

@@ -37,15 +37,24 @@ impl PublicAuthority {
         let root = parameters.self_signed(&key).expect("it can sign").pem();
         let root_issuer = Issuer::new(parameters, key);
         let (parameters, key) = authority(format!("{name} intermediate"));
-        let intermediate = parameters.signed_by(&key, &root_issuer).expect("it can sign").pem();
-        PublicAuthority { root, intermediate, issuer: Issuer::new(parameters, key) }
+        let intermediate = parameters
+            .signed_by(&key, &root_issuer)
+            .expect("it can sign")
+            .pem();
+        PublicAuthority {
+            root,
+            intermediate,
+            issuer: Issuer::new(parameters, key),
+        }
     }
 
     /// Writes `fullchain.pem` and `privkey.pem` for localhost.
     fn issue(&self, project: &TestProject) {
         let key = KeyPair::generate().expect("a key");
         let parameters = CertificateParams::new(["localhost".to_owned()]).expect("a valid name");
-        let certificate = parameters.signed_by(&key, &self.issuer).expect("it can sign");
+        let certificate = parameters
+            .signed_by(&key, &self.issuer)
+            .expect("it can sign");
         project.write("fullchain.pem", &(certificate.pem() + &self.intermediate));
         project.write("privkey.pem", &key.serialize_pem());
     }
@@ -60,9 +69,13 @@ struct User {
 impl User {
     fn new(authority: &PublicAuthority, address: &str) -> User {
         let port = Address::parse(address).expect("an address").port;
-        let user = User { terminal: Terminal::new(), url: format!("https://localhost:{port}") };
+        let user = User {
+            terminal: Terminal::new(),
+            url: format!("https://localhost:{port}"),
+        };
         user.terminal.save("report.yaml", REPORT);
-        user.terminal.save(".trust/ca-certificates.crt", &authority.root);
+        user.terminal
+            .save(".trust/ca-certificates.crt", &authority.root);
         user.run(&format!(
             "export url={} no_proxy=localhost XDG_CONFIG_HOME=$HOME/.config
              export SSL_CERT_FILE=$PWD/.trust/ca-certificates.crt
@@ -88,7 +101,10 @@ impl User {
     #[track_caller]
     fn assert_fails(&self, script: &str, message: &str) {
         let output = self.terminal.run(script);
-        assert!(output.code != Some(0) && output.out.contains(message), "{script}\n{output:?}");
+        assert!(
+            output.code != Some(0) && output.out.contains(message),
+            "{script}\n{output:?}"
+        );
     }
 
     fn documented(&self, name: &str) -> String {
@@ -97,7 +113,10 @@ impl User {
 
     /// Gets `anna.token` from an admin on the coordinator's machine.
     fn get_token(&self, address: &str, local_token: &std::path::Path) {
-        let admin = format!("DAGMAR_ADDR={address} DAGMAR_TOKEN_FILE={}", local_token.display());
+        let admin = format!(
+            "DAGMAR_ADDR={address} DAGMAR_TOKEN_FILE={}",
+            local_token.display()
+        );
         self.run(&format!("{admin} {}", block("https-token")));
     }
 }
@@ -119,8 +138,13 @@ impl ProxiedCluster {
         let user = User::new(&authority, &nginx.address);
         let local_token = cluster.project.path("d/coordinator-1/token");
         user.get_token(&cluster.coordinator(COORDINATORS[0]).0, &local_token);
-        user.terminal.run_transcript("https-context", &user.documented("https-context"));
-        ProxiedCluster { user, _nginx: nginx, cluster }
+        user.terminal
+            .run_transcript("https-context", &user.documented("https-context"));
+        ProxiedCluster {
+            user,
+            _nginx: nginx,
+            cluster,
+        }
     }
 }
 
@@ -130,7 +154,10 @@ fn nginx(cluster: &DevCluster, port: &str) -> Command {
     let mut site = block("https-nginx")
         .replace("listen 443", &format!("listen 127.0.0.1:{port}"))
         .replace("/etc/letsencrypt/live/dagmar.example.com/", &path(""))
-        .replace("/etc/nginx/dagmar-authority.pem", &path("d/coordinator-1/authority.pem"));
+        .replace(
+            "/etc/nginx/dagmar-authority.pem",
+            &path("d/coordinator-1/authority.pem"),
+        );
     for (host, name) in (5..).zip(COORDINATORS) {
         site = site.replace(&format!("10.0.0.{host}:7420"), &cluster.coordinator(name).0);
     }
@@ -138,9 +165,10 @@ fn nginx(cluster: &DevCluster, port: &str) -> Command {
         .map(|module| format!("{module}_temp_path nginx-temporary;\n"))
         .concat();
     let main = "daemon off; pid nginx.pid; error_log nginx.log; events {}";
-    cluster
-        .project
-        .write("nginx.conf", &format!("{main} http {{ access_log off; {temporary}{site} }}"));
+    cluster.project.write(
+        "nginx.conf",
+        &format!("{main} http {{ access_log off; {temporary}{site} }}"),
+    );
     let mut command = Command::new("nginx");
     command.args(["-p", &path(""), "-c", &path("nginx.conf")]);
     command
@@ -170,7 +198,11 @@ if __name__ == "__main__":
 
 #[test]
 fn the_cli_the_sdks_and_the_web_ui_work_through_nginx() {
-    let ProxiedCluster { user, cluster, _nginx } = &ProxiedCluster::start();
+    let ProxiedCluster {
+        user,
+        cluster,
+        _nginx,
+    } = &ProxiedCluster::start();
     user.assert_prints("dagmar logs @latest --on prod", "total 12345");
     user.assert_prints("dagmar ls --on $url", "report");
     user.assert_prints("dagmar context ls", &user.url);
@@ -188,20 +220,32 @@ fn the_cli_the_sdks_and_the_web_ui_work_through_nginx() {
     let json = "-H 'content-type: application/json' -d {}";
     let list_runs = "dagmar.v1.RunService/ListRuns";
     user.assert_prints(&format!("{curl} $url/"), "<title>");
-    user.assert_prints(&format!("{curl} --http1.1 {json} $url/{list_runs}"), "\"upload\"");
-    user.assert_prints(&format!("{curl} -r 0-9 $url/artifacts/upload/copy.bin | wc -c"), "10");
+    user.assert_prints(
+        &format!("{curl} --http1.1 {json} $url/{list_runs}"),
+        "\"upload\"",
+    );
+    user.assert_prints(
+        &format!("{curl} -r 0-9 $url/artifacts/upload/copy.bin | wc -c"),
+        "10",
+    );
     user.run("dagmar ui --no-browser --on prod > ~/ui 2> /dev/null &");
     let link = wait_until("the web UI has an address", || {
         Some(user.terminal.run("cat ~/ui").out).filter(|link| link.contains("/#token="))
     });
     let (origin, token) = link.trim().split_once("#token=").expect("checked above");
     let header = format!("-H 'authorization: Bearer {token}'");
-    user.assert_prints(&format!("curl -s {header} {json} {origin}{list_runs}"), "\"upload\"");
+    user.assert_prints(
+        &format!("curl -s {header} {json} {origin}{list_runs}"),
+        "\"upload\"",
+    );
 
     // nginx connects over loopback, but its clients are not local.
     let local_token = cluster.project.read("d/coordinator-1/token");
     let header = format!("-H 'authorization: Bearer {}'", local_token.trim());
-    user.assert_prints(&format!("curl -s {header} {json} $url/{list_runs}"), "FORBIDDEN");
+    user.assert_prints(
+        &format!("curl -s {header} {json} $url/{list_runs}"),
+        "FORBIDDEN",
+    );
     user.assert_fails(
         &format!("DAGMAR_TOKEN={} dagmar ls --on $url", local_token.trim()),
         "DAGMAR_TOKEN does not contain an API token",
@@ -218,8 +262,10 @@ fn the_cli_the_sdks_and_the_web_ui_work_through_nginx() {
     user.assert_prints("python doubled.py", "result 42");
     user.assert_prints(env!("CARGO_BIN_EXE_test-squares"), " in all: 30");
     user.assert_fails("dagmar token create admin", "anna needs the role admin");
-    let revoked =
-        cluster.dagmar(&["token", "revoke", "anna"], &cluster.coordinator(COORDINATORS[0]).0);
+    let revoked = cluster.dagmar(
+        &["token", "revoke", "anna"],
+        &cluster.coordinator(COORDINATORS[0]).0,
+    );
     assert_eq!(revoked.code, Some(0), "{revoked:?}");
     user.assert_fails("dagmar ls", "you were removed from this cluster");
 }
@@ -238,7 +284,11 @@ steps:
 
 #[test]
 fn clients_behind_nginx_survive_the_loss_of_each_coordinator() {
-    let ProxiedCluster { user, cluster, _nginx } = &ProxiedCluster::start();
+    let ProxiedCluster {
+        user,
+        cluster,
+        _nginx,
+    } = &ProxiedCluster::start();
     let project = &user.terminal.project;
     user.terminal.save("gated.yaml", GATED);
     user.run("dagmar run gated.yaml -p dir=$PWD --run-id r --detach --on prod");
@@ -247,7 +297,9 @@ fn clients_behind_nginx_survive_the_loss_of_each_coordinator() {
          (dagmar wait r --on prod; echo $? > wait.code) > /dev/null 2>&1 &",
     );
     let wait_for_line = |line: &str| {
-        wait_until("the line arrives", || project.read("logs").contains(line).then_some(()));
+        wait_until("the line arrives", || {
+            project.read("logs").contains(line).then_some(())
+        });
     };
     wait_for_line("started");
     // One of them serves the stream, and one is the leader.
@@ -260,10 +312,15 @@ fn clients_behind_nginx_survive_the_loss_of_each_coordinator() {
         cluster.wait_for_voters(&cluster.coordinator(name).0);
     }
     for file in ["logs.code", "wait.code"] {
-        let code = wait_until("it ends", || Some(project.read(file)).filter(|it| !it.is_empty()));
+        let code = wait_until("it ends", || {
+            Some(project.read(file)).filter(|it| !it.is_empty())
+        });
         assert_eq!(code, "0\n", "{file}");
     }
-    assert_eq!(project.read("logs"), format!("started\n{}\n", COORDINATORS.join("\n")));
+    assert_eq!(
+        project.read("logs"),
+        format!("started\n{}\n", COORDINATORS.join("\n"))
+    );
     cluster.dev(&["stop"]);
     user.assert_fails("dagmar ls --on prod", "502 Bad Gateway");
 }
@@ -277,25 +334,47 @@ fn a_coordinator_serves_a_public_certificate_beside_its_own() {
         .replace("/var/lib/dagmar", "c")
         .replace("0.0.0.0:7420", "127.0.0.1:0")
         .replace("/etc/dagmar/", "");
-    let arguments: Vec<&str> = line.split_whitespace().skip(1).filter(|it| *it != "\\").collect();
+    let arguments: Vec<&str> = line
+        .split_whitespace()
+        .skip(1)
+        .filter(|it| *it != "\\")
+        .collect();
     let coordinator = Some(RunningCommand::start(project.command(&arguments)));
     let address = wait_until("the coordinator listens", || {
-        project.read("c/address").strip_suffix('\n').map(str::to_owned)
+        project
+            .read("c/address")
+            .strip_suffix('\n')
+            .map(str::to_owned)
     });
-    let cluster = Cluster { project, coordinator, worker: None, address, settings: <_>::default() };
-    let join_token =
-        |role| cluster.dagmar(&["token", "create", role, "--name", role, "--quiet"]).out;
+    let cluster = Cluster {
+        project,
+        coordinator,
+        worker: None,
+        address,
+        settings: <_>::default(),
+    };
+    let join_token = |role| {
+        cluster
+            .dagmar(&["token", "create", role, "--name", role, "--quiet"])
+            .out
+    };
     cluster.project.write("join", &join_token("worker"));
     let _worker = cluster.spawn_worker(&["--data", "w", "--token-file", "join"]);
 
     let user = User::new(&authority, &cluster.address);
     user.get_token(&cluster.address, &cluster.project.path("c/token"));
     user.terminal.save(".join", &join_token("submitter"));
-    user.run(&format!("dagmar context add member {} --token-file .join", cluster.address));
+    user.run(&format!(
+        "dagmar context add member {} --token-file .join",
+        cluster.address
+    ));
     user.run("dagmar context add prod $url --token-file anna.token");
     user.run("dagmar run report.yaml --on prod; dagmar run report.yaml --on member");
     user.assert_fails(
-        &format!("dagmar ls --on https://{} --token-file anna.token", cluster.address),
+        &format!(
+            "dagmar ls --on https://{} --token-file anna.token",
+            cluster.address
+        ),
         "not valid for name",
     );
 

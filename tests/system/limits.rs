@@ -47,7 +47,14 @@ def cgroups():
 
 fn cluster(flags: &[&str]) -> Cluster {
     require_root();
-    let limits = ["--name", "w", "--task-user", "65534", "--max-processes", "40"];
+    let limits = [
+        "--name",
+        "w",
+        "--task-user",
+        "65534",
+        "--max-processes",
+        "40",
+    ];
     let cluster = isolation::cluster(&[&limits, flags].concat(), &[]);
     // The task user may be unable to read the Python in root's PATH.
     symlink("/usr/bin/python3", cluster.project.path("host/python3")).expect("host is writable");
@@ -58,12 +65,19 @@ fn cluster(flags: &[&str]) -> Cluster {
 
 /// Runs a pipeline with the step `a`, and returns its attempts.
 fn attempts_of(cluster: &Cluster, run_id: &str, step: &str) -> Vec<Json> {
-    run(cluster, &format!("steps:\n  a: {{{step}}}\n"), &["--run-id", run_id]);
+    run(
+        cluster,
+        &format!("steps:\n  a: {{{step}}}\n"),
+        &["--run-id", run_id],
+    );
     attempts(cluster, run_id)
 }
 
 fn messages(attempts: &[Json]) -> Vec<&str> {
-    attempts.iter().filter_map(|attempt| attempt["message"].as_str()).collect()
+    attempts
+        .iter()
+        .filter_map(|attempt| attempt["message"].as_str())
+        .collect()
 }
 
 fn assert_limits_are_enforced(cluster: &Cluster) {
@@ -73,24 +87,41 @@ fn assert_limits_are_enforced(cluster: &Cluster) {
             "shell",
             "resources: {memory: 100MB}, command: 'python3 -c \"import work; work.hog()\" || true'",
         ),
-        ("resident", &format!("{python}, command: work.hog, reuse: true")),
+        (
+            "resident",
+            &format!("{python}, command: work.hog, reuse: true"),
+        ),
         ("spread", &format!("{python}, command: work.spread")),
     ] {
         let attempts = attempts_of(cluster, run_id, step);
-        assert_eq!(messages(&attempts), ["killed: out of memory", ""], "{run_id}: {attempts:#?}");
+        assert_eq!(
+            messages(&attempts),
+            ["killed: out of memory", ""],
+            "{run_id}: {attempts:#?}"
+        );
         let error = attempts[0]["last_lines"].as_str().unwrap_or_default();
-        assert!(error.contains("exceeded its memory limit of 100.0 MB"), "{run_id}: {error}");
+        assert!(
+            error.contains("exceeded its memory limit of 100.0 MB"),
+            "{run_id}: {error}"
+        );
         let requested = |attempt: &Json| attempt["usage"]["requested_memory_bytes"].as_u64();
         let requested: Vec<_> = attempts.iter().filter_map(requested).collect();
         assert_eq!(requested, [100_000_000, 1 << 30], "{run_id}");
     }
     let shared = attempts_of(cluster, "share", &format!("{python}, command: work.share"));
     assert_eq!(messages(&shared), [""], "{shared:#?}");
-    assert!(shared[0]["usage"]["peak_memory_bytes"].as_u64() < Some(100_000_000), "{shared:#?}");
+    assert!(
+        shared[0]["usage"]["peak_memory_bytes"].as_u64() < Some(100_000_000),
+        "{shared:#?}"
+    );
 
     let forks = "command: 'for i in $(seq 60); do (setsid sleep 1000 &); done; sleep 1000'";
     let attempts = attempts_of(cluster, "forks", forks);
-    assert_eq!(messages(&attempts), ["killed: too many processes"], "{attempts:#?}");
+    assert_eq!(
+        messages(&attempts),
+        ["killed: too many processes"],
+        "{attempts:#?}"
+    );
     let shown = cluster.dagmar(&["show", "forks"]).out;
     assert!(shown.contains("the limit of 40 on processes"), "{shown}");
 }
@@ -105,7 +136,10 @@ fn the_watchdog_enforces_limits() {
 
 #[test]
 fn cgroups_of_version_1_enforce_limits() {
-    require(Path::new("/sys/fs/cgroup/pids").exists(), "cgroups of version 1");
+    require(
+        Path::new("/sys/fs/cgroup/pids").exists(),
+        "cgroups of version 1",
+    );
     let _alone = oom_killer();
     let cluster = cluster(&[]);
     assert!(cluster.dagmar(&["worker", "ls"]).out.contains(" cgroup-v1"));
@@ -131,8 +165,15 @@ steps:
     let [memory, pids, "67108864", "40"] = shell.split_whitespace().collect::<Vec<_>>()[..] else {
         panic!("{shell}");
     };
-    assert!(!Path::new(memory).exists() && !Path::new(pids).exists(), "{shell}");
-    assert!(log("r/warm").contains("/dagmar-steps-65534/"), "{}", log("r/warm"));
+    assert!(
+        !Path::new(memory).exists() && !Path::new(pids).exists(),
+        "{shell}"
+    );
+    assert!(
+        log("r/warm").contains("/dagmar-steps-65534/"),
+        "{}",
+        log("r/warm")
+    );
 }
 
 #[test]
@@ -141,22 +182,38 @@ fn the_step_that_fills_the_disk_fails_and_the_others_continue() {
     let disk = SmallDisk::mount(project.path("w"), 64);
     let mut cluster = Cluster::in_project(project);
     Cluster::kill(&mut cluster.worker);
-    let flags = ["--data", "w", "--name", "w", "--cpus", "2", "--min-free-space", "20MB"];
+    let flags = [
+        "--data",
+        "w",
+        "--name",
+        "w",
+        "--cpus",
+        "2",
+        "--min-free-space",
+        "20MB",
+    ];
     cluster.worker = Some(cluster.spawn_worker(&flags));
     let dir = cluster.project.path("").display().to_string();
     let waits = format!("touch {dir}/began; until [ -e {dir}/go ]; do sleep 0.01; done");
     let pipeline = format!("steps: {{a: {{command: 'echo a > small; {waits}'}}}}");
     run(&cluster, &pipeline, &["--run-id", "other", "--detach"]);
-    wait_until("the other step runs", || cluster.project.path("began").exists().then_some(()));
+    wait_until("the other step runs", || {
+        cluster.project.path("began").exists().then_some(())
+    });
 
     let fills = "command: 'head -c 55000000 /dev/zero > $DAGMAR_SCRATCH/big; sleep 1000'";
     let attempts = attempts_of(&cluster, "fills", fills);
     assert_eq!(messages(&attempts), ["out of disk space"], "{attempts:#?}");
     let error = attempts[0]["last_lines"].as_str().unwrap_or_default();
     // The step may be killed before it has written everything, but not before the disk is low.
-    let (_, usage) = error.split_once("filled the worker's disk, with ").expect(error);
+    let (_, usage) = error
+        .split_once("filled the worker's disk, with ")
+        .expect(error);
     let (megabytes, _) = usage.split_once(" MB in ").expect(error);
-    assert!((45.0..=55.1).contains(&megabytes.parse::<f64>().unwrap()), "{error}");
+    assert!(
+        (45.0..=55.1).contains(&megabytes.parse::<f64>().unwrap()),
+        "{error}"
+    );
     cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "other"]).code, Some(0));
     drop(disk);

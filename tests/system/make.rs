@@ -11,7 +11,11 @@ fn included_makefiles_count() {
         "include config.mk\n-include local.mk\nall:\n\techo $(NAME) $$(cat $(NAME).txt)\n";
     project.project.write("Makefile", makefile);
     project.check(&[
-        ("echo NAME=a > config.mk; echo 1 > a.txt; echo 2 > b.txt", "s", "a 1"),
+        (
+            "echo NAME=a > config.mk; echo 1 > a.txt; echo 2 > b.txt",
+            "s",
+            "a 1",
+        ),
         ("echo 3 > b.txt; touch config.mk", "", "a 1"),
         ("echo NAME=b > config.mk", "s", "b 3"),
         ("echo 4 > b.txt", "s", "b 4"),

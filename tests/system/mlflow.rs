@@ -53,7 +53,12 @@ fn mlflow_gets_the_metrics_of_local_and_cluster_runs() {
     project.write("steps.py", FUNCTIONS);
     let server = Server::start(|port| {
         let mut command = python(&project, &["-m", "mlflow", "server", "--port", port]);
-        command.args(["--backend-store-uri", "sqlite:///mlflow.db", "--workers", "1"]);
+        command.args([
+            "--backend-store-uri",
+            "sqlite:///mlflow.db",
+            "--workers",
+            "1",
+        ]);
         // Each job runner is another process that imports all of MLflow.
         command.env("MLFLOW_SERVER_ENABLE_JOB_EXECUTION", "false");
         command

@@ -13,9 +13,15 @@ use crate::tools::require_program;
 #[track_caller]
 fn promtool(configure: impl FnOnce(&mut Command) -> &mut Command) {
     require_program("promtool", "prometheus");
-    let output = configure(&mut Command::new("promtool")).output().expect("it is installed");
+    let output = configure(&mut Command::new("promtool"))
+        .output()
+        .expect("it is installed");
     let text = [output.stdout, output.stderr].concat();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&text));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&text)
+    );
 }
 
 #[test]
@@ -32,7 +38,11 @@ fn the_queries_of_the_dashboard_are_valid() {
     let rules = json!({ "groups": [{ "name": "dashboard", "rules": Vec::from_iter(rules) }] });
     let project = TestProject::new();
     project.write("rules.json", &rules.to_string());
-    promtool(|command| command.args(["check", "rules"]).arg(project.path("rules.json")));
+    promtool(|command| {
+        command
+            .args(["check", "rules"])
+            .arg(project.path("rules.json"))
+    });
 }
 
 #[test]

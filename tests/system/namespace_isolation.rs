@@ -27,7 +27,10 @@ struct Teams(Cluster);
 impl Teams {
     fn only_default(flags: &[&str], variables: &[(&str, &str)]) -> Teams {
         require_root();
-        Teams(cluster(&[&AS_NOBODY, flags].concat(), &[&[SYSTEM_PATH], variables].concat()))
+        Teams(cluster(
+            &[&AS_NOBODY, flags].concat(),
+            &[&[SYSTEM_PATH], variables].concat(),
+        ))
     }
 
     fn start(flags: &[&str], variables: &[(&str, &str)]) -> Teams {
@@ -59,13 +62,18 @@ impl Teams {
 
     fn await_text(&self, command: &str, name: &str, text: &str) -> String {
         let output = || self.dagmar(command, &format!("{name}/a")).out;
-        wait_until(text, || Some(output()).filter(|output| output.contains(text)))
+        wait_until(text, || {
+            Some(output()).filter(|output| output.contains(text))
+        })
     }
 
     /// Waits for a run to succeed, and returns its output.
     #[track_caller]
     fn finish(&self, name: &str) -> String {
-        let (ended, logs) = (self.dagmar("wait", name), self.dagmar("logs", &format!("{name}/a")));
+        let (ended, logs) = (
+            self.dagmar("wait", name),
+            self.dagmar("logs", &format!("{name}/a")),
+        );
         assert_eq!(ended.code, Some(0), "{name}: {ended:?} {logs:?}");
         logs.out
     }
@@ -104,18 +112,36 @@ echo $$ >HOST/pid
 fn a_step_reaches_no_file_or_process_of_another_namespace() {
     let teams = Teams::start(&[], &[]);
     for (victim, other) in [("ml", "etl"), ("etl", "default"), ("default", "ml")] {
-        let (name, step) = (format!("{victim}/r"), json!({"command": format!("{VICTIM}{HOLD}")}));
-        teams.submit_pipeline(&name, &json!({"parameters": {"p": "canary"}, "steps": {"a": step}}));
-        let paths =
-            teams.await_text("logs", &name, "ready").replace("ready", "").replace('\n', " ");
+        let (name, step) = (
+            format!("{victim}/r"),
+            json!({"command": format!("{VICTIM}{HOLD}")}),
+        );
+        teams.submit_pipeline(
+            &name,
+            &json!({"parameters": {"p": "canary"}, "steps": {"a": step}}),
+        );
+        let paths = teams
+            .await_text("logs", &name, "ready")
+            .replace("ready", "")
+            .replace('\n', " ");
         let pid = teams.0.project.read("host/pid");
         teams.0.project.remove("host/pid");
         let probe = format!(
             "exec 2>/dev/null; grep -l canary {paths} || true; ! kill -0 {} || echo signal",
             pid.trim()
         );
-        assert_eq!(teams.shell(&format!("{other}/spy"), &probe), "", "{other} reaches {victim}");
-        assert_eq!(teams.shell(&format!("{victim}/control"), &probe).lines().count(), 11);
+        assert_eq!(
+            teams.shell(&format!("{other}/spy"), &probe),
+            "",
+            "{other} reaches {victim}"
+        );
+        assert_eq!(
+            teams
+                .shell(&format!("{victim}/control"), &probe)
+                .lines()
+                .count(),
+            11
+        );
     }
 }
 
@@ -127,10 +153,22 @@ fn a_run_has_its_own_home_and_shares_only_the_cache_of_its_namespace() {
     let found = ["ml/a", "ml/b", "etl/a"].map(|name| teams.shell(name, script));
     assert_eq!(found, ["", "XDG_CACHE_HOME\n", ""]);
     let body = "os.mkdir(os.path.expanduser('~/x')); print(open('/proc/self/cmdline').read())";
-    teams.0.project.write("work.py", &format!("import os\ndef f(): {body}"));
-    for (name, is_forked) in [("ml/c", false), ("ml/d", true), ("ml/e", true), ("etl/c", false)] {
+    teams
+        .0
+        .project
+        .write("work.py", &format!("import os\ndef f(): {body}"));
+    for (name, is_forked) in [
+        ("ml/c", false),
+        ("ml/d", true),
+        ("ml/e", true),
+        ("etl/c", false),
+    ] {
         teams.submit(name, json!({"command_type": "python", "command": "work.f"}));
-        assert_eq!(teams.finish(name).contains("forkserver"), is_forked, "{name}");
+        assert_eq!(
+            teams.finish(name).contains("forkserver"),
+            is_forked,
+            "{name}"
+        );
     }
     assert_success(teams.dagmar("rm", "etl/a"));
     let homes = || teams.0.project.list("w/namespaces/etl/homes");
@@ -146,7 +184,10 @@ fn default_is_confined_once_the_cluster_has_another_namespace() {
     let probe = format!(
         "echo $(grep NoNewPrivs /proc/self/status) $(umask) $(touch {shared}/$$ 2>&- && echo wrote)"
     );
-    teams.submit("default/old", json!({"command": format!("echo >~/left; {HOLD}; {probe}")}));
+    teams.submit(
+        "default/old",
+        json!({"command": format!("echo >~/left; {HOLD}; {probe}")}),
+    );
     teams.await_text("logs", "default/old", "ready");
     teams.create_namespaces();
     assert_eq!(teams.shell("default/new", &probe), "NoNewPrivs: 1 0077\n");
@@ -156,7 +197,10 @@ fn default_is_confined_once_the_cluster_has_another_namespace() {
                     ! '(' -type s ! -writable ')' 2>&- || true";
     assert_eq!(teams.shell("ml/spy", readable), "");
     teams.0.project.write("host/go", "");
-    assert_eq!(teams.finish("default/old"), "ready\nNoNewPrivs: 0 0022 wrote\n");
+    assert_eq!(
+        teams.finish("default/old"),
+        "ready\nNoNewPrivs: 0 0022 wrote\n"
+    );
 }
 
 #[test]
@@ -165,13 +209,24 @@ fn secrets_exist_only_for_the_namespaces_that_they_are_granted_to() {
     files.write("KEY", "canary-in-file");
     set_mode(&files.path(""), 0o700);
     let directory = files.path("").display().to_string();
-    let variables = [("KEY", "canary-in-variable"), ("CREDENTIALS_DIRECTORY", &directory)];
-    let teams = Teams::start(&["--secret", "ml:KEY", "--secret-file", "ml:KEY"], &variables);
+    let variables = [
+        ("KEY", "canary-in-variable"),
+        ("CREDENTIALS_DIRECTORY", &directory),
+    ];
+    let teams = Teams::start(
+        &["--secret", "ml:KEY", "--secret-file", "ml:KEY"],
+        &variables,
+    );
     let helper = "grep -q 'NoNewPrivs:.1' /proc/self/status && printenv KEY";
     let step = json!({"secrets": ["KEY"], "command": "echo ${#KEY}"});
     for (id, secrets, length, refusal) in [
         ("env", json!({"type": "env"}), "18\n", "--secret"),
-        ("files", json!({"type": "files"}), "14\n", "the secret `KEY`"),
+        (
+            "files",
+            json!({"type": "files"}),
+            "14\n",
+            "the secret `KEY`",
+        ),
         (
             "command",
             json!({"type": "command", "config": {"command": helper}}),
@@ -184,12 +239,20 @@ fn secrets_exist_only_for_the_namespaces_that_they_are_granted_to() {
         teams.submit_pipeline(&granted, &pipeline);
         assert_eq!(teams.finish(&granted), length);
         teams.submit_pipeline(&other, &pipeline);
-        teams.await_text(if id == "command" { "show" } else { "why" }, &other, refusal);
+        teams.await_text(
+            if id == "command" { "show" } else { "why" },
+            &other,
+            refusal,
+        );
     }
     assert!(!teams.0.project.contains("c", "canary-in"));
     set_mode(&files.path(""), 0o755);
     teams.submit("default/open", json!({"command": "true"}));
-    teams.await_text("why", "default/open", "could read the secrets of other namespaces");
+    teams.await_text(
+        "why",
+        "default/open",
+        "could read the secrets of other namespaces",
+    );
 }
 
 #[test]
@@ -208,7 +271,10 @@ fn a_restarted_worker_adopts_the_steps_of_all_namespaces() {
     teams.restart_worker();
     assert_eq!(teams.shell("ml/later", "id -u; echo ready"), before[0]);
     teams.0.project.write("host/go", "");
-    assert_eq!(["ml/r", "etl/r"].map(|name| teams.finish(name)), before.map(|it| it + "1\n"));
+    assert_eq!(
+        ["ml/r", "etl/r"].map(|name| teams.finish(name)),
+        before.map(|it| it + "1\n")
+    );
 }
 
 #[test]
@@ -216,7 +282,10 @@ fn a_step_that_kills_its_supervisor_disturbs_no_other_namespace() {
     let teams = Teams::start(&[], &[]);
     teams.submit("ml/r", json!({"command": HOLD, "idempotent": false}));
     teams.await_text("logs", "ml/r", "ready");
-    teams.shell("etl/r", "if mkdir HOST/once 2>&-; then kill -9 $PPID $$; fi");
+    teams.shell(
+        "etl/r",
+        "if mkdir HOST/once 2>&-; then kill -9 $PPID $$; fi",
+    );
     teams.0.project.write("host/go", "");
     teams.finish("ml/r");
 }
@@ -232,12 +301,19 @@ fn the_cpu_weight_of_a_namespace_follows_its_requests_and_cannot_be_evaded() {
         for it in $own/cpu.shares $own/../cgroup.procs; do ! (echo $$ >$it) || exit 1; done"
     );
     let cgroups = [("ml/r", 3), ("etl/r", 1)].map(|(name, cpus)| {
-        teams.submit(name, json!({"command": script, "resources": {"cpus": cpus}}));
-        teams.await_text("logs", name, "ready").replace("\nready\n", "")
+        teams.submit(
+            name,
+            json!({"command": script, "resources": {"cpus": cpus}}),
+        );
+        teams
+            .await_text("logs", name, "ready")
+            .replace("\nready\n", "")
     });
     let await_weights = |expected: [&str; 2]| {
         let read = |cgroup| fs::read_to_string(format!("{cgroup}/cpu.shares")).expect("it exists");
-        wait_until("the weights", || (cgroups.each_ref().map(read) == expected).then_some(()));
+        wait_until("the weights", || {
+            (cgroups.each_ref().map(read) == expected).then_some(())
+        });
     };
     await_weights(["3072\n", "1024\n"]);
     fs::write(format!("{}/cpu.shares", cgroups[0]), "2").expect("root can");
@@ -292,7 +368,9 @@ fn a_step_within_its_memory_survives_when_another_namespace_exhausts_the_host() 
                 "env": {"SIGNALS": "HOST"},
             });
             teams.submit(name, step);
-            let pid = teams.await_text("logs", name, " started\n").replace(" started\n", "");
+            let pid = teams
+                .await_text("logs", name, " started\n")
+                .replace(" started\n", "");
             fs::write(small_host.0.join("cgroup.procs"), &pid).expect("root can");
             teams.0.project.write(&format!("host/{pid}"), "");
         };
@@ -301,7 +379,10 @@ fn a_step_within_its_memory_survives_when_another_namespace_exhausts_the_host() 
         let earlier_kills = small_host.oom_kills();
         start("etl/r", "work.many_small", json!({"cpus": 1}));
         assert_eq!(teams.dagmar("wait", "etl/r").code, Some(1));
-        assert!(small_host.oom_kills() > earlier_kills, "the host did not run out of memory");
+        assert!(
+            small_host.oom_kills() > earlier_kills,
+            "the host did not run out of memory"
+        );
         teams.0.project.write("host/go", "");
         teams.finish("ml/r");
     }
@@ -313,7 +394,10 @@ fn every_kind_of_step_without_memory_is_preferred_by_the_oom_killer() {
     let socket = format!("unix://{}", engine.project.path("socket").display());
     let teams = Teams::start(&[], &[("DOCKER_HOST", &socket)]);
     let script = "(until [ $(cat /proc/self/oom_score_adj) = 1000 ]; do sleep 0.02; done) & wait";
-    teams.0.project.write("work.py", &format!("import os\ndef f(): os.system('{script}')"));
+    teams.0.project.write(
+        "work.py",
+        &format!("import os\ndef f(): os.system('{script}')"),
+    );
     let steps = json!({
         "a": {"command": script},
         "traced": {"command": script, "cache": true},
@@ -364,13 +448,18 @@ fn a_store_that_steps_could_read_is_closed_or_else_refused() {
 #[test]
 fn namespaces_never_hold_the_same_gpu() {
     let teams = Teams::start(&["--resource", "gpus=2"], &[]);
-    teams.0.project.write("work.py", "import os\ndef f(): print(os.getpid(), 'loaded')");
+    teams.0.project.write(
+        "work.py",
+        "import os\ndef f(): print(os.getpid(), 'loaded')",
+    );
     let resident = json!({"command_type": "python", "command": "work.f", "reuse": true, "resources": {"gpus": 2}});
     // The process stays for the last step.
     let mut steps = json!({"a": resident, "b": {"needs": ["a"], "command": HOLD}, "c": resident});
     steps["c"]["needs"] = json!(["b"]);
     teams.submit_pipeline("default/r", &json!({"steps": steps}));
-    let pid = teams.await_text("logs", "default/r", "loaded").replace(" loaded\n", "");
+    let pid = teams
+        .await_text("logs", "default/r", "loaded")
+        .replace(" loaded\n", "");
     let command = format!("echo $CUDA_VISIBLE_DEVICES; {HOLD}");
     let gpus = ["ml/r", "etl/r"].map(|name| {
         teams.submit(name, json!({"command": command, "resources": {"gpus": 1}}));
@@ -398,8 +487,16 @@ fn a_container_runs_as_its_namespace_which_cannot_reach_the_engine() {
     teams.restart_worker();
     teams.shell("ml/release", "touch $XDG_CACHE_HOME/adopted");
     let output = teams.finish("ml/adopted");
-    assert!(output.starts_with(&uid) && !output.contains("/etl"), "{output}");
-    for expected in ["made of tools", "NoNewPrivs:\t1", "CapBnd:\t0000000000000000", "../ml\n"] {
+    assert!(
+        output.starts_with(&uid) && !output.contains("/etl"),
+        "{output}"
+    );
+    for expected in [
+        "made of tools",
+        "NoNewPrivs:\t1",
+        "CapBnd:\t0000000000000000",
+        "../ml\n",
+    ] {
         assert!(output.contains(expected), "{expected}: {output}");
     }
     assert_success(teams.dagmar("cancel", "ml/cancelled"));
@@ -432,14 +529,24 @@ fn the_broker_starts_one_process_for_each_step_with_a_container_and_none_for_oth
     let teams = Teams::start(&[], &[("DOCKER_HOST", &socket)]);
     let command = "echo $DAGMAR_DATA_TOKEN ready
                    until [ -e $XDG_CACHE_HOME/go ]; do sleep 0.05; done";
-    teams.submit("ml/container", json!({"container": "tools:1", "command": command}));
-    let token = teams.await_text("logs", "ml/container", "ready").replace(" ready\n", "");
+    teams.submit(
+        "ml/container",
+        json!({"container": "tools:1", "command": command}),
+    );
+    let token = teams
+        .await_text("logs", "ml/container", "ready")
+        .replace(" ready\n", "");
 
     teams.0.project.write("client.py", BROKER_CLIENT);
-    let replies =
-        teams.shell("ml/r", &format!("python3 client.py {token}; touch $XDG_CACHE_HOME/go"));
+    let replies = teams.shell(
+        "ml/r",
+        &format!("python3 client.py {token}; touch $XDG_CACHE_HOME/go"),
+    );
     let refusal = r#"{"error":"the request is not from a running step"}"#;
-    assert_eq!(Vec::from_iter(replies.lines()), [refusal, refusal, r#"{"busy":true}"#]);
+    assert_eq!(
+        Vec::from_iter(replies.lines()),
+        [refusal, refusal, r#"{"busy":true}"#]
+    );
     teams.finish("ml/container");
 }
 
@@ -460,5 +567,9 @@ fn a_worker_that_cannot_separate_refuses_several_namespaces() {
     require_root();
     let worker = ["worker", "--join", "127.0.0.1:1", "--task-user", "root"];
     let arguments = [&worker[..], &["--namespace", "ml", "--namespace", "etl"]].concat();
-    assert_exit(TestProject::new().dagmar(&arguments), 2, &["can serve only one namespace"]);
+    assert_exit(
+        TestProject::new().dagmar(&arguments),
+        2,
+        &["can serve only one namespace"],
+    );
 }

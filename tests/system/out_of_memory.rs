@@ -32,7 +32,9 @@ impl MemoryCgroup {
             let group = PathBuf::from("/sys/fs/cgroup").join(controller).join(&name);
             fs::create_dir(&group).ok()?;
             let cgroup = MemoryCgroup(group);
-            fs::write(cgroup.0.join(limit), bytes.to_string()).ok().map(|()| cgroup)
+            fs::write(cgroup.0.join(limit), bytes.to_string())
+                .ok()
+                .map(|()| cgroup)
         });
         require(created.is_some(), "root, to create a memory cgroup");
         created.expect("checked above")
@@ -42,7 +44,9 @@ impl MemoryCgroup {
         let read = |name| fs::read_to_string(self.0.join(name));
         let events = read("memory.oom_control").or_else(|_| read("memory.events"));
         let events = events.expect("the cgroup exists");
-        let count = events.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok());
+        let count = events
+            .lines()
+            .find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok());
         count.expect("the kernel counts kills")
     }
 }
@@ -50,7 +54,11 @@ impl MemoryCgroup {
 impl Drop for MemoryCgroup {
     fn drop(&mut self) {
         // A worker creates groups below its own. A test that fails may leave processes in them.
-        for entry in walkdir::WalkDir::new(&self.0).contents_first(true).into_iter().flatten() {
+        for entry in walkdir::WalkDir::new(&self.0)
+            .contents_first(true)
+            .into_iter()
+            .flatten()
+        {
             if entry.file_type().is_dir() {
                 let _ = fs::remove_dir(entry.path());
             }
@@ -86,12 +94,21 @@ steps:
     let run = project.dagmar(&["run", "--run-id", "night-3"]);
     assert_eq!(run.code, Some(1), "{run:?}");
     let shown = project.dagmar(&["show", "night-3/train"]).out;
-    assert!(shown.contains("✓ done  2") && shown.contains("killed: out of memory"), "{shown}");
-    assert!(run.err.contains("train:1 FAILED reason=OUT_OF_MEMORY"), "{}", run.err);
+    assert!(
+        shown.contains("✓ done  2") && shown.contains("killed: out of memory"),
+        "{shown}"
+    );
+    assert!(
+        run.err.contains("train:1 FAILED reason=OUT_OF_MEMORY"),
+        "{}",
+        run.err
+    );
     let killed = project.dagmar(&["show", "night-3/killed"]).out;
     assert!(killed.contains("killed by SIGKILL"), "{killed}");
     let transcript = block("out-of-memory-attempts");
-    let transcript = transcript.replace("worker-1", "local").replace("worker-3", "local");
+    let transcript = transcript
+        .replace("worker-1", "local")
+        .replace("worker-3", "local");
     terminal.run_transcript("out-of-memory-attempts", &transcript);
     drop(cgroup);
 }

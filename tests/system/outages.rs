@@ -47,10 +47,14 @@ const COORDINATORS: [&str; 3] = ["coordinator-1", "coordinator-2", "coordinator-
 
 #[test]
 fn coordinator_faults_lose_no_run_and_repeat_no_step() {
-    require(can_attach(), "`strace`, and the right to trace other processes");
+    require(
+        can_attach(),
+        "`strace`, and the right to trace other processes",
+    );
     let configured = std::env::var("DAGMAR_OUTAGES").ok();
-    let faults =
-        configured.map_or(OUTAGES, |text| text.parse().expect("DAGMAR_OUTAGES is a number"));
+    let faults = configured.map_or(OUTAGES, |text| {
+        text.parse().expect("DAGMAR_OUTAGES is a number")
+    });
     let cluster = DevCluster::with(PIPELINE);
     let addresses = COORDINATORS.map(|name| cluster.coordinator(name).0);
     let (on, is_done) = (addresses.join(","), AtomicBool::new(false));
@@ -80,10 +84,16 @@ fn coordinator_faults_lose_no_run_and_repeat_no_step() {
         *marks.entry(mark.to_owned()).or_insert(0) += 1;
     }
     let duplicates: Vec<_> = marks.iter().filter(|(_, count)| **count != 1).collect();
-    assert!(duplicates.is_empty(), "steps that ran more than once: {duplicates:?}");
+    assert!(
+        duplicates.is_empty(),
+        "steps that ran more than once: {duplicates:?}"
+    );
     for run in &accepted {
         for step in ["first", "a", "b", "c"] {
-            assert!(marks.contains_key(&format!("{run} {step}")), "{run} has lost {step}");
+            assert!(
+                marks.contains_key(&format!("{run} {step}")),
+                "{run} has lost {step}"
+            );
         }
     }
     println!("{} runs outlived {faults} faults", accepted.len());
@@ -107,7 +117,9 @@ fn submit(cluster: &DevCluster, on: &str, is_done: &AtomicBool) -> Vec<String> {
             break;
         }
         let (run, name) = (format!("run-{number}"), format!("name=run-{number}"));
-        let submit = ["run", "--run-id", &run, "-p", &dir_param, "-p", &name, "--detach"];
+        let submit = [
+            "run", "--run-id", &run, "-p", &dir_param, "-p", &name, "--detach",
+        ];
         if cluster.dagmar(&submit, on).code == Some(0) {
             accepted.push(run);
         }
@@ -119,13 +131,19 @@ fn submit(cluster: &DevCluster, on: &str, is_done: &AtomicBool) -> Vec<String> {
 fn inject_fault(cluster: &DevCluster, number: usize) {
     let fault = FAULTS[number % FAULTS.len()];
     let is_leader = (number + number / FAULTS.len()).is_multiple_of(2);
-    let target = if is_leader { "leader" } else { COORDINATORS[number / 2 % 3] };
+    let target = if is_leader {
+        "leader"
+    } else {
+        COORDINATORS[number / 2 % 3]
+    };
     let is_disk_fault = fault.contains(':');
     // This signal has no effect, but the command's output names the leader.
     let signal = if is_disk_fault { "CONT" } else { fault };
     let output = cluster.dev(&["kill", target, "--signal", signal]);
-    let name =
-        COORDINATORS.iter().find(|name| output.contains(*name)).expect("the output names it");
+    let name = COORDINATORS
+        .iter()
+        .find(|name| output.contains(*name))
+        .expect("the output names it");
     let (_, pid) = cluster.coordinator(name);
     let disk = is_disk_fault.then(|| DiskFault::inject(fault, pid));
     if TRANSIENT_FAULTS.contains(&fault) {
@@ -142,7 +160,9 @@ fn inject_fault(cluster: &DevCluster, number: usize) {
 
 /// Whether strace is here, and may trace processes that it did not start.
 fn can_attach() -> bool {
-    let Ok(mut other) = Command::new("sleep").arg("1").spawn() else { return false };
+    let Ok(mut other) = Command::new("sleep").arg("1").spawn() else {
+        return false;
+    };
     let (pid, traced) = (other.id().to_string(), ["-qq", "-o", "/dev/null", "-p"]);
     let status = Command::new("strace").args(traced).arg(pid).status();
     let _ = other.wait();
@@ -157,7 +177,12 @@ impl DiskFault {
         let (calls, _) = fault.split_once(':').expect("syscalls and a fault");
         let mut strace = Command::new("strace");
         strace.args(["-f", "-qq", "-o", "/dev/null", "-p", &pid.to_string()]);
-        strace.args(["-e", &format!("trace={calls}"), "-e", &format!("inject={fault}")]);
+        strace.args([
+            "-e",
+            &format!("trace={calls}"),
+            "-e",
+            &format!("inject={fault}"),
+        ]);
         DiskFault(strace.spawn().expect("strace starts"))
     }
 }

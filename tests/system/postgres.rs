@@ -23,11 +23,20 @@ impl Postgres {
         // Postgres does not run as root.
         let is_root = rustix::process::geteuid().is_root();
         let program = |name: &str| {
-            let installed = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+            let installed = fs::read_dir("/usr/lib/postgresql")
+                .into_iter()
+                .flatten()
+                .flatten();
             let candidates = installed.map(|version| version.path().join("bin").join(name));
-            let binary =
-                candidates.into_iter().find(|it| it.exists()).unwrap_or_else(|| name.into());
-            let mut command = if is_root { Command::new("runuser") } else { Command::new(&binary) };
+            let binary = candidates
+                .into_iter()
+                .find(|it| it.exists())
+                .unwrap_or_else(|| name.into());
+            let mut command = if is_root {
+                Command::new("runuser")
+            } else {
+                Command::new(&binary)
+            };
             if is_root {
                 command.args(["-u", "postgres", "--"]).arg(&binary);
             }
@@ -46,34 +55,59 @@ impl Postgres {
             command
         });
         let url = format!("postgres://dagmar@{}/postgres", server.address);
-        Postgres { _server: server, _home: home, url }
+        Postgres {
+            _server: server,
+            _home: home,
+            url,
+        }
     }
 
     fn query(&self, sql: &str) -> String {
-        let output = Command::new("psql").args(["-At", &self.url, "-c", sql]).output();
+        let output = Command::new("psql")
+            .args(["-At", &self.url, "-c", sql])
+            .output();
         let output = output.expect("psql comes with Postgres");
-        String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
+        String::from_utf8_lossy(&output.stdout)
+            .trim_end()
+            .to_owned()
     }
 }
 
 #[test]
 fn postgres_gets_local_and_cluster_runs() {
     let postgres = Postgres::start();
-    wait_until("the server answers", || (postgres.query("SELECT 1") == "1").then_some(()));
+    wait_until("the server answers", || {
+        (postgres.query("SELECT 1") == "1").then_some(())
+    });
     let project = TestProject::with(STEPS);
-    project.write("config.yaml", "run_log_store: {type: database, url_variable: RUNS_URL}\n");
+    project.write(
+        "config.yaml",
+        "run_log_store: {type: database, url_variable: RUNS_URL}\n",
+    );
     let mut run = project.command(&["run", "-c", "config.yaml", "--run-id", "r"]);
-    let run = run.env("RUNS_URL", &postgres.url).output().expect("it runs");
+    let run = run
+        .env("RUNS_URL", &postgres.url)
+        .output()
+        .expect("it runs");
     let stderr = String::from_utf8_lossy(&run.stderr).into_owned();
-    assert!(run.status.code() == Some(1) && !stderr.contains("warning"), "{stderr}");
+    assert!(
+        run.status.code() == Some(1) && !stderr.contains("warning"),
+        "{stderr}"
+    );
     for (sql, expected) in QUERIES {
         let expected = expected.replace("FAIL|1", "FAIL|t");
         assert_eq!(postgres.query(sql), expected, "{sql}");
     }
 
-    project.write("config.yaml", "run_log_store: {type: database, name: runs}\n");
-    let cluster =
-        cluster_with_config(project, &format!("run-log-store.runs = '{}'", postgres.url), &[]);
+    project.write(
+        "config.yaml",
+        "run_log_store: {type: database, name: runs}\n",
+    );
+    let cluster = cluster_with_config(
+        project,
+        &format!("run-log-store.runs = '{}'", postgres.url),
+        &[],
+    );
     let run = cluster.dagmar(&["run", "-c", "config.yaml", "--run-id", "there"]);
     assert_eq!(run.code, Some(1), "{run:?}");
     let count_steps = "SELECT run, count(*) FROM steps GROUP BY run ORDER BY run";

@@ -18,11 +18,20 @@ fn artifacts_in_a_bucket_survive_its_faults() {
         (cluster.dagmar(&["ls"]).code == Some(0)).then_some(())
     });
     let before = bucket.forwarded();
-    let faults =
-        [Fault::Busy, Fault::Missing, Fault::Truncated, Fault::Busy, Fault::Busy, Fault::Truncated];
+    let faults = [
+        Fault::Busy,
+        Fault::Missing,
+        Fault::Truncated,
+        Fault::Busy,
+        Fault::Busy,
+        Fault::Truncated,
+    ];
     bucket.inject(&[&faults[..], &[Fault::Silent], &faults[..]].concat());
     check_artifact_flow(&|arguments| cluster.dagmar(arguments));
-    assert!(bucket.forwarded() > before + 10, "files went through the bucket");
+    assert!(
+        bucket.forwarded() > before + 10,
+        "files went through the bucket"
+    );
     assert_eq!(bucket.proxy.next_fault(), None, "all faults were injected");
 }
 
@@ -37,13 +46,28 @@ fn small_files_share_requests_and_truncation_is_detected() {
         (cluster.dagmar(&["ls"]).code == Some(0)).then_some(())
     });
     let before = bucket.forwarded();
-    bucket.proxy.truncate_after.store(before + 1, Ordering::Relaxed);
+    bucket
+        .proxy
+        .truncate_after
+        .store(before + 1, Ordering::Relaxed);
     let output = cluster.dagmar(&["run"]);
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert!(bucket.forwarded() - before < 100, "{} requests", bucket.forwarded() - before);
-    assert_eq!(bucket.proxy.truncate_after.load(Ordering::Relaxed), 0, "a blob was cut");
+    assert!(
+        bucket.forwarded() - before < 100,
+        "{} requests",
+        bucket.forwarded() - before
+    );
+    assert_eq!(
+        bucket.proxy.truncate_after.load(Ordering::Relaxed),
+        0,
+        "a blob was cut"
+    );
     let listing = bucket.list("team/blobs");
-    assert_eq!(listing.matches("<Size>2000</Size>").count(), 1, "the pack is complete");
+    assert_eq!(
+        listing.matches("<Size>2000</Size>").count(),
+        1,
+        "the pack is complete"
+    );
 }
 
 /// The first step ends when the test allows it, and stores an artifact.
@@ -62,15 +86,26 @@ fn the_results_of_a_step_survive_expired_credentials() {
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let output = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
     assert_eq!(output.code, Some(0), "{output:?}");
-    wait_until("the first step runs", || cluster.project.path("ran").exists().then_some(()));
-    let set_expired = |has_expired| bucket.proxy.has_expired.store(has_expired, Ordering::Relaxed);
+    wait_until("the first step runs", || {
+        cluster.project.path("ran").exists().then_some(())
+    });
+    let set_expired = |has_expired| {
+        bucket
+            .proxy
+            .has_expired
+            .store(has_expired, Ordering::Relaxed)
+    };
     set_expired(true);
     cluster.project.write("go", "");
     let tries = || bucket.proxy.expired.load(Ordering::Relaxed);
     wait_until("its file was refused", || (tries() > 10).then_some(()));
     let message = "cannot upload artifacts";
     wait_until("`why` names the store", || {
-        cluster.dagmar(&["why", "r/one"]).out.contains(message).then_some(())
+        cluster
+            .dagmar(&["why", "r/one"])
+            .out
+            .contains(message)
+            .then_some(())
     });
     // A coordinator that comes back needs no store for its other work.
     Cluster::kill(&mut cluster.coordinator);
@@ -80,7 +115,11 @@ fn the_results_of_a_step_survive_expired_credentials() {
     });
     set_expired(false);
     let followed = cluster.dagmar(&["logs", "-f", "r"]);
-    assert_eq!((followed.code, &*followed.out), (Some(0), "two | kept\n"), "{followed:?}");
+    assert_eq!(
+        (followed.code, &*followed.out),
+        (Some(0), "two | kept\n"),
+        "{followed:?}"
+    );
 }
 
 #[test]
@@ -90,7 +129,10 @@ fn a_store_that_denies_deletions_does_not_grow() {
     let mut cluster = Cluster::with_settings(project, bucket.settings());
     let runs = ["kept", "removed"];
     for run in runs {
-        assert_eq!(cluster.dagmar(&["run", "--run-id", run, "--detach"]).code, Some(0));
+        assert_eq!(
+            cluster.dagmar(&["run", "--run-id", run, "--detach"]).code,
+            Some(0)
+        );
     }
     // The next coordinator archives both in one segment, so removing one has to copy the other.
     bucket.proxy.has_expired.store(true, Ordering::Relaxed);
@@ -110,13 +152,23 @@ fn a_store_that_denies_deletions_does_not_grow() {
     assert!(output.err.contains("access denied"), "{output:?}");
     let denied = || bucket.proxy.denied_deletions.load(Ordering::Relaxed);
     let (segments_before, denied_before) = (segments(), denied());
-    wait_until("the deletion is retried", || (denied() >= denied_before + 2).then_some(()));
+    wait_until("the deletion is retried", || {
+        (denied() >= denied_before + 2).then_some(())
+    });
     assert_eq!(segments(), segments_before);
 
-    bucket.proxy.protects_history.store(false, Ordering::Relaxed);
-    wait_until("the old segment is deleted", || (segments() < segments_before).then_some(()));
+    bucket
+        .proxy
+        .protects_history
+        .store(false, Ordering::Relaxed);
+    wait_until("the old segment is deleted", || {
+        (segments() < segments_before).then_some(())
+    });
     let listed = cluster.dagmar(&["ls"]).out;
-    assert!(listed.contains("kept") && !listed.contains("removed"), "{listed}");
+    assert!(
+        listed.contains("kept") && !listed.contains("removed"),
+        "{listed}"
+    );
 }
 
 #[test]
@@ -129,7 +181,10 @@ fn an_unresponsive_store_is_reported_at_submission() {
     bucket.inject(&[Fault::Silent; 100]);
     let output = cluster.dagmar(&["run", "--detach", "-p", "dir=/"]);
     assert_eq!(output.code, Some(5), "{output:?}");
-    assert!(output.err.contains("s3://files/team is unreachable"), "{output:?}");
+    assert!(
+        output.err.contains("s3://files/team is unreachable"),
+        "{output:?}"
+    );
     assert!(
         bucket.proxy.next_fault().is_some(),
         "the work was not repeated until the faults ended"
@@ -143,11 +198,15 @@ fn a_store_that_denies_access_is_reported_at_startup() {
     bucket.inject(&[Fault::Denied; 4]);
     let (project, settings) = (TestProject::new(), bucket.settings());
     let mut command = project.command(&["coordinator", "--data", "c", "--listen", "127.0.0.1:0"]);
-    command.args(["--store", "s3://files/team"]).envs(settings.variables);
+    command
+        .args(["--store", "s3://files/team"])
+        .envs(settings.variables);
     let output = RunningCommand::start(command).wait();
     assert_eq!(output.code, Some(4), "{output:?}");
     assert!(
-        output.err.contains("access denied while writing objects in s3://files/team"),
+        output
+            .err
+            .contains("access denied while writing objects in s3://files/team"),
         "{output:?}"
     );
 }
@@ -167,7 +226,9 @@ fn a_configuration_copies_runs_into_buckets() {
     let run = |name: &str, endpoint: &str| {
         project.write("c.yaml", &config(endpoint));
         let mut command = project.command(&["run", "--run-id", name, "-c", "c.yaml"]);
-        command.envs(bucket.settings().variables).env_remove("AWS_ENDPOINT_URL");
+        command
+            .envs(bucket.settings().variables)
+            .env_remove("AWS_ENDPOINT_URL");
         RunningCommand::start(command).wait()
     };
     let output = run("r", &endpoint);
@@ -179,9 +240,21 @@ fn a_configuration_copies_runs_into_buckets() {
         client.read_to_string(&mut response).expect("it answers");
         response
     };
-    assert!(read("data/r/x").ends_with("\r\n\r\nhi\n"), "{}", read("data/r/x"));
-    assert!(read("logs/r.json").contains(r#""run_id": "r""#), "{}", read("logs/r.json"));
+    assert!(
+        read("data/r/x").ends_with("\r\n\r\nhi\n"),
+        "{}",
+        read("data/r/x")
+    );
+    assert!(
+        read("logs/r.json").contains(r#""run_id": "r""#),
+        "{}",
+        read("logs/r.json")
+    );
     let unreachable = run("away", "http://127.0.0.1:1");
-    assert!(unreachable.err.contains("127.0.0.1:1"), "{}", unreachable.err);
+    assert!(
+        unreachable.err.contains("127.0.0.1:1"),
+        "{}",
+        unreachable.err
+    );
     assert_eq!(project.dagmar(&["run", "--run-id", "next"]).code, Some(0));
 }

@@ -26,8 +26,10 @@ fn a_removal_deletes_nothing_from_uploads_in_progress() {
     let assert_complete = |run| assert_exit(cluster.dagmar(&["export", run, "-o", &tar]), 0, &[]);
     assert_exit(cluster.dagmar(&["run", "--run-id", "one"]), 0, &[]);
 
-    let (output, removed) =
-        remove_during("one", &["run", "--run-id", "two", "-p", "text=held-file", "--on", on]);
+    let (output, removed) = remove_during(
+        "one",
+        &["run", "--run-id", "two", "-p", "text=held-file", "--on", on],
+    );
     assert_exit(removed, 0, &["5 files were kept"]);
     assert_exit(output, 0, &[]);
     assert_complete("two");
@@ -39,8 +41,20 @@ fn a_removal_deletes_nothing_from_uploads_in_progress() {
     assert_complete("three");
 
     // `send` has finished uploading the project by the time it uploads the results.
-    let local = ["run", "--isolated", "--run-id", "four", "-p", "text=held-result", "-p", "code=1"];
+    let local = [
+        "run",
+        "--isolated",
+        "--run-id",
+        "four",
+        "-p",
+        "text=held-result",
+        "-p",
+        "code=1",
+    ];
     assert_exit(project.dagmar(&local), 1, &[]);
     let (sent, _) = remove_during("three", &["send", "four", on]);
-    assert!(sent.err.contains("were deleted during the upload"), "{sent:?}");
+    assert!(
+        sent.err.contains("were deleted during the upload"),
+        "{sent:?}"
+    );
 }

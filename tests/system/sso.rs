@@ -10,8 +10,10 @@ use crate::tools::servers::Server;
 use crate::tools::{require, require_program};
 
 const CLUSTER_URL: &str = "https://dagmar.example.com";
-const ISSUERS: [&str; 2] =
-    ["https://login.example.com", "https://token.actions.githubusercontent.com"];
+const ISSUERS: [&str; 2] = [
+    "https://login.example.com",
+    "https://token.actions.githubusercontent.com",
+];
 
 /// A cluster with the namespace `ml`, and the shell of somebody who has only its `authority.pem`.
 struct SsoCluster {
@@ -27,7 +29,9 @@ impl SsoCluster {
         require(is_installed, "the npm package oidc-provider");
         let provider = Server::start(|port| {
             let mut command = Command::new("node");
-            command.arg(repository::path("web/tests/support/identity-provider.js")).arg(port);
+            command
+                .arg(repository::path("web/tests/support/identity-provider.js"))
+                .arg(port);
             command
         });
         // The audience is the cluster's address, which is known only after the first start.
@@ -35,7 +39,12 @@ impl SsoCluster {
         let (issuer, terminal) = (format!("http://{}", provider.address), Terminal::new());
         terminal.save("authority.pem", &cluster.project.read("c/authority.pem"));
         terminal.save("pipeline.yaml", "steps: {ask: {type: approval}}");
-        let mut sso = SsoCluster { cluster, provider: Some(provider), issuer, terminal };
+        let mut sso = SsoCluster {
+            cluster,
+            provider: Some(provider),
+            issuer,
+            terminal,
+        };
         sso.restart(&(block("sso-users") + &block("sso-jobs")));
         sso.as_admin(&["namespace", "create", "ml"]);
         sso.run(&format!(
@@ -46,8 +55,12 @@ impl SsoCluster {
     }
 
     fn restart(&mut self, providers: &str) {
-        self.cluster.project.write("sso.toml", &self.localize(providers));
-        self.cluster.project.write("coordinator.toml", "sso = 'sso.toml'");
+        self.cluster
+            .project
+            .write("sso.toml", &self.localize(providers));
+        self.cluster
+            .project
+            .write("coordinator.toml", "sso = 'sso.toml'");
         Cluster::kill(&mut self.cluster.coordinator);
         self.cluster.start_coordinator();
         self.as_admin(&["ls"]);
@@ -55,7 +68,9 @@ impl SsoCluster {
 
     fn localize(&self, documented: &str) -> String {
         let text = documented.replace(CLUSTER_URL, &self.cluster.address);
-        ISSUERS.iter().fold(text, |text, issuer| text.replace(issuer, &self.issuer))
+        ISSUERS
+            .iter()
+            .fold(text, |text, issuer| text.replace(issuer, &self.issuer))
     }
 
     #[track_caller]
@@ -75,13 +90,19 @@ impl SsoCluster {
     #[track_caller]
     fn assert_fails(&self, script: &str, message: &str) {
         let output = self.terminal.run(script);
-        assert!(output.code != Some(0) && output.out.contains(message), "{script}\n{output:?}");
+        assert!(
+            output.code != Some(0) && output.out.contains(message),
+            "{script}\n{output:?}"
+        );
     }
 
     /// Runs `dagmar login`, confirms its code as `user`, and returns its output.
     fn login(&self, user: &str, arguments: &str) -> String {
         let browser = repository::path("tests/system/sso/browser.py");
-        self.run(&format!("dagmar login {arguments} 2>&1 | python3 {} {user}", browser.display()))
+        self.run(&format!(
+            "dagmar login {arguments} 2>&1 | python3 {} {user}",
+            browser.display()
+        ))
     }
 }
 
@@ -137,17 +158,26 @@ fn jobs_present_their_own_tokens() {
     let main = url("acme/models", "main");
     sso.assert_fails(&on_github(&url("acme/models", "topic")), "has no role");
     sso.assert_fails(&on_github(&url("evil/models", "main")), "has no role");
-    assert_contains(&sso.run(&on_github(&main)), "acme-models@github (submitter in ml)");
+    assert_contains(
+        &sso.run(&on_github(&main)),
+        "acme-models@github (submitter in ml)",
+    );
     sso.run("dagmar deploy pipeline.yaml --on cluster");
 
     let token = |audience: &str| {
         let curl = "curl --silent -H 'authorization: Bearer runner'";
         format!("{curl} \"{main}&audience={audience}\" | cut -d '\"' -f 4")
     };
-    sso.assert_fails(&format!("{} | dagmar login --id-token-file -", token("vault")), "audience");
+    sso.assert_fails(
+        &format!("{} | dagmar login --id-token-file -", token("vault")),
+        "audience",
+    );
 
     sso.restart(&block("sso-jobs").replace("name_claim", "session_lifetime = '1s'\nname_claim"));
-    sso.run(&format!("DAGMAR_ID_TOKEN=$({}) dagmar login", token("$address")));
+    sso.run(&format!(
+        "DAGMAR_ID_TOKEN=$({}) dagmar login",
+        token("$address")
+    ));
     let expired = wait_until("the session expires", || {
         Some(sso.terminal.run("dagmar ls --on cluster")).filter(|output| output.code != Some(0))
     });
@@ -160,5 +190,8 @@ fn an_unknown_certificate_authority_is_not_trusted() {
     let sso = SsoCluster::start();
     sso.assert_fails("dagmar login $address", "--ca-file");
     sso.run("dagmar coordinator init --data other");
-    sso.assert_fails("dagmar login $address --ca-file other/authority.pem", "another cluster");
+    sso.assert_fails(
+        "dagmar login $address --ca-file other/authority.pem",
+        "another cluster",
+    );
 }

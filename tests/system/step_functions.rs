@@ -22,17 +22,36 @@ fn run_on_aws(pipeline: &str, parameters: &[(&str, &str)]) -> (TestProject, usiz
     project.write("aws.yaml", &format!("{executor}\n{store}\n"));
     let local = run_locally(&project, parameters);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("system/step_functions/aws.py");
-    let program = project.command(&[]).get_program().to_string_lossy().into_owned();
-    let parameters: Json = parameters.iter().map(|(name, value)| (*name, *value)).collect();
+    let program = project
+        .command(&[])
+        .get_program()
+        .to_string_lossy()
+        .into_owned();
+    let parameters: Json = parameters
+        .iter()
+        .map(|(name, value)| (*name, *value))
+        .collect();
     let script = script.display().to_string();
-    let output = python(&project, &[&script, &program, "there", &parameters.to_string()]).output();
+    let output = python(
+        &project,
+        &[&script, &program, "there", &parameters.to_string()],
+    )
+    .output();
     let output = output.expect("python runs");
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     let execution: Json = serde_json::from_str(&stdout)
         .unwrap_or_else(|_| panic!("{stdout}\n{}", String::from_utf8_lossy(&output.stderr)));
     let pods = format!("{execution:#}");
-    assert_eq!(execution["status"] == "SUCCEEDED", local.code == Some(0), "{pods}");
-    (project, execution["pods"].as_array().map_or(0, Vec::len) - 1, pods)
+    assert_eq!(
+        execution["status"] == "SUCCEEDED",
+        local.code == Some(0),
+        "{pods}"
+    );
+    (
+        project,
+        execution["pods"].as_array().map_or(0, Vec::len) - 1,
+        pods,
+    )
 }
 
 #[test]
@@ -45,10 +64,18 @@ steps:
   tell: {command: 'true', when: failure()}
 ";
     let (project, last, pods) = run_on_aws(pipeline, &[]);
-    let (remote, local) =
-        (run_log_of_pod(&project, last, &pods), project.run_log("here").expect("it ran"));
+    let (remote, local) = (
+        run_log_of_pod(&project, last, &pods),
+        project.run_log("here").expect("it ran"),
+    );
     // On a busy machine, the time is over before the first attempt.
-    for field in ["/status", "/reason", "/dag_hash", "/steps/b/status", "/steps/tell/status"] {
+    for field in [
+        "/status",
+        "/reason",
+        "/dag_hash",
+        "/steps/b/status",
+        "/steps/tell/status",
+    ] {
         let expected = local.pointer(field).expect("run logs have the field");
         assert_eq!(remote.pointer(field), Some(expected), "{field}: {pods}");
     }

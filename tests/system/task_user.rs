@@ -24,11 +24,18 @@ const IDENTITY: &str = "echo $(id -ru) $(id -u) $(id -rg) $(id -G) ${PRIVATE-non
 fn python_packages_are_listed_as_the_task_user() {
     let variables = [("PRIVATE", "private"), ("SHARED", "shared")];
     let cluster = cluster_with_task_user(&["--secret", "SHARED"], &variables);
-    install(&cluster, "python3", &format!("[ $1 != -c ] || {IDENTITY} >>HOST/ran"));
+    install(
+        &cluster,
+        "python3",
+        &format!("[ $1 != -c ] || {IDENTITY} >>HOST/ran"),
+    );
     assert_succeeds(&cluster, "steps: {a: {command: 'python3 x.py'}}");
     let identities = cluster.project.read("host/ran");
     let is_nobody = |line: &str| line == "65534 65534 65534 65534 none none";
-    assert!(!identities.is_empty() && identities.lines().all(is_nobody), "{identities}");
+    assert!(
+        !identities.is_empty() && identities.lines().all(is_nobody),
+        "{identities}"
+    );
 }
 
 #[test]
@@ -41,7 +48,10 @@ fn a_secret_program_runs_as_the_task_user() {
     install(&cluster, "dagmar-test", &script);
     let pipeline = "secrets: {type: 'exec:test'}\nsteps: {a: {secrets: [KEY], command: 'true'}}";
     assert_succeeds(&cluster, pipeline);
-    assert_eq!(cluster.project.read("host/ran"), "65534 65534 65534 65534 none shared\n");
+    assert_eq!(
+        cluster.project.read("host/ran"),
+        "65534 65534 65534 65534 none shared\n"
+    );
 }
 
 #[test]
@@ -50,20 +60,33 @@ fn a_secret_cannot_be_read_from_the_process_of_the_worker() {
     let pipeline = "secrets: {type: files, location: /proc/self}\n\
                     steps: {s: {secrets: [maps], command: 'true'}}";
     let result = run(&cluster, pipeline, &[]);
-    assert!(result.code == Some(1) && result.err.contains("maps"), "{result:?}");
+    assert!(
+        result.code == Some(1) && result.err.contains("maps"),
+        "{result:?}"
+    );
 }
 
 #[test]
 fn the_run_log_lists_no_packages_that_the_task_user_cannot_read() {
     let cluster = cluster_with_task_user(&[], &[]);
-    for package in ["host/closed/confidential-1.dist-info", "host/open/public-1.dist-info"] {
+    for package in [
+        "host/closed/confidential-1.dist-info",
+        "host/open/public-1.dist-info",
+    ] {
         fs::create_dir_all(cluster.project.path(package)).expect("the directory is writable");
     }
     set_mode(&cluster.project.path("host/closed"), 0o700);
-    install(&cluster, "python3", "echo 3.12; echo $0; echo HOST/closed; echo HOST/open");
+    install(
+        &cluster,
+        "python3",
+        "echo 3.12; echo $0; echo HOST/closed; echo HOST/open",
+    );
     assert_succeeds(&cluster, "steps: {a: {command: 'true'}}");
     let run_log = cluster.dagmar(&["show", "@latest", "-o", "json"]).out;
-    assert!(run_log.contains("\"public\"") && !run_log.contains("confidential"), "{run_log}");
+    assert!(
+        run_log.contains("\"public\"") && !run_log.contains("confidential"),
+        "{run_log}"
+    );
 }
 
 #[test]
@@ -77,8 +100,14 @@ fn the_cache_lists_no_directory_that_the_task_user_cannot_read() {
     assert_succeeds(&cluster, pipeline);
     // Traces are stored on the coordinator, and run logs name the files that have changed.
     let mut grep = Command::new("grep");
-    let found = grep.args(["-rlD", "skip", "confidential"]).arg(cluster.project.path("c")).output();
-    assert_eq!(String::from_utf8_lossy(&found.expect("there is a grep").stdout), "");
+    let found = grep
+        .args(["-rlD", "skip", "confidential"])
+        .arg(cluster.project.path("c"))
+        .output();
+    assert_eq!(
+        String::from_utf8_lossy(&found.expect("there is a grep").stdout),
+        ""
+    );
 }
 
 #[test]
@@ -97,7 +126,12 @@ fn a_restarted_worker_does_not_chown_files_linked_into_the_task_home() {
     }
     start_worker(&mut cluster, &AS_NOBODY);
     assert_succeeds(&cluster, pipeline);
-    assert_eq!(fs::metadata(cluster.project.path("host/key")).expect("it exists").uid(), 0);
+    assert_eq!(
+        fs::metadata(cluster.project.path("host/key"))
+            .expect("it exists")
+            .uid(),
+        0
+    );
 }
 
 #[test]
@@ -109,11 +143,17 @@ fn a_root_worker_writes_no_files_into_the_store_directory_of_another_user() {
     Cluster::kill(&mut cluster.coordinator);
     cluster.settings.store = Some(format!("file://{}", store.display()));
     cluster.start_coordinator();
-    assert_succeeds(&cluster, "steps: {a: {command: 'echo text >out', catalog: {put: [out]}}}");
+    assert_succeeds(
+        &cluster,
+        "steps: {a: {command: 'echo text >out', catalog: {put: [out]}}}",
+    );
     let worker = cluster.worker.take().expect("it runs");
     worker.signal(rustix::process::Signal::INT);
     let log = worker.wait().err;
-    assert!(log.contains("files through the coordinator instead"), "{log}");
+    assert!(
+        log.contains("files through the coordinator instead"),
+        "{log}"
+    );
 }
 
 #[test]
@@ -151,5 +191,8 @@ fn a_step_cannot_return_what_the_task_user_cannot_read() {
     let cluster = cluster_with_task_user(&[], &[]);
     let pipeline = "steps: {a: {command: 'mkdir d; ln -s /etc/shadow d/l; d=d', returns: [{name: d, type: dir}]}}";
     let result = run(&cluster, pipeline, &[]);
-    assert!(result.code == Some(1) && result.err.contains("outside"), "{result:?}");
+    assert!(
+        result.code == Some(1) && result.err.contains("outside"),
+        "{result:?}"
+    );
 }

@@ -26,7 +26,10 @@ struct Cluster {
 impl Cluster {
     fn start() -> Cluster {
         let hosts = Hosts::new();
-        let cluster = Cluster { project: TestProject::with(PIPELINE), hosts };
+        let cluster = Cluster {
+            project: TestProject::with(PIPELINE),
+            hosts,
+        };
         cluster.start_coordinator();
         cluster
     }
@@ -58,14 +61,20 @@ impl Cluster {
             "dagmar token create {role} {name} --token-file c/token"
         ));
         assert_eq!(output.code, Some(0), "{output:?}");
-        assert!(output.err.contains("within the next hour; it can be used once"), "{output:?}");
+        assert!(
+            output
+                .err
+                .contains("within the next hour; it can be used once"),
+            "{output:?}"
+        );
         output.out.trim().to_owned()
     }
 
     /// Starts a worker on the other machine, with the directory `w`.
     fn start_worker(&self) -> RunningCommand {
         let line = self.join_command("worker");
-        self.hosts.start(&self.project, 1, &format!("{line} --data w"))
+        self.hosts
+            .start(&self.project, 1, &format!("{line} --data w"))
     }
 }
 
@@ -74,7 +83,10 @@ fn a_remote_worker_and_user_join_with_one_command_each() {
     let cluster = Cluster::start();
     let _worker = cluster.start_worker();
     let line = cluster.join_command("submitter");
-    assert!(line.contains(&format!("dagmar context add cluster {FIRST}:7420")), "{line}");
+    assert!(
+        line.contains(&format!("dagmar context add cluster {FIRST}:7420")),
+        "{line}"
+    );
     let joined = cluster.on_other_host(&line);
     assert_eq!(joined.code, Some(0), "{joined:?}");
     assert!(joined.out.contains("submitter"), "{joined:?}");
@@ -82,8 +94,18 @@ fn a_remote_worker_and_user_join_with_one_command_each() {
     assert_eq!(result.code, Some(0), "{result:?}");
     assert!(result.out.contains("hello from afar"), "{result:?}");
     // The address is enough, too, and the certificate is found by it.
-    assert!(cluster.on_other_host(&format!("dagmar ls --on {FIRST}")).out.contains("✓ done"));
-    assert!(cluster.on_other_host("dagmar context ls").out.contains("cluster"));
+    assert!(
+        cluster
+            .on_other_host(&format!("dagmar ls --on {FIRST}"))
+            .out
+            .contains("✓ done")
+    );
+    assert!(
+        cluster
+            .on_other_host("dagmar context ls")
+            .out
+            .contains("cluster")
+    );
     assert_fails_with(
         || cluster.on_other_host(&line),
         "the token has already been used",
@@ -124,7 +146,9 @@ fn reissue_certificate(cluster: &Cluster, signed_at: impl Fn(WallTime) -> WallTi
     let signed = authority.sign(&request, &member, signed_at(clock::wall()));
     let signed = signed.expect("the authority signs");
     let addresses = current.addresses.clone().expect("the file has it");
-    current.replace(&path, &addresses, [&signed, authority.pem()]).expect("the file is writable");
+    current
+        .replace(&path, &addresses, [&signed, authority.pem()])
+        .expect("the file is writable");
     path
 }
 
@@ -132,14 +156,24 @@ fn reissue_certificate(cluster: &Cluster, signed_at: impl Fn(WallTime) -> WallTi
 fn a_certificate_is_renewed_in_time_or_refused_with_a_message() {
     const DAY: i64 = 24 * 3_600 * 1_000_000;
     let cluster = Cluster::start();
-    assert_eq!(cluster.on_other_host(&cluster.join_command("viewer")).code, Some(0));
+    assert_eq!(
+        cluster.on_other_host(&cluster.join_command("viewer")).code,
+        Some(0)
+    );
     let ls = || cluster.on_other_host("dagmar ls --on cluster");
     let path = reissue_certificate(&cluster, |now| WallTime(now.0 - 40 * DAY));
-    let valid_from =
-        || MemberCertificate::read(&path).expect("the file is whole").claims.not_before;
+    let valid_from = || {
+        MemberCertificate::read(&path)
+            .expect("the file is whole")
+            .claims
+            .not_before
+    };
     let before = valid_from();
     assert_eq!(ls().code, Some(0));
-    assert!(valid_from().0 > before.0 + 39 * DAY, "renewed after a month");
+    assert!(
+        valid_from().0 > before.0 + 39 * DAY,
+        "renewed after a month"
+    );
     reissue_certificate(&cluster, |now| WallTime(now.0 - 400 * DAY));
     assert_fails_with(ls, "the certificate expired at", "dagmar token create");
     reissue_certificate(&cluster, |now| WallTime(now.0 + DAY));
@@ -155,16 +189,26 @@ fn a_revoked_member_is_disconnected_and_can_rejoin() {
     // Without a worker the run waits for ever.
     let result = cluster.on_other_host("dagmar run --on cluster --run-id r --detach");
     assert_eq!(result.code, Some(0), "{result:?}");
-    let mut follower = cluster.hosts.start(&cluster.project, 1, "dagmar logs -f r --on cluster");
+    let mut follower = cluster
+        .hosts
+        .start(&cluster.project, 1, "dagmar logs -f r --on cluster");
     std::thread::sleep(Duration::from_millis(500));
     assert!(!follower.has_exited(), "{:?}", follower.wait());
     let removed = cluster.on_coordinator_host("dagmar token revoke anna --token-file c/token");
     assert_eq!(removed.code, Some(0), "{removed:?}");
     let revoked_at = Instant::now();
     follower.wait();
-    assert!(revoked_at.elapsed() < Duration::from_secs(6), "{:?}", revoked_at.elapsed());
+    assert!(
+        revoked_at.elapsed() < Duration::from_secs(6),
+        "{:?}",
+        revoked_at.elapsed()
+    );
     let ls = || cluster.on_other_host("dagmar ls --on cluster");
-    assert_fails_with(ls, "you were removed from this cluster", "dagmar token create");
+    assert_fails_with(
+        ls,
+        "you were removed from this cluster",
+        "dagmar token create",
+    );
     cluster.on_coordinator_host("dagmar member rm anna --token-file c/token");
     assert_eq!(join().code, Some(0));
     assert_eq!(ls().code, Some(0), "{:?}", ls());
@@ -174,7 +218,9 @@ fn a_revoked_member_is_disconnected_and_can_rejoin() {
 fn a_removed_worker_rejoins_with_a_new_token() {
     let cluster = Cluster::start();
     let viewer_command = cluster.join_command("viewer");
-    let token = viewer_command.split_whitespace().find(|word| word.starts_with("dagmar1."));
+    let token = viewer_command
+        .split_whitespace()
+        .find(|word| word.starts_with("dagmar1."));
     let token = token.expect("the line has a token").trim_matches('\'');
     let line = format!("echo {token} | dagmar worker --join {FIRST}:7420 --data w --token-file -");
     assert_fails_with(
@@ -218,8 +264,13 @@ fn a_wrong_address_and_a_foreign_token_get_clear_errors() {
     );
     let other = CertificateAuthority::open(&cluster.project.path("")).expect("another cluster");
     let until = WallTime(clock::wall().0 + 60_000_000);
-    let token =
-        other.issue_join_token(Role::Viewer, NewToken { id: TokenId(1), expires_at: until });
+    let token = other.issue_join_token(
+        Role::Viewer,
+        NewToken {
+            id: TokenId(1),
+            expires_at: until,
+        },
+    );
     let foreign = format!("echo {token} | dagmar context add other {FIRST} --token-file -");
     assert_fails_with(
         || cluster.on_other_host(&foreign),

@@ -35,7 +35,10 @@ fn as_nobody(
         fs::copy(env!("CARGO_BIN_EXE_test-dagmar"), &program).expect("the directory is writable");
     }
     let mut command = Command::new(&program);
-    command.args(arguments).current_dir(project.path("")).envs(variables.iter().copied());
+    command
+        .args(arguments)
+        .current_dir(project.path(""))
+        .envs(variables.iter().copied());
     command.uid(NOBODY).gid(NOBODY);
     // Another test may have forked while the copy was open, and its child then holds it open too.
     let result = wait_until("the copy is closed", || match command.output() {
@@ -55,7 +58,13 @@ fn runs_of_another_user_are_refused_with_a_hint() {
     let project = TestProject::with(TWO_STEPS);
     let owner = project.start_run("r");
     fs::set_permissions(project.path(""), Permissions::from_mode(0o777)).expect("it is ours");
-    for command in [&["cancel", "r"][..], &["ls"], &["show", "r"], &["run"], &["resume", "r"]] {
+    for command in [
+        &["cancel", "r"][..],
+        &["ls"],
+        &["show", "r"],
+        &["run"],
+        &["resume", "r"],
+    ] {
         let output = as_nobody(&project, command, &[]);
         assert_eq!(
             (output.code, output.out.as_str()),
@@ -63,20 +72,39 @@ fn runs_of_another_user_are_refused_with_a_hint() {
             "{command:?}: {}",
             output.err
         );
-        for part in ["E0401", "belongs to user 0", "sudo -u", "DAGMAR_DIR=.dagmar-65534"] {
-            assert!(output.err.contains(part), "{command:?}: no {part:?} in {}", output.err);
+        for part in [
+            "E0401",
+            "belongs to user 0",
+            "sudo -u",
+            "DAGMAR_DIR=.dagmar-65534",
+        ] {
+            assert!(
+                output.err.contains(part),
+                "{command:?}: no {part:?} in {}",
+                output.err
+            );
         }
-        assert!(!output.err.contains("kill"), "the owner is healthy: {}", output.err);
+        assert!(
+            !output.err.contains("kill"),
+            "the owner is healthy: {}",
+            output.err
+        );
     }
     project.write("go", "");
     assert_eq!(owner.wait().code, Some(0), "nobody has cancelled it");
     project.write("pipeline.yaml", HELLO);
     let own = [("DAGMAR_DIR", ".dagmar-65534")];
-    for (command, expected) in
-        [(&["run", "-q", "--run-id", "n"][..], "n\n"), (&["ls", "-q"], "n\n")]
-    {
+    for (command, expected) in [
+        (&["run", "-q", "--run-id", "n"][..], "n\n"),
+        (&["ls", "-q"], "n\n"),
+    ] {
         let output = as_nobody(&project, command, &own);
-        assert_eq!((output.code, output.out.as_str()), (Some(0), expected), "{}", output.err);
+        assert_eq!(
+            (output.code, output.out.as_str()),
+            (Some(0), expected),
+            "{}",
+            output.err
+        );
     }
     assert_eq!(project.dagmar(&["ls", "-q"]).out, "r\n");
 }
@@ -87,7 +115,10 @@ fn root_under_sudo_shares_the_runs_of_the_caller() {
     require_root();
     chown(project.path(""), Some(NOBODY), Some(NOBODY)).expect("root can");
     let by_sudo = |arguments: &[&str]| {
-        let output = project.command(arguments).env("SUDO_UID", NOBODY.to_string()).output();
+        let output = project
+            .command(arguments)
+            .env("SUDO_UID", NOBODY.to_string())
+            .output();
         output.expect("the program starts").status.code()
     };
     assert_eq!(by_sudo(&["run", "--run-id", "root"]), Some(0));
@@ -100,7 +131,11 @@ fn root_under_sudo_shares_the_runs_of_the_caller() {
     let result = as_nobody(&project, &["retry", "failed"], &[]);
     assert_eq!(result.code, Some(0), "{}", result.err);
     assert_eq!(by_sudo(&["show", "own"]), Some(0));
-    assert_eq!(project.dagmar(&["show", "own"]).code, Some(4), "root without sudo");
+    assert_eq!(
+        project.dagmar(&["show", "own"]).code,
+        Some(4),
+        "root without sudo"
+    );
 }
 
 #[test]
@@ -130,7 +165,11 @@ fn a_process_limit_fails_no_step_that_never_started() {
     for limit in 12..18 {
         let run = format!("ulimit -u {limit}; exec timeout 2 ./program run");
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", &run]).current_dir(project.path("")).uid(LIMITED).gid(LIMITED);
+        command
+            .args(["-c", &run])
+            .current_dir(project.path(""))
+            .uid(LIMITED)
+            .gid(LIMITED);
         let output = command.output().expect("there is a shell");
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(!error.contains("crash limit"), "{limit} processes: {error}");
@@ -164,23 +203,41 @@ steps:
     let set_mode =
         |mode| fs::set_permissions(cluster.project.path(""), Permissions::from_mode(mode));
     set_mode(0o700).expect("the directory is writable");
-    let closed = cluster.project.dagmar(&["worker", "--join", "here", "--data", "theirs"]);
-    assert!(closed.err.contains("`nobody`, who cannot access"), "{closed:?}");
+    let closed = cluster
+        .project
+        .dagmar(&["worker", "--join", "here", "--data", "theirs"]);
+    assert!(
+        closed.err.contains("`nobody`, who cannot access"),
+        "{closed:?}"
+    );
     set_mode(0o755).expect("the directory is writable");
     Cluster::kill(&mut cluster.worker);
-    cluster.settings.variables.push(("SECRET".to_owned(), "of the worker".to_owned()));
+    cluster
+        .settings
+        .variables
+        .push(("SECRET".to_owned(), "of the worker".to_owned()));
     let worker = cluster.spawn_worker(&["--data", "theirs", "--task-user", "65534"]);
     let output = cluster.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert_eq!(cluster.dagmar(&["logs", "r/read"]).out, "x5534\nx5534\nmine\n1\n");
+    assert_eq!(
+        cluster.dagmar(&["logs", "r/read"]).out,
+        "x5534\nx5534\nmine\n1\n"
+    );
 
     let dir = cluster.project.path("theirs");
     let pipeline = "steps: {peek: {secrets: [worker], command: 'true'}}";
     let source = format!("secrets: {{type: files, location: {}}}", dir.display());
-    cluster.project.write("pipeline.yaml", &format!("{source}\n{pipeline}"));
+    cluster
+        .project
+        .write("pipeline.yaml", &format!("{source}\n{pipeline}"));
     let output = cluster.dagmar(&["run", "--run-id", "s"]);
     assert_eq!(output.code, Some(1), "{output:?}");
-    assert!(output.err.contains("theirs/worker not found or not readable by steps"), "{output:?}");
+    assert!(
+        output
+            .err
+            .contains("theirs/worker not found or not readable by steps"),
+        "{output:?}"
+    );
     worker.signal(rustix::process::Signal::KILL);
     worker.wait();
 }
@@ -223,7 +280,10 @@ fn a_step_gets_no_file_of_root_by_a_link_or_as_a_secret() {
     let leftover = cluster.dagmar(&["run", "--run-id", "left", "left.yaml"]);
     assert_eq!(leftover.code, Some(0), "{leftover:?}");
     let shown = cluster.dagmar(&["show", "left", "-o", "json"]).out;
-    assert!(!shown.contains("key ("), "a remark names a file of root: {shown}");
+    assert!(
+        !shown.contains("key ("),
+        "a remark names a file of root: {shown}"
+    );
     let linked = cluster.dagmar(&["run", "--run-id", "linked"]);
     assert_eq!(linked.code, Some(1), "{linked:?}");
     assert!(linked.err.contains("Permission denied"), "{linked:?}");
@@ -237,7 +297,9 @@ const SERVICE: u32 = 54_321;
 
 /// The entries in and below a directory that do not belong to the service.
 fn foreign_entries(path: &Path) -> Vec<PathBuf> {
-    let entries = WalkDir::new(path).into_iter().map(|entry| entry.expect("it can be read"));
+    let entries = WalkDir::new(path)
+        .into_iter()
+        .map(|entry| entry.expect("it can be read"));
     let foreign = entries.filter(|entry| entry.metadata().expect("it exists").uid() != SERVICE);
     foreign.map(|entry| entry.into_path()).collect()
 }
@@ -264,14 +326,21 @@ fn commands_run_as_root_leave_files_owned_by_the_service() {
         assert_success(coordinator(&line, "old"));
         check("old");
     }
-    assert_eq!(foreign_entries(&project.path("secret")).len(), 1, "no link is followed");
+    assert_eq!(
+        foreign_entries(&project.path("secret")).len(),
+        1,
+        "no link is followed"
+    );
     // The service owns only the parent.
     fs::create_dir(project.path("srv")).expect("the directory can be written");
     chown_to_service("srv");
     assert_success(coordinator(&["init"], "srv/deep/new"));
     copy_authority(project, "c", "srv/copied");
     assert_success(coordinator(&["restore", "file"], "srv/copied"));
-    assert_ne!(coordinator(&["restore", "file"], "srv/failed").code, Some(0));
+    assert_ne!(
+        coordinator(&["restore", "file"], "srv/failed").code,
+        Some(0)
+    );
     check("srv");
     // The ownership of a directory that root uses is not changed.
     copy_authority(project, "c", "srv/private");

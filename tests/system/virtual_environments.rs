@@ -33,7 +33,9 @@ steps:
 
 fn run(project: &TestProject, name: &str) -> CommandOutput {
     let mut command = project.command(&["run", "--run-id", name]);
-    command.env("HOME", project.path("home")).env_remove("XDG_CACHE_HOME");
+    command
+        .env("HOME", project.path("home"))
+        .env_remove("XDG_CACHE_HOME");
     RunningCommand::start(command).wait()
 }
 
@@ -45,11 +47,20 @@ fn environment<'a>(run_log: &'a Json, step: &str) -> &'a Json {
 fn an_environment_is_built_once_for_each_list_of_packages() {
     require_python("ensurepip", "python3-venv");
     let project = TestProject::with(STEPS);
-    project.write("report.py", "def name():\n    import tiny\n    return tiny.name\n");
-    project.write("requirements.txt", "--no-index\n--find-links .\ntiny==1.0\n");
+    project.write(
+        "report.py",
+        "def name():\n    import tiny\n    return tiny.name\n",
+    );
+    project.write(
+        "requirements.txt",
+        "--no-index\n--find-links .\ntiny==1.0\n",
+    );
     let python = |text: &str| {
         let mut command = Command::new("python3");
-        let result = command.args(["-c", text]).current_dir(project.path("")).status();
+        let result = command
+            .args(["-c", text])
+            .current_dir(project.path(""))
+            .status();
         result.expect("there is a Python").success()
     };
     assert!(python(PACKAGE));
@@ -57,16 +68,27 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
     let first = run(&project, "first");
     assert_eq!(first.code, Some(0), "{}", first.err);
     let log = |run: &str| project.dagmar(&["logs", run]).out;
-    assert_eq!(log("first").matches("building the Python environment").count(), 1);
+    assert_eq!(
+        log("first")
+            .matches("building the Python environment")
+            .count(),
+        1
+    );
     let record = project.run_log("first").expect("the run has a log");
     assert_eq!(record["parameters"]["name"], "tiny");
     let python_of = |step: &str| environment(&record, step)["python"].clone();
     assert_eq!(python_of("one")["packages"]["tiny"], "1.0");
     assert_eq!(python_of("one")["managed"], true);
     assert_eq!(python_of("one"), python_of("last"));
-    assert_eq!(python_of("make")["managed"], false, "the step does without the environment");
+    assert_eq!(
+        python_of("make")["managed"],
+        false,
+        "the step does without the environment"
+    );
     let mut shell = project.command(&["shell", "--in-place", "first/one"]);
-    shell.env("HOME", project.path("home")).env_remove("XDG_CACHE_HOME");
+    shell
+        .env("HOME", project.path("home"))
+        .env_remove("XDG_CACHE_HOME");
     let output = run_with_input(shell, "python -c 'import tiny; print(tiny.name)'\n");
     assert!(output.out.starts_with("tiny\n"), "{output:?}");
 
@@ -83,25 +105,44 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
     }
     let rebuilt = run(&project, "mended");
     assert_eq!(rebuilt.code, Some(0), "{}", rebuilt.err);
-    assert_eq!(log("mended").matches("building the Python environment").count(), 1);
+    assert_eq!(
+        log("mended")
+            .matches("building the Python environment")
+            .count(),
+        1
+    );
 
     assert!(python(&PACKAGE.replace("1.0", "1.1")));
-    project.write("requirements.txt", "--no-index\n--find-links .\ntiny==1.1\n");
-    project.write("report.py", "def name():\n    import tiny\n    return tiny.__file__\n");
+    project.write(
+        "requirements.txt",
+        "--no-index\n--find-links .\ntiny==1.1\n",
+    );
+    project.write(
+        "report.py",
+        "def name():\n    import tiny\n    return tiny.__file__\n",
+    );
     let newer = run(&project, "newer");
     assert_eq!(newer.code, Some(0), "{}", newer.err);
     let mut diff = project.command(&["diff", "again", "newer"]);
-    diff.env("HOME", project.path("home")).env_remove("XDG_CACHE_HOME");
+    diff.env("HOME", project.path("home"))
+        .env_remove("XDG_CACHE_HOME");
     let stdout = RunningCommand::start(diff).wait().out;
     assert!(stdout.contains("\n  package tiny  1.0 → 1.1\n"), "{stdout}");
 
-    project.write("requirements.txt", "--no-index\n--find-links .\ntiny==2.0\n");
+    project.write(
+        "requirements.txt",
+        "--no-index\n--find-links .\ntiny==2.0\n",
+    );
     let other = run(&project, "other");
     assert_eq!(other.code, Some(1));
     assert!(other.err.contains("tiny==2.0"), "{}", other.err);
     project.remove("requirements.txt");
     let missing = run(&project, "missing");
-    assert!(missing.err.contains("cannot read the requirements in"), "{}", missing.err);
+    assert!(
+        missing.err.contains("cannot read the requirements in"),
+        "{}",
+        missing.err
+    );
 }
 
 /// Builds the package in its directory, so that no build tool is needed from an index.
@@ -143,7 +184,10 @@ steps:
         command.env("XDG_CACHE_HOME", cache.path(""));
         let run = RunningCommand::start(command).wait();
         assert_eq!(run.code, Some(0), "{}", run.err);
-        assert_eq!(project.dagmar(&["logs", &format!("{name}/uses")]).out, format!("{name}\n"));
+        assert_eq!(
+            project.dagmar(&["logs", &format!("{name}/uses")]).out,
+            format!("{name}\n")
+        );
     }
 }
 
@@ -156,7 +200,9 @@ fn dagmar_with(project: &TestProject, cache: &TestProject, arguments: &[&str]) -
 
 fn publish_tiny(index: &TestProject, version: &str) {
     let mut python = Command::new("python3");
-    python.args(["-c", &PACKAGE.replace("1.0", version)]).current_dir(index.path(""));
+    python
+        .args(["-c", &PACKAGE.replace("1.0", version)])
+        .current_dir(index.path(""));
     stdout_of(&python.output().expect("there is a Python"));
 }
 
@@ -177,16 +223,32 @@ fn a_reproduction_installs_the_recorded_versions_after_newer_ones_were_published
         environment(&run_log, "a")["python"]["packages"]["tiny"].clone()
     };
     publish_tiny(&index, "1.0");
-    assert_success(dagmar_with(&project, &first, &["run", "--isolated", "--run-id", "old"]));
+    assert_success(dagmar_with(
+        &project,
+        &first,
+        &["run", "--isolated", "--run-id", "old"],
+    ));
     publish_tiny(&index, "1.1");
-    assert_success(dagmar_with(&project, &second, &["run", "--isolated", "--run-id", "new"]));
+    assert_success(dagmar_with(
+        &project,
+        &second,
+        &["run", "--isolated", "--run-id", "new"],
+    ));
     assert_eq!([tiny_in("old"), tiny_in("new")], ["1.0", "1.1"]);
 
     for (run, machine, builds) in [("elsewhere", &second, true), ("here", &first, false)] {
-        assert_success(dagmar_with(&project, machine, &["reproduce", "old", "--run-id", run]));
+        assert_success(dagmar_with(
+            &project,
+            machine,
+            &["reproduce", "old", "--run-id", run],
+        ));
         assert_eq!(tiny_in(run), "1.0");
         let log = project.dagmar(&["logs", run]).out;
-        assert_eq!(log.contains("building the Python environment"), builds, "{log}");
+        assert_eq!(
+            log.contains("building the Python environment"),
+            builds,
+            "{log}"
+        );
     }
 }
 
@@ -217,7 +279,10 @@ steps:
 
 fn write_app(project: &TestProject, word: &str) {
     let check = "def check():\n    assert __file__ == os.path.abspath('src/app.py'), __file__\n";
-    project.write("src/app.py", &format!("import os, member\nword = '{word}'\n{check}"));
+    project.write(
+        "src/app.py",
+        &format!("import os, member\nword = '{word}'\n{check}"),
+    );
 }
 
 /// A workspace of two packages, which needs no package index.
@@ -237,7 +302,10 @@ fn uv_project() -> TestProject {
     }
     project.write("member/src/member.py", "");
     write_app(&project, "first");
-    let locked = Command::new("uv").arg("lock").current_dir(project.path("")).output();
+    let locked = Command::new("uv")
+        .arg("lock")
+        .current_dir(project.path(""))
+        .output();
     stdout_of(&locked.expect("there is a uv"));
     project
 }
@@ -252,14 +320,27 @@ fn with_a_uv_lock_each_step_imports_its_own_copy_of_the_project_from_one_environ
         assert_success(dagmar_with(&project, &cache, &arguments));
         let log = project.dagmar(&["logs", &format!("{run}/script")]).out;
         assert!(log.lines().any(|line| line == run), "{log}");
-        assert_eq!(log.contains("building the Python environment"), run == "first", "{log}");
+        assert_eq!(
+            log.contains("building the Python environment"),
+            run == "first",
+            "{log}"
+        );
     }
     let run_log = project.run_log("third").expect("the run has a log");
-    assert_eq!(environment(&run_log, "one")["python"]["packages"]["app"], "1");
+    assert_eq!(
+        environment(&run_log, "one")["python"]["packages"]["app"],
+        "1"
+    );
 
-    let newer = project.read("member/pyproject.toml").replace("version = '1'", "version = '2'");
+    let newer = project
+        .read("member/pyproject.toml")
+        .replace("version = '1'", "version = '2'");
     project.write("member/pyproject.toml", &newer);
-    assert_exit(dagmar_with(&project, &cache, &["run", "--run-id", "stale"]), 1, &[]);
+    assert_exit(
+        dagmar_with(&project, &cache, &["run", "--run-id", "stale"]),
+        1,
+        &[],
+    );
     let log = project.dagmar(&["logs", "stale"]).out;
     assert!(log.contains("run `uv lock` to update it"), "{log}");
 }
@@ -268,7 +349,9 @@ fn with_a_uv_lock_each_step_imports_its_own_copy_of_the_project_from_one_environ
 fn a_uv_lock_needs_uv() {
     let (project, cache) = (uv_project(), TestProject::new());
     let mut command = project.command(&["run", "--run-id", "r"]);
-    command.env("XDG_CACHE_HOME", cache.path("")).env("PATH", cache.path(""));
+    command
+        .env("XDG_CACHE_HOME", cache.path(""))
+        .env("PATH", cache.path(""));
     assert_exit(RunningCommand::start(command).wait(), 1, &[]);
     let log = project.dagmar(&["logs", "r"]).out;
     assert!(log.contains("uv.lock needs uv"), "{log}");

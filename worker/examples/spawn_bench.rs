@@ -54,7 +54,11 @@ fn measure() -> Result<()> {
     let threads = std::thread::available_parallelism()?.get();
     let (tasks, rounds) = (number(10_000)?, number(3)?);
     let profiled = rounds == 0;
-    let sizes = Sizes { tasks, threads, window: number(threads)? };
+    let sizes = Sizes {
+        tasks,
+        threads,
+        window: number(threads)?,
+    };
     let true_argv: &[&str] = &["/bin/true"];
     let shell: &[&str] = &["/bin/sh", "-e", "-c", "/bin/true", "sh"];
     type Contender<'a> = (&'a str, Box<dyn Fn() -> Result<()> + 'a>);
@@ -65,9 +69,15 @@ fn measure() -> Result<()> {
     let contenders: Vec<Contender<'_>> = vec![
         ("bare [/bin/true]", Box::new(|| bare(&sizes, true_argv))),
         ("xargs [/bin/true]", Box::new(|| xargs(&sizes))),
-        ("dagmar [/bin/true]", Box::new(|| supervised(&sizes, &exec(true_argv)))),
+        (
+            "dagmar [/bin/true]",
+            Box::new(|| supervised(&sizes, &exec(true_argv))),
+        ),
         ("bare sh -e", Box::new(|| bare(&sizes, shell))),
-        ("dagmar \"/bin/true\"", Box::new(|| supervised(&sizes, &script("/bin/true")))),
+        (
+            "dagmar \"/bin/true\"",
+            Box::new(|| supervised(&sizes, &script("/bin/true"))),
+        ),
     ];
     let mut timings: BTreeMap<usize, Vec<Timing>> = BTreeMap::new();
     for _ in 0..rounds {
@@ -75,14 +85,30 @@ fn measure() -> Result<()> {
             timings.entry(index).or_default().push(time(tasks, run)?);
         }
     }
-    println!("{tasks} tasks, {rounds} rounds, {threads} threads, {} under way", sizes.window);
-    println!("{:20} {:>10} {:>12} {:>12}", "medians", "tasks/s", "wall us", "cpu us");
-    let medians: Vec<Timing> = timings.values().map(|contenders| median(contenders)).collect();
+    println!(
+        "{tasks} tasks, {rounds} rounds, {threads} threads, {} under way",
+        sizes.window
+    );
+    println!(
+        "{:20} {:>10} {:>12} {:>12}",
+        "medians", "tasks/s", "wall us", "cpu us"
+    );
+    let medians: Vec<Timing> = timings
+        .values()
+        .map(|contenders| median(contenders))
+        .collect();
     for ((name, _), timings) in contenders.iter().zip(&medians) {
         let rate = 1e6 / timings.wall_us;
-        println!("{name:20} {rate:10.0} {:12.1} {:12.1}", timings.wall_us, timings.cpu_us);
+        println!(
+            "{name:20} {rate:10.0} {:12.1} {:12.1}",
+            timings.wall_us, timings.cpu_us
+        );
     }
-    for (name, ours, other) in [("xargs", 2, 1), ("bare", 2, 0), ("bare, both with sh", 4, 3)] {
+    for (name, ours, other) in [
+        ("xargs", 2, 1),
+        ("bare", 2, 0),
+        ("bare, both with sh", 4, 3),
+    ] {
         let (ours, other) = (medians[ours], medians[other]);
         let (rate, cpu) = (other.wall_us / ours.wall_us, other.cpu_us / ours.cpu_us);
         println!("dagmar / {name}: {rate:.2} in rate, {cpu:.2} by cpu");
@@ -106,15 +132,22 @@ fn median(timings: &[Timing]) -> Timing {
         values.sort_by(f64::total_cmp);
         values[values.len() / 2]
     };
-    Timing { wall_us: middle(|timing| timing.wall_us), cpu_us: middle(|timing| timing.cpu_us) }
+    Timing {
+        wall_us: middle(|timing| timing.wall_us),
+        cpu_us: middle(|timing| timing.cpu_us),
+    }
 }
 
 /// CPU time of this process and of all descendants that have been waited for.
 fn cpu_us() -> Result<f64> {
     let text = std::fs::read_to_string("/proc/self/stat")?;
     let fields = text.rsplit(')').next().context("a name in brackets")?;
-    let times: Result<Vec<f64>, _> =
-        fields.split_ascii_whitespace().skip(11).take(4).map(str::parse).collect();
+    let times: Result<Vec<f64>, _> = fields
+        .split_ascii_whitespace()
+        .skip(11)
+        .take(4)
+        .map(str::parse)
+        .collect();
     Ok(times?.iter().sum::<f64>() * 10_000.0)
 }
 
@@ -136,16 +169,20 @@ fn bare(sizes: &Sizes, argv: &[&str]) -> Result<()> {
                 })
             })
             .collect();
-        threads.into_iter().try_for_each(|thread| match thread.join() {
-            Ok(result) => result,
-            Err(_) => Err(anyhow::anyhow!("a thread panicked")),
-        })
+        threads
+            .into_iter()
+            .try_for_each(|thread| match thread.join() {
+                Ok(result) => result,
+                Err(_) => Err(anyhow::anyhow!("a thread panicked")),
+            })
     })
 }
 
 fn xargs(sizes: &Sizes) -> Result<()> {
-    let mut numbers =
-        Command::new("seq").arg(sizes.tasks.to_string()).stdout(Stdio::piped()).spawn()?;
+    let mut numbers = Command::new("seq")
+        .arg(sizes.tasks.to_string())
+        .stdout(Stdio::piped())
+        .spawn()?;
     let input = numbers.stdout.take().context("a pipe")?;
     let status = Command::new("xargs")
         .args([format!("-P{}", sizes.threads).as_str(), "-n1", "/bin/true"])
@@ -235,9 +272,14 @@ fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
 }
 
 fn exec(argv: &[&str]) -> Function {
-    Function::Process(graph::TaskCommand::Argv(argv.iter().map(|word| word.to_string()).collect()))
+    Function::Process(graph::TaskCommand::Argv(
+        argv.iter().map(|word| word.to_string()).collect(),
+    ))
 }
 
 fn script(text: &str) -> Function {
-    Function::Process(graph::TaskCommand::Script { text: text.to_owned(), shell: Shell::Sh })
+    Function::Process(graph::TaskCommand::Script {
+        text: text.to_owned(),
+        shell: Shell::Sh,
+    })
 }

@@ -50,11 +50,21 @@ impl Cgroups {
         let own = OwnCgroups::read()?;
         let uid = run_as::current().map_or(rustix::process::geteuid().as_raw(), |user| user.uid);
         let steps = format!("dagmar-steps-{uid}");
-        let parents = match (own.find(Some("pids")), own.find(Some("memory")), own.find(None)) {
+        let parents = match (
+            own.find(Some("pids")),
+            own.find(Some("memory")),
+            own.find(None),
+        ) {
             (Some(pids), Some(memory), _) => {
                 let (pids, memory) = (pids.join(&steps), memory.join(&steps));
-                [&pids, &memory].into_iter().try_for_each(|parent| delegate(parent, uid))?;
-                CgroupParents { version: CgroupVersion::V1, pids, memory }
+                [&pids, &memory]
+                    .into_iter()
+                    .try_for_each(|parent| delegate(parent, uid))?;
+                CgroupParents {
+                    version: CgroupVersion::V1,
+                    pids,
+                    memory,
+                }
             }
             (_, _, Some(unified)) => set_up_unified(&unified, &steps, uid)?,
             _ => return Err(io::Error::other("no cgroup file system is mounted")),
@@ -66,11 +76,16 @@ impl Cgroups {
     /// before [`admit_supervisor`](Self::admit_supervisor).
     pub fn group_cpu_time(&mut self) -> io::Result<()> {
         let steps = &self.parents.memory;
-        let (root, name) = steps.parent().zip(steps.file_name()).ok_or(io::ErrorKind::NotFound)?;
+        let (root, name) = steps
+            .parent()
+            .zip(steps.file_name())
+            .ok_or(io::ErrorKind::NotFound)?;
         let cpu = match self.parents.version {
             CgroupVersion::V1 => {
                 let own = OwnCgroups::read()?.find(Some("cpu"));
-                let cpu = own.ok_or_else(|| io::Error::other("it is not mounted"))?.join(name);
+                let cpu = own
+                    .ok_or_else(|| io::Error::other("it is not mounted"))?
+                    .join(name);
                 create(&cpu)?;
                 cpu
             }
@@ -88,7 +103,10 @@ impl Cgroups {
     pub fn cap_processes(&self) -> io::Result<()> {
         let mut host_max = u64::MAX;
         for file in ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"] {
-            let limit = fs::read_to_string(file)?.trim().parse().map_err(io::Error::other)?;
+            let limit = fs::read_to_string(file)?
+                .trim()
+                .parse()
+                .map_err(io::Error::other)?;
             host_max = host_max.min(limit);
         }
         let steps = match self.parents.version {
@@ -128,7 +146,10 @@ impl Cgroups {
     /// daemon out of the reach of steps, but the supervisor has to be there.
     pub fn admit_supervisor(&self, pid: u32) -> io::Result<()> {
         match self.parents.version {
-            CgroupVersion::V1 => self.cpu.iter().try_for_each(|cpu| write(cpu, PROCESSES, pid)),
+            CgroupVersion::V1 => self
+                .cpu
+                .iter()
+                .try_for_each(|cpu| write(cpu, PROCESSES, pid)),
             CgroupVersion::V2 => write(&self.parents.memory.join(SUPERVISOR), PROCESSES, pid),
         }
     }
@@ -136,7 +157,10 @@ impl Cgroups {
 
 fn set_up_unified(own: &Path, steps: &str, uid: u32) -> io::Result<CgroupParents> {
     // A container's runtime may restart the worker in the cgroup that it had moved to.
-    let root = own.parent().filter(|_| own.ends_with(DAEMON)).unwrap_or(own);
+    let root = own
+        .parent()
+        .filter(|_| own.ends_with(DAEMON))
+        .unwrap_or(own);
     check_usable(root)?;
     create(&root.join(DAEMON))?;
     write(&root.join(DAEMON), PROCESSES, std::process::id())?;
@@ -147,7 +171,11 @@ fn set_up_unified(own: &Path, steps: &str, uid: u32) -> io::Result<CgroupParents
     create(&memory.join(SUPERVISOR))?;
     delegate(&pids, uid)?;
     write(&pids, SUBTREE_CONTROL, "+pids")?;
-    Ok(CgroupParents { version: CgroupVersion::V2, pids, memory })
+    Ok(CgroupParents {
+        version: CgroupVersion::V2,
+        pids,
+        memory,
+    })
 }
 
 /// Checks that a cgroup of version 2 is this worker's to manage, before anything is changed.
@@ -155,12 +183,17 @@ fn check_usable(cgroup: &Path) -> io::Result<()> {
     let read = |name| fs::read_to_string(cgroup.join(name)).map_err(with_path(cgroup));
     let refuse = |reason| Err(io::Error::other(format!("{} {reason}", cgroup.display())));
     let has_attribute = |name| rustix::fs::getxattr(cgroup, name, &mut [0; 8]).is_ok();
-    let is_delegated = ["trusted.delegate", "user.delegate"].into_iter().any(has_attribute);
+    let is_delegated = ["trusted.delegate", "user.delegate"]
+        .into_iter()
+        .any(has_attribute);
     if Path::new("/run/systemd/system").exists() && !is_delegated {
         return refuse("is not delegated; run the worker in a systemd unit with `Delegate=yes`");
     }
     let controllers = read("cgroup.controllers")?;
-    if !["memory", "pids"].iter().all(|name| controllers.split_whitespace().any(|it| it == *name)) {
+    if !["memory", "pids"]
+        .iter()
+        .all(|name| controllers.split_whitespace().any(|it| it == *name))
+    {
         return refuse("lacks the `memory` or the `pids` controller");
     }
     // Only the root of the hierarchy has no type, and it may have both processes and children.
@@ -178,7 +211,10 @@ fn check_usable(cgroup: &Path) -> io::Result<()> {
 pub fn release() -> ExitCode {
     let own = OwnCgroups::read().ok().and_then(|own| own.find(None));
     let own = own.filter(|own| own.ends_with(SYSTEMD_CONTROL));
-    let service = own.as_deref().and_then(Path::parent).filter(|it| it.join(DAEMON).exists());
+    let service = own
+        .as_deref()
+        .and_then(Path::parent)
+        .filter(|it| it.join(DAEMON).exists());
     let mut tree = Vec::from_iter(service.map(Path::to_owned));
     let mut next = 0;
     while let Some(parent) = tree.get(next) {
@@ -240,7 +276,10 @@ impl OwnCgroups {
         })?;
         self.mounts.lines().find_map(|line| {
             let (mount, file_system) = line.split_once(" - ")?;
-            let (kind, options) = (file_system.split(' ').next()?, file_system.rsplit(' ').next()?);
+            let (kind, options) = (
+                file_system.split(' ').next()?,
+                file_system.rsplit(' ').next()?,
+            );
             let is_hierarchy = match controller {
                 Some(controller) => kind == "cgroup" && lists(options, controller),
                 None => kind == "cgroup2",
@@ -248,8 +287,16 @@ impl OwnCgroups {
             // A container mounts only its own part of the hierarchy.
             let mut fields = mount.split(' ').skip(3);
             let (mounted_part, mount_point) = (fields.next()?, fields.next()?);
-            let within = path.strip_prefix(mounted_part).ok().filter(|_| is_hierarchy)?;
-            Some(Path::new(mount_point).components().chain(within.components()).collect())
+            let within = path
+                .strip_prefix(mounted_part)
+                .ok()
+                .filter(|_| is_hierarchy)?;
+            Some(
+                Path::new(mount_point)
+                    .components()
+                    .chain(within.components())
+                    .collect(),
+            )
         })
     }
 }
@@ -271,7 +318,10 @@ mod tests {
                 .to_owned(),
         };
         assert_eq!(own.find(Some("pids")), Some("/cg/pids".into()));
-        assert_eq!(own.find(Some("memory")), Some("/cg/cpu,memory/a.slice/b:c".into()));
+        assert_eq!(
+            own.find(Some("memory")),
+            Some("/cg/cpu,memory/a.slice/b:c".into())
+        );
         assert_eq!(own.find(None), Some("/cg/unified/a.slice".into()));
         assert_eq!(own.find(Some("blkio")), None);
     }

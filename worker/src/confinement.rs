@@ -64,7 +64,10 @@ pub struct Overlay {
 impl Overlay {
     pub fn new(source: &Path, target: &str) -> io::Result<Overlay> {
         let source = CString::new(source.as_os_str().as_encoded_bytes())?;
-        Ok(Overlay { source, target: CString::new(target)? })
+        Ok(Overlay {
+            source,
+            target: CString::new(target)?,
+        })
     }
 }
 
@@ -74,13 +77,18 @@ impl Confinement {
         let is_limited = writable.iter().all(|path| path.parent().is_some());
         writable.extend(SHARED_DIRS.map(PathBuf::from));
         writable.push(std::env::temp_dir());
-        Confinement { writable: is_limited.then_some(writable), overlays }
+        Confinement {
+            writable: is_limited.then_some(writable),
+            overlays,
+        }
     }
 
     /// Makes the command start confined, or not at all.
     pub fn apply_to(&self, command: &mut Command) {
         let ruleset = HAS_LANDLOCK.then(|| {
-            self.ruleset().inspect_err(|error| warn!("cannot set up Landlock: {error}")).ok()
+            self.ruleset()
+                .inspect_err(|error| warn!("cannot set up Landlock: {error}"))
+                .ok()
         });
         let (hides_processes, limits_writes) = (*CAN_HIDE_PROCESSES, self.writable.is_some());
         let overlays = self.overlays.clone();
@@ -93,14 +101,18 @@ impl Confinement {
                     mount(source, target, libc::MS_BIND, c"")?;
                 }
             }
-            let Some(ruleset) = &ruleset else { return Ok(()) };
+            let Some(ruleset) = &ruleset else {
+                return Ok(());
+            };
             let denied = io::ErrorKind::PermissionDenied;
             let mut ruleset = ruleset.as_ref().ok_or(denied)?.try_clone()?;
             if limits_writes {
                 // Rules name inodes, and those of the new /proc exist only now.
                 let flags = OFlags::PATH | OFlags::CLOEXEC;
                 let proc = rustix::fs::open(c"/proc", flags, Mode::empty())?;
-                ruleset = ruleset.add_rule(PathBeneath::new(proc, writes())).or(Err(denied))?;
+                ruleset = ruleset
+                    .add_rule(PathBeneath::new(proc, writes()))
+                    .or(Err(denied))?;
             }
             ruleset.restrict_self().or(Err(denied))?;
             Ok(())
@@ -111,8 +123,13 @@ impl Confinement {
 
     fn ruleset(&self) -> Result<RulesetCreated, RulesetError> {
         let ruleset = Ruleset::default().scope(Scope::Signal | Scope::AbstractUnixSocket)?;
-        let Some(writable) = &self.writable else { return ruleset.create() };
-        ruleset.handle_access(writes())?.create()?.add_rules(path_beneath_rules(writable, writes()))
+        let Some(writable) = &self.writable else {
+            return ruleset.create();
+        };
+        ruleset
+            .handle_access(writes())?
+            .create()?
+            .add_rules(path_beneath_rules(writable, writes()))
     }
 }
 

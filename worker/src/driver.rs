@@ -63,9 +63,7 @@ pub enum DriverOutput {
         message: Sequenced<FromWorker>,
     },
     /// The agent closed this stream and needs another.
-    Closed {
-        stream: StreamNo,
-    },
+    Closed { stream: StreamNo },
     /// This host cannot start trials, for this reason; None: it can again.
     HostFault(Option<String>),
     /// A trial was returned for this reason. Others may start: they have other inputs.
@@ -134,7 +132,12 @@ impl WorkerDriver {
         wake: impl Fn() + Send + Sync + 'static,
     ) -> io::Result<WorkerDriver> {
         let mut driver = WorkerDriver::new(identity, &config.root, Arc::new(wake))?;
-        let parts = TenantParts { rights: StepRights::current(), config, stages, broker: None };
+        let parts = TenantParts {
+            rights: StepRights::current(),
+            config,
+            stages,
+            broker: None,
+        };
         driver.add_tenant(TenantId::Unconfined, Phase::Adopting, || Ok(parts))?;
         driver.await_adoption(None);
         driver.take_failure()?;
@@ -147,7 +150,13 @@ impl WorkerDriver {
         tenants: DaemonTenants,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> Result<WorkerDriver, Error> {
-        let DaemonTenants { unconfined, source, existing, adoption_timeout, eviction } = tenants;
+        let DaemonTenants {
+            unconfined,
+            source,
+            existing,
+            adoption_timeout,
+            eviction,
+        } = tenants;
         let to_error = |error| TenantError::Start(error).describe(&TenantId::Unconfined);
         let mut driver = WorkerDriver::new(identity, &unconfined.config.root, Arc::new(wake))
             .map_err(to_error)?;
@@ -158,7 +167,9 @@ impl WorkerDriver {
         added.map_err(to_error)?;
         for namespace in existing {
             let id = TenantId::Confined(namespace);
-            driver.add_from_source(&id, Phase::Adopting).map_err(|error| error.describe(&id))?;
+            driver
+                .add_from_source(&id, Phase::Adopting)
+                .map_err(|error| error.describe(&id))?;
         }
 
         driver.await_adoption(Some(Instant::now() + adoption_timeout));
@@ -167,10 +178,16 @@ impl WorkerDriver {
         }
 
         // Lease rule L7: a lease that the first hello does not list would end, although it runs.
-        let late = driver.tenants.iter().filter(|(_, tenant)| tenant.phase == Phase::Adopting);
+        let late = driver
+            .tenants
+            .iter()
+            .filter(|(_, tenant)| tenant.phase == Phase::Adopting);
         let late: Vec<TenantId> = late.map(|(id, _)| id.clone()).collect();
         for id in late {
-            warn!("connecting while the steps of `{}` are still being adopted", id.namespace());
+            warn!(
+                "connecting while the steps of `{}` are still being adopted",
+                id.namespace()
+            );
             let root = source.directory(&id);
             let recovery = Recovery::assume_running(&root, &id, &driver.host.gpus.of_tenant(&id))
                 .map_err(|error| Error::storage("read", &root, &error))?;
@@ -235,7 +252,8 @@ impl WorkerDriver {
         };
         let own_id = id.clone();
         let prepare = move || source.prepare(&own_id);
-        self.add_tenant(id.clone(), phase, prepare).map_err(TenantError::Start)
+        self.add_tenant(id.clone(), phase, prepare)
+            .map_err(TenantError::Start)
     }
 
     fn await_adoption(&mut self, deadline: Option<Instant>) {
@@ -249,7 +267,11 @@ impl WorkerDriver {
         is_pending: impl Fn(&TenantHandle) -> bool,
     ) {
         self.deliver();
-        while self.tenants.values().any(|tenant| is_pending(tenant) && !tenant.is_stalled()) {
+        while self
+            .tenants
+            .values()
+            .any(|tenant| is_pending(tenant) && !tenant.is_stalled())
+        {
             let letter = match deadline {
                 Some(deadline) => self.letters.recv_deadline(deadline).ok(),
                 None => self.letters.recv().ok(),
@@ -279,7 +301,9 @@ impl WorkerDriver {
 
     /// Reports the result of a health check: why this host cannot run trials, or None.
     pub fn report_health(&mut self, fault: Option<String>) {
-        self.inputs.push(AgentInput::HealthChecked { unhealthy_reason: fault });
+        self.inputs.push(AgentInput::HealthChecked {
+            unhealthy_reason: fault,
+        });
     }
 
     /// Starts to free up to `bytes` of caches.
@@ -287,16 +311,25 @@ impl WorkerDriver {
         let is_idle = self.is_idle();
         // The health check repeats this until enough is free.
         let share = bytes.div_ceil(self.tenants.len() as u64);
-        for tenant in self.tenants.values_mut().filter(|tenant| !tenant.is_evicting) {
+        for tenant in self
+            .tenants
+            .values_mut()
+            .filter(|tenant| !tenant.is_evicting)
+        {
             tenant.is_evicting = true;
-            tenant.send(Request::EvictCaches { bytes: share, is_idle });
+            tenant.send(Request::EvictCaches {
+                bytes: share,
+                is_idle,
+            });
         }
         self.deliver();
     }
 
     /// Whether a tenant that responds has yet to finish [`evict_caches`](Self::evict_caches).
     pub fn is_evicting(&self) -> bool {
-        self.tenants.values().any(|tenant| tenant.is_evicting && !tenant.is_stalled())
+        self.tenants
+            .values()
+            .any(|tenant| tenant.is_evicting && !tenant.is_stalled())
     }
 
     /// Blocks for that. Call it only before the first stream is connected.
@@ -322,12 +355,20 @@ impl WorkerDriver {
         blobs: Arc<[Digest]>,
     ) -> Vec<oneshot::Receiver<bool>> {
         let mut replies = Vec::new();
-        for (id, tenant) in self.tenants.iter_mut().filter(|(id, _)| id.namespace() == *namespace) {
+        for (id, tenant) in self
+            .tenants
+            .iter_mut()
+            .filter(|(id, _)| id.namespace() == *namespace)
+        {
             let (reply, receiver) = oneshot::channel();
             replies.push(receiver);
             if !tenant.is_stalled() {
                 let is_idle = self.owners.values().all(|owner| owner != id);
-                tenant.send(Request::Purge { blobs: blobs.clone(), is_idle, reply });
+                tenant.send(Request::Purge {
+                    blobs: blobs.clone(),
+                    is_idle,
+                    reply,
+                });
             }
         }
         replies
@@ -353,7 +394,10 @@ impl WorkerDriver {
         let has_successor = self.source.is_some() && exit != Exit::ShutDown;
         for (id, tenant) in std::mem::take(&mut self.tenants) {
             if is_alive(&tenant) {
-                warn!("exiting although the work for `{}` is stuck", id.namespace());
+                warn!(
+                    "exiting although the work for `{}` is stuck",
+                    id.namespace()
+                );
                 if !has_successor && let Some(supervisor) = tenant.mailbox.supervisor() {
                     supervisor.kill_with_tasks();
                 }
@@ -366,7 +410,11 @@ impl WorkerDriver {
     pub fn held_fences(&self) -> Vec<HeldFence> {
         let mut held = self.agent.fences();
         for lease in &mut held {
-            lease.state = self.crashed.get(&lease.fence).copied().unwrap_or(lease.state);
+            lease.state = self
+                .crashed
+                .get(&lease.fence)
+                .copied()
+                .unwrap_or(lease.state);
         }
         held
     }
@@ -374,7 +422,10 @@ impl WorkerDriver {
     /// Reports an open stream to a leader. `established_session` is set if the log already holds
     /// the worker's hello.
     pub fn connected(&mut self, stream: StreamNo, established_session: Option<Session>) {
-        self.inputs.push(AgentInput::Connected { stream, local_session: established_session });
+        self.inputs.push(AgentInput::Connected {
+            stream,
+            local_session: established_session,
+        });
     }
 
     pub fn disconnected(&mut self, stream: StreamNo) {
@@ -387,7 +438,9 @@ impl WorkerDriver {
 
     /// Why files of ended trials are not stored yet, if this takes long.
     pub fn publish_stall_reason(&self) -> Option<String> {
-        self.tenants.values().find_map(|tenant| tenant.publish_stall.clone())
+        self.tenants
+            .values()
+            .find_map(|tenant| tenant.publish_stall.clone())
     }
 
     /// Processes all events since the last tick. An error means that this host cannot start
@@ -436,9 +489,17 @@ impl WorkerDriver {
         }
     }
 
-    fn read(&mut self, Letter { tenant: id, reports }: Letter) {
+    fn read(
+        &mut self,
+        Letter {
+            tenant: id,
+            reports,
+        }: Letter,
+    ) {
         for report in reports {
-            let Some(tenant) = self.tenants.get_mut(&id) else { return };
+            let Some(tenant) = self.tenants.get_mut(&id) else {
+                return;
+            };
             match report {
                 Report::Started(recovery) => self.on_started(&id, recovery),
                 Report::Agent(input) => self.forward(&id, input),
@@ -464,7 +525,9 @@ impl WorkerDriver {
     /// Passes an event of a tenant's trial to the agent. A trial ends only once.
     fn forward(&mut self, id: &TenantId, input: AgentInput) {
         if let Some(fence) = ended_trial(&input) {
-            let Some(tenant) = self.tenants.get_mut(id) else { return };
+            let Some(tenant) = self.tenants.get_mut(id) else {
+                return;
+            };
             if !tenant.end(fence) {
                 return;
             }
@@ -475,7 +538,9 @@ impl WorkerDriver {
     }
 
     fn on_started(&mut self, id: &TenantId, recovery: Recovery) {
-        let Some(tenant) = self.tenants.get_mut(id) else { return };
+        let Some(tenant) = self.tenants.get_mut(id) else {
+            return;
+        };
         if std::mem::replace(&mut tenant.phase, Phase::Running) == Phase::Adopting {
             self.restore(id, recovery, Phase::Running);
         } else {
@@ -497,7 +562,9 @@ impl WorkerDriver {
 
     /// Gives the agent the leases of an earlier daemon. The tenant is then in `phase`.
     fn restore(&mut self, id: &TenantId, recovery: Recovery, phase: Phase) {
-        let Some(tenant) = self.tenants.get_mut(id) else { return };
+        let Some(tenant) = self.tenants.get_mut(id) else {
+            return;
+        };
         tenant.phase = phase;
         for lease in &recovery.leases {
             self.owners.insert(lease.fence, id.clone());
@@ -505,7 +572,10 @@ impl WorkerDriver {
                 tenant.open.insert(lease.fence);
             }
         }
-        for (fence, task) in recovery.tasks.iter().filter(|(fence, _)| tenant.open.contains(fence))
+        for (fence, task) in recovery
+            .tasks
+            .iter()
+            .filter(|(fence, _)| tenant.open.contains(fence))
         {
             self.room.lease(*fence, task);
         }
@@ -514,14 +584,21 @@ impl WorkerDriver {
     }
 
     fn on_failed(&mut self, id: &TenantId, failure: TenantError) {
-        let Some(tenant) = self.tenants.get_mut(id) else { return };
+        let Some(tenant) = self.tenants.get_mut(id) else {
+            return;
+        };
         if std::mem::replace(&mut tenant.phase, Phase::Exited) != Phase::Starting {
             self.failure.get_or_insert((id.clone(), failure));
             return;
         }
         // It has started nothing, and the next trial tries again.
         let error = failure.describe(id);
-        for fence in self.tenants.remove(id).into_iter().flat_map(|tenant| tenant.open) {
+        for fence in self
+            .tenants
+            .remove(id)
+            .into_iter()
+            .flat_map(|tenant| tenant.open)
+        {
             self.owners.remove(&fence);
             self.room.release(fence);
             self.refuse(fence, &error);
@@ -530,8 +607,10 @@ impl WorkerDriver {
 
     fn refuse(&mut self, fence: Fence, error: &Error) {
         let reason = error_text("cannot isolate this step", error);
-        self.outputs.push(DriverOutput::StagingFailed(reason.clone()));
-        self.inputs.push(AgentInput::StagingFailed { fence, reason });
+        self.outputs
+            .push(DriverOutput::StagingFailed(reason.clone()));
+        self.inputs
+            .push(AgentInput::StagingFailed { fence, reason });
     }
 
     /// Equal shares keep a namespace from evicting the files of another. A cluster confines either
@@ -540,8 +619,12 @@ impl WorkerDriver {
         let Some(source) = &self.source else { return };
         let is_in_use = |id: &TenantId| id.is_confined() == is_confined;
         let users = self.tenants.iter().filter(|(id, _)| is_in_use(id));
-        let count = users.filter(|(_, tenant)| tenant.phase != Phase::Starting).count();
-        let Some(share) = source.cache_bytes_max().checked_div(count as u64) else { return };
+        let count = users
+            .filter(|(_, tenant)| tenant.phase != Phase::Starting)
+            .count();
+        let Some(share) = source.cache_bytes_max().checked_div(count as u64) else {
+            return;
+        };
         for (id, tenant) in &mut self.tenants {
             let share = if is_in_use(id) { share } else { 0 };
             if tenant.cache_share.replace(share) != Some(share) {
@@ -553,7 +636,9 @@ impl WorkerDriver {
     fn check_tenants(&mut self) {
         let ids: Vec<TenantId> = self.tenants.keys().cloned().collect();
         for id in ids {
-            let Some(tenant) = self.tenants.get_mut(&id) else { continue };
+            let Some(tenant) = self.tenants.get_mut(&id) else {
+                continue;
+            };
             let was_stalled = tenant.is_stalled();
             let is_lost = tenant.check(self.room.is_blocked_by(&id));
             if tenant.is_stalled() && !was_stalled {
@@ -570,8 +655,13 @@ impl WorkerDriver {
         let namespace = id.namespace();
         let time = format_span_short(TENANT_STALLED_AFTER);
         warn!("the work for `{namespace}` has been stuck for {time}; returning its new steps");
-        let Some(tenant) = self.tenants.get(id) else { return };
-        for request in tenant.mailbox.withdraw(|request| matches!(request, Request::Run { .. })) {
+        let Some(tenant) = self.tenants.get(id) else {
+            return;
+        };
+        for request in tenant
+            .mailbox
+            .withdraw(|request| matches!(request, Request::Run { .. }))
+        {
             if let Request::Run { start, .. } = request {
                 self.owners.remove(&start.fence);
                 self.forward(id, AgentInput::ProcessNotStarted { fence: start.fence });
@@ -581,7 +671,9 @@ impl WorkerDriver {
 
     /// Kills the processes of a tenant without its help. Lease rule L11: its trials have no outcome.
     fn on_lost(&mut self, id: &TenantId) {
-        let Some(tenant) = self.tenants.get_mut(id) else { return };
+        let Some(tenant) = self.tenants.get_mut(id) else {
+            return;
+        };
         // Before it has a supervisor, nothing says which processes are its own.
         if tenant.phase != Phase::Running {
             return;
@@ -592,9 +684,14 @@ impl WorkerDriver {
 
         let fences = Vec::from_iter(tenant.open.iter().copied());
         for &fence in &fences {
-            tenant.send(Request::Stop { fence, reason: StopCause::NotLeased });
+            tenant.send(Request::Stop {
+                fence,
+                reason: StopCause::NotLeased,
+            });
         }
-        let Some(supervisor) = tenant.mailbox.supervisor() else { return };
+        let Some(supervisor) = tenant.mailbox.supervisor() else {
+            return;
+        };
         let host = self.host.clone();
         let id = id.clone();
         let kill = move || {
@@ -619,7 +716,11 @@ impl WorkerDriver {
 
     fn report_fault(&mut self) {
         let fault = self.tenants.values().find_map(|tenant| {
-            if tenant.is_stalled() { Some(STALL_FAULT.to_owned()) } else { tenant.fault.clone() }
+            if tenant.is_stalled() {
+                Some(STALL_FAULT.to_owned())
+            } else {
+                tenant.fault.clone()
+            }
         });
         if fault != self.host_fault {
             self.host_fault.clone_from(&fault);
@@ -635,7 +736,10 @@ impl WorkerDriver {
             AgentOutput::Close { stream, .. } => self.outputs.push(DriverOutput::Closed { stream }),
             AgentOutput::Run(start) => self.run(start),
             AgentOutput::Stop { fence, reason } => {
-                let owner = self.owners.get(&fence).and_then(|id| self.tenants.get_mut(id));
+                let owner = self
+                    .owners
+                    .get(&fence)
+                    .and_then(|id| self.tenants.get_mut(id));
                 if let Some(tenant) = owner.filter(|tenant| tenant.open.contains(&fence)) {
                     tenant.stopping.insert(fence);
                     tenant.send(Request::Stop { fence, reason });
@@ -655,7 +759,11 @@ impl WorkerDriver {
                 }
             }
             AgentOutput::ReleaseResidents(function) => {
-                for tenant in self.tenants.values_mut().filter(|tenant| !tenant.is_written_off()) {
+                for tenant in self
+                    .tenants
+                    .values_mut()
+                    .filter(|tenant| !tenant.is_written_off())
+                {
                     tenant.send(Request::ReleaseResidents(function.clone()));
                 }
             }
@@ -685,20 +793,37 @@ impl WorkerDriver {
         self.divide_caches(id.is_confined());
 
         let is_shared = self.tenants.len() > 1;
-        let Some(tenant) = self.tenants.get_mut(&id).filter(|tenant| !tenant.is_stalled()) else {
+        let Some(tenant) = self
+            .tenants
+            .get_mut(&id)
+            .filter(|tenant| !tenant.is_stalled())
+        else {
             return self.inputs.push(AgentInput::ProcessNotStarted { fence });
         };
         let holds_resources = self.room.lease(fence, &start.task);
         tenant.open.insert(fence);
-        tenant.send(Request::Run { start, needs_room: holds_resources && is_shared });
+        tenant.send(Request::Run {
+            start,
+            needs_room: holds_resources && is_shared,
+        });
         self.owners.insert(fence, id);
     }
 
     fn make_room(&mut self) {
         for request in self.room.advance() {
             match request {
-                RoomRequest::ShrinkIdle { tenant, resource, amount_max } => {
-                    self.send(&tenant, Request::ShrinkIdle { resource, amount_max });
+                RoomRequest::ShrinkIdle {
+                    tenant,
+                    resource,
+                    amount_max,
+                } => {
+                    self.send(
+                        &tenant,
+                        Request::ShrinkIdle {
+                            resource,
+                            amount_max,
+                        },
+                    );
                 }
                 RoomRequest::Proceed { tenant, fence } => {
                     self.send(&tenant, Request::Proceed(fence));
@@ -709,7 +834,9 @@ impl WorkerDriver {
 
     /// The time of the next tick, unless `wake` is called before.
     pub fn wakes_at(&self) -> BootTime {
-        self.agent.next_wakeup().map_or(self.next_check, |at| at.min(self.next_check))
+        self.agent
+            .next_wakeup()
+            .map_or(self.next_check, |at| at.min(self.next_check))
     }
 
     /// The output of all tasks.
@@ -720,7 +847,11 @@ impl WorkerDriver {
     /// Asks where the running trials write. Each tenant that responds sends one list.
     pub(crate) fn list_trial_files(&mut self) -> Receiver<Vec<(Fence, TrialFiles)>> {
         let (reply, lists) = unbounded();
-        for tenant in self.tenants.values_mut().filter(|tenant| !tenant.is_stalled()) {
+        for tenant in self
+            .tenants
+            .values_mut()
+            .filter(|tenant| !tenant.is_stalled())
+        {
             tenant.replace(Request::ListFiles(reply.clone()));
         }
         self.deliver();

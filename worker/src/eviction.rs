@@ -46,7 +46,11 @@ impl Eviction {
                 && *job_was_signalled.get_or_insert_with(check)
             {
                 let status = TrialStatus::Failed(ExitReason::Signal(Signal::TERM.as_raw() as u8));
-                *outcome = Outcome { status, outputs: Vec::new(), ..outcome.clone() };
+                *outcome = Outcome {
+                    status,
+                    outputs: Vec::new(),
+                    ..outcome.clone()
+                };
             }
         }
     }
@@ -55,25 +59,37 @@ impl Eviction {
     /// earlier, or alone, so only the first call waits.
     fn starts_with_supervisor(&self) -> bool {
         let has_waited = self.has_waited.swap(true, Ordering::Relaxed);
-        self.starts_within(if has_waited { Duration::ZERO } else { SIGNAL_WINDOW })
+        self.starts_within(if has_waited {
+            Duration::ZERO
+        } else {
+            SIGNAL_WINDOW
+        })
     }
 
     /// Whether the eviction caused this status. A step's death by SIGTERM may be reported before
     /// the worker receives its own signal.
     pub fn caused(&self, status: &TrialStatus) -> bool {
-        let TrialStatus::Failed(reason) = status else { return false };
+        let TrialStatus::Failed(reason) = status else {
+            return false;
+        };
         let term = Signal::TERM.as_raw() as u8;
         let is_term = match reason {
             ExitReason::Signal(signal) => *signal == term,
             ExitReason::Code(code) => *code == SIGNAL_EXIT_BASE + term,
             _ => return false,
         };
-        self.starts_within(if is_term { SIGNAL_WINDOW } else { Duration::ZERO })
+        self.starts_within(if is_term {
+            SIGNAL_WINDOW
+        } else {
+            Duration::ZERO
+        })
     }
 
     fn starts_within(&self, timeout: Duration) -> bool {
         let started = lock(&self.has_started);
-        let waited = self.changed.wait_timeout_while(started, timeout, |has_started| !*has_started);
+        let waited = self
+            .changed
+            .wait_timeout_while(started, timeout, |has_started| !*has_started);
         *waited.unwrap_or_else(PoisonError::into_inner).0
     }
 }
@@ -91,7 +107,10 @@ mod tests {
         assert!(!failed(ExitReason::Code(1)) && !failed(ExitReason::Signal(15)));
         let signal = eviction.clone();
         let late = std::thread::spawn(move || signal.start());
-        assert!(failed(ExitReason::Code(143)), "the worker gets the signal after its step");
+        assert!(
+            failed(ExitReason::Code(143)),
+            "the worker gets the signal after its step"
+        );
         late.join().expect("the thread does not panic");
         assert!(failed(ExitReason::Code(1)), "a step can catch the signal");
         assert!(!failed(ExitReason::TimeLimit) && !eviction.caused(&TrialStatus::Succeeded));

@@ -8,7 +8,11 @@ pub const TRIAL_VARIABLE: &str = "DAGMAR_TRIAL";
 
 /// The ids of the parent of this process, its parent, and so on.
 pub fn pids() -> impl Iterator<Item = u32> {
-    let parent = |pid: &u32| procfs::stat(*pid).map(|stat| stat.parent).filter(|pid| *pid > 0);
+    let parent = |pid: &u32| {
+        procfs::stat(*pid)
+            .map(|stat| stat.parent)
+            .filter(|pid| *pid > 0)
+    };
     std::iter::successors(parent(&std::process::id()), parent)
 }
 

@@ -78,7 +78,13 @@ enum AcquireResult {
 
 impl PathLocks {
     pub fn new(directories: LockDirectories, worker_dir: PathBuf, blockers: Blockers) -> PathLocks {
-        PathLocks { directories, worker_dir, commands: None, held: HashMap::new(), blockers }
+        PathLocks {
+            directories,
+            worker_dir,
+            commands: None,
+            held: HashMap::new(),
+            blockers,
+        }
     }
 
     /// Whether a trial runs in place and declares paths.
@@ -93,7 +99,9 @@ impl PathLocks {
             let (directories, worker_dir) = (self.directories.clone(), self.worker_dir.clone());
             let blockers = self.blockers.clone();
             let work = move || serve(&directories, &worker_dir, &commands, &blockers);
-            std::thread::Builder::new().name("path-locks".to_owned()).spawn(work)?;
+            std::thread::Builder::new()
+                .name("path-locks".to_owned())
+                .spawn(work)?;
             self.commands = Some(sender);
         }
         self.send(LockCommand::Acquire(Box::new(start), callback));
@@ -119,7 +127,11 @@ impl PathLocks {
     pub fn observe(&mut self, input: &AgentInput) {
         let fence = match input {
             AgentInput::ProcessStarted { fence, .. } => {
-                return self.held.get(fence).into_iter().for_each(PathLock::mark_started);
+                return self
+                    .held
+                    .get(fence)
+                    .into_iter()
+                    .for_each(PathLock::mark_started);
             }
             AgentInput::ProcessEnded(outcome) => outcome.fence,
             AgentInput::ProcessNotStarted { fence } | AgentInput::ProcessStopped { fence } => {
@@ -152,17 +164,33 @@ pub fn lock_files<'a>(
     files: impl Iterator<Item = (&'a Path, &'a str)>,
     report: impl Fn(&Blocker),
 ) -> Result<PathLock, Error> {
-    let path_sets =
-        files.flat_map(|(directory, name)| PathSet::from_pattern(directory, name)).collect();
+    let path_sets = files
+        .flat_map(|(directory, name)| PathSet::from_pattern(directory, name))
+        .collect();
     let (run, lineage) = (run.to_string(), Lineage::current());
-    let claim =
-        Claim { step: run.clone(), run, lineage, path_sets, mutex: None, is_granted: false };
-    let (mut request, mut reported) = (Request { claim, published: None }, None);
+    let claim = Claim {
+        step: run.clone(),
+        run,
+        lineage,
+        path_sets,
+        mutex: None,
+        is_granted: false,
+    };
+    let (mut request, mut reported) = (
+        Request {
+            claim,
+            published: None,
+        },
+        None,
+    );
     loop {
         match request.try_acquire(directories, None)? {
             AcquireResult::Granted(lock) => return Ok(lock),
             AcquireResult::Waiting(blocker) => {
-                blocker.iter().filter(|_| blocker != reported).for_each(&report);
+                blocker
+                    .iter()
+                    .filter(|_| blocker != reported)
+                    .for_each(&report);
                 reported = blocker;
             }
         }
@@ -180,7 +208,11 @@ fn serve(
     let lineage = Lineage::current();
     let mut waiting: BTreeMap<Fence, (Request, Box<StartTrial>, GrantCallback)> = BTreeMap::new();
     loop {
-        let timeout = if waiting.is_empty() { Duration::MAX } else { RETRY_INTERVAL };
+        let timeout = if waiting.is_empty() {
+            Duration::MAX
+        } else {
+            RETRY_INTERVAL
+        };
         let first = match commands.recv_timeout(timeout) {
             Err(RecvTimeoutError::Disconnected) => return,
             first => first.ok(),
@@ -222,7 +254,10 @@ impl Request {
             mutex: start.task.mutex.clone(),
             is_granted: false,
         };
-        Request { claim, published: None }
+        Request {
+            claim,
+            published: None,
+        }
     }
 
     fn try_acquire(
@@ -234,12 +269,20 @@ impl Request {
         let registry = Registry::lock(&directories.claims).map_err(to_error)?;
         let claims = registry.claims().map_err(to_error)?;
         let mutex_holder = &|name: &str| pool_locks::mutex_holder(&directories.mutexes, name);
-        let blocker = match (ClaimTable { claims: &claims, mutex_holder }).decide(&self.claim) {
+        let blocker = match (ClaimTable {
+            claims: &claims,
+            mutex_holder,
+        })
+        .decide(&self.claim)
+        {
             Decision::Wait(blocker) => Some(blocker),
             Decision::WaitForMutex => None,
             Decision::Grant => {
                 self.published = None;
-                let granted = Claim { is_granted: true, ..self.claim.clone() };
+                let granted = Claim {
+                    is_granted: true,
+                    ..self.claim.clone()
+                };
                 return registry
                     .add(&granted, worker_dir)
                     .map(AcquireResult::Granted)

@@ -23,7 +23,11 @@ pub fn pools_directory(locks: &Path) -> PathBuf {
 }
 
 pub fn path(locks: &Path, pool: &PoolId) -> PathBuf {
-    if pool.is_mutex { locks.join(&pool.name) } else { pools_directory(locks).join(&pool.name) }
+    if pool.is_mutex {
+        locks.join(&pool.name)
+    } else {
+        pools_directory(locks).join(&pool.name)
+    }
 }
 
 /// Creates the file of a mutex or the directory of a pool, and returns it.
@@ -45,13 +49,22 @@ pub fn occupancy(locks: &Path, pool: &PoolId) -> PoolOccupancy {
     let (size, mut holders): (_, Vec<String>) = if pool.is_mutex {
         (Some(1), holder(&path).into_iter().collect())
     } else {
-        let slots = (0..).map(|slot| slot_file(&path, slot)).take_while(|file| file.exists());
-        (pool_size(&path), slots.filter_map(|file| holder(&file)).collect())
+        let slots = (0..)
+            .map(|slot| slot_file(&path, slot))
+            .take_while(|file| file.exists());
+        (
+            pool_size(&path),
+            slots.filter_map(|file| holder(&file)).collect(),
+        )
     };
     let used = holders.len() as u32;
     holders.sort_unstable();
     holders.truncate(HOLDERS_LISTED_MAX);
-    PoolOccupancy { size, used, holders }
+    PoolOccupancy {
+        size,
+        used,
+        holders,
+    }
 }
 
 /// The trial that holds a mutex, as `RUN/STEP`; None if the mutex is free.
@@ -67,6 +80,8 @@ fn holder(file: &Path) -> Option<String> {
         return None;
     }
     let mut holder = String::new();
-    file.take(HOLDER_BYTES_MAX).read_to_string(&mut holder).ok()?;
+    file.take(HOLDER_BYTES_MAX)
+        .read_to_string(&mut holder)
+        .ok()?;
     Some(holder)
 }

@@ -24,7 +24,9 @@ pub fn detect_gpus() -> Vec<String> {
 pub fn detect_amounts(gpus: &[String]) -> Vec<(String, u64)> {
     let amounts = [(GPUS, gpus.len() as u64), (MEMORY, detect_memory())];
     let nonzero = amounts.into_iter().filter(|(_, amount)| *amount > 0);
-    nonzero.map(|(name, amount)| (name.to_owned(), amount)).collect()
+    nonzero
+        .map(|(name, amount)| (name.to_owned(), amount))
+        .collect()
 }
 
 /// The GPUs and resources of a worker. The `overrides` replace detected amounts; GPUs beyond the
@@ -33,13 +35,21 @@ pub fn with_overrides(overrides: Vec<(String, u64)>) -> (Vec<String>, Vec<(Strin
     let mut gpus = detect_gpus();
     if let Some((_, count)) = overrides.iter().rev().find(|(name, _)| name == GPUS) {
         let numbers = (0..*count).map(|number| number.to_string());
-        let missing = numbers.filter(|name| !gpus.contains(name)).collect::<Vec<_>>();
+        let missing = numbers
+            .filter(|name| !gpus.contains(name))
+            .collect::<Vec<_>>();
         gpus.extend(missing);
         gpus.truncate(usize::try_from(*count).unwrap_or(usize::MAX));
     }
     let mut totals: BTreeMap<String, u64> = detect_amounts(&gpus).into_iter().collect();
     totals.extend(overrides);
-    (gpus, totals.into_iter().filter(|(_, amount)| *amount > 0).collect())
+    (
+        gpus,
+        totals
+            .into_iter()
+            .filter(|(_, amount)| *amount > 0)
+            .collect(),
+    )
 }
 
 /// Parses a duration such as `5m`.
@@ -67,7 +77,11 @@ pub fn parse_resource(text: &str) -> Result<(String, u64), String> {
             _ => RESOURCE_NAME_RULE.to_owned(),
         });
     }
-    let number = if name == MEMORY { parse_bytes(amount) } else { amount.parse().ok() };
+    let number = if name == MEMORY {
+        parse_bytes(amount)
+    } else {
+        amount.parse().ok()
+    };
     let number = number.ok_or_else(|| match name {
         MEMORY => "memory needs a unit, such as memory=8GB".to_owned(),
         _ => "the amount must be an integer".to_owned(),
@@ -77,15 +91,25 @@ pub fn parse_resource(text: &str) -> Result<(String, u64), String> {
 
 /// The first -1 ends the list, as it does for CUDA.
 fn visible_gpus(visible: Option<&str>, detected: Vec<String>) -> Vec<String> {
-    let Some(visible) = visible else { return detected };
+    let Some(visible) = visible else {
+        return detected;
+    };
     let names = visible.split(',').map(str::trim);
-    names.take_while(|name| !name.is_empty() && *name != "-1").map(str::to_owned).collect()
+    names
+        .take_while(|name| !name.is_empty() && *name != "-1")
+        .map(str::to_owned)
+        .collect()
 }
 
 fn device_numbers(devices: &Path) -> Vec<String> {
     let entries = fs::read_dir(devices).into_iter().flatten().flatten();
     let numbers = entries.filter_map(|entry| {
-        entry.file_name().to_str()?.strip_prefix(GPU_DEVICE_PREFIX)?.parse::<u32>().ok()
+        entry
+            .file_name()
+            .to_str()?
+            .strip_prefix(GPU_DEVICE_PREFIX)?
+            .parse::<u32>()
+            .ok()
     });
     let mut numbers: Vec<u32> = numbers.collect();
     numbers.sort_unstable();
@@ -112,7 +136,14 @@ mod tests {
     #[test]
     fn gpus_are_devices_with_a_number() {
         let directory = TempDir::new().unwrap();
-        for name in ["nvidia10", "nvidia0", "nvidiactl", "nvidia-uvm", "null", "nvidia2"] {
+        for name in [
+            "nvidia10",
+            "nvidia0",
+            "nvidiactl",
+            "nvidia-uvm",
+            "null",
+            "nvidia2",
+        ] {
             fs::write(directory.path().join(name), "").unwrap();
         }
         assert_eq!(device_numbers(directory.path()), ["0", "2", "10"]);
@@ -122,7 +153,11 @@ mod tests {
     #[test]
     fn only_visible_gpus_are_offered() {
         let check = |visible, expected: &[&str]| {
-            assert_eq!(visible_gpus(visible, vec!["0".to_owned()]), expected, "{visible:?}");
+            assert_eq!(
+                visible_gpus(visible, vec!["0".to_owned()]),
+                expected,
+                "{visible:?}"
+            );
         };
         check(None, &["0"]);
         check(Some(""), &[]);
@@ -149,6 +184,10 @@ mod tests {
 
     #[test]
     fn this_machine_has_memory() {
-        assert!(detect_amounts(&[]).iter().any(|(name, bytes)| name == MEMORY && *bytes > 1 << 20));
+        assert!(
+            detect_amounts(&[])
+                .iter()
+                .any(|(name, bytes)| name == MEMORY && *bytes > 1 << 20)
+        );
     }
 }

@@ -56,7 +56,10 @@ impl StepRights {
     /// The rights that this thread has entered.
     pub fn current() -> Arc<StepRights> {
         CURRENT.with_borrow(Clone::clone).unwrap_or_else(|| {
-            assert!(!IS_REQUIRED.load(Ordering::Relaxed), "this thread works for no tenant");
+            assert!(
+                !IS_REQUIRED.load(Ordering::Relaxed),
+                "this thread works for no tenant"
+            );
             Arc::default()
         })
     }
@@ -67,7 +70,10 @@ impl StepRights {
     }
 
     pub fn enter(self: &Arc<Self>) -> Entered {
-        Entered { previous: CURRENT.replace(Some(self.clone())), _not_send: PhantomData }
+        Entered {
+            previous: CURRENT.replace(Some(self.clone())),
+            _not_send: PhantomData,
+        }
     }
 }
 
@@ -146,8 +152,11 @@ pub fn helper_command(program: impl AsRef<OsStr>) -> Command {
 /// that steps cannot open themselves. Calls may be nested. Starting a process inside fails.
 pub fn impersonate<T>(work: impl FnOnce() -> T) -> T {
     let run_as = current().filter(|_| rustix::process::geteuid().is_root());
-    let _restore =
-        run_as.map(|run_as| run_as.assume().expect("`check` has switched to this user before"));
+    let _restore = run_as.map(|run_as| {
+        run_as
+            .assume()
+            .expect("`check` has switched to this user before")
+    });
     work()
 }
 
@@ -173,7 +182,9 @@ impl RunAs {
         let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
         let found = users.lines().find_map(|line| {
             let fields: Vec<&str> = line.split(':').collect();
-            let [name, _, uid, gid, ..] = fields[..] else { return None };
+            let [name, _, uid, gid, ..] = fields[..] else {
+                return None;
+            };
             let (uid, gid) = (uid.parse().ok()?, gid.parse().ok()?);
             let is_match = name == requested || requested.parse() == Ok(uid);
             is_match.then(|| RunAs::new(uid, gid, name))
@@ -182,12 +193,20 @@ impl RunAs {
             let uid = requested.parse().ok()?;
             Some(RunAs::new(uid, uid, requested))
         };
-        found.or_else(by_number).ok_or_else(|| format!("user `{requested}` not found"))
+        found
+            .or_else(by_number)
+            .ok_or_else(|| format!("user `{requested}` not found"))
     }
 
     pub(crate) fn new(uid: u32, gid: u32, name: &str) -> RunAs {
         let groups = groups_of(name, &fs::read_to_string("/etc/group").unwrap_or_default());
-        RunAs { uid, gid, groups, name: name.to_owned(), environment: Vec::new() }
+        RunAs {
+            uid,
+            gid,
+            groups,
+            name: name.to_owned(),
+            environment: Vec::new(),
+        }
     }
 
     /// Finds the user of steps for a worker that runs as `worker_uid`. None means the user of the
@@ -229,7 +248,9 @@ impl RunAs {
     /// The first directory above `path` that the user cannot enter.
     pub(crate) fn inaccessible_ancestor<'a>(&self, path: &'a Path) -> Option<&'a Path> {
         let may_enter = |directory: &&Path| {
-            let Ok(metadata) = fs::metadata(directory) else { return false };
+            let Ok(metadata) = fs::metadata(directory) else {
+                return false;
+            };
             let bit = match (metadata.uid() == self.uid, metadata.gid() == self.gid) {
                 (true, _) => 0o100,
                 (false, true) => 0o010,
@@ -237,7 +258,10 @@ impl RunAs {
             };
             metadata.mode() & bit != 0
         };
-        path.ancestors().skip(1).filter(|directory| !may_enter(directory)).last()
+        path.ancestors()
+            .skip(1)
+            .filter(|directory| !may_enter(directory))
+            .last()
     }
 
     /// Recursively transfers ownership of a directory to the user. Other steps may replace what the
@@ -273,7 +297,10 @@ impl RunAs {
                 continue;
             }
             levels.pop();
-            let parent = levels.last().map(|parent| parent.reopen_from(&current)).transpose()?;
+            let parent = levels
+                .last()
+                .map(|parent| parent.reopen_from(&current))
+                .transpose()?;
             fchown(&current, user, group)?;
             current = parent.unwrap_or(current);
         }
@@ -321,7 +348,10 @@ impl Level {
                 remaining.push(entry.file_name().to_owned());
             }
         }
-        Ok(Level { identity: fstat(directory)?, remaining })
+        Ok(Level {
+            identity: fstat(directory)?,
+            remaining,
+        })
     }
 
     fn reopen_from(&self, child: &OwnedFd) -> io::Result<OwnedFd> {
@@ -354,8 +384,13 @@ impl Drop for RestoreRoot {
 /// The groups that have this member in the text of `/etc/group`.
 fn groups_of(user: &str, groups: &str) -> Vec<Gid> {
     let group = |line: &str| {
-        let [_, _, gid, members] = line.split(':').collect::<Vec<_>>()[..] else { return None };
-        let gid = gid.parse().ok().filter(|_| members.split(',').any(|name| name == user))?;
+        let [_, _, gid, members] = line.split(':').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let gid = gid
+            .parse()
+            .ok()
+            .filter(|_| members.split(',').any(|name| name == user))?;
         Some(Gid::from_raw(gid))
     };
     groups.lines().filter_map(group).collect()
@@ -388,12 +423,25 @@ mod tests {
         std::os::unix::fs::symlink("../../kept", path("given/inner/link")).unwrap();
         let own = (rustix::process::geteuid(), rustix::process::getegid());
         // Only root can give files away; anybody else can give them to itself.
-        let uid = if own.0.is_root() { 61_999 } else { own.0.as_raw() };
-        let gid = if own.0.is_root() { 61_999 } else { own.1.as_raw() };
+        let uid = if own.0.is_root() {
+            61_999
+        } else {
+            own.0.as_raw()
+        };
+        let gid = if own.0.is_root() {
+            61_999
+        } else {
+            own.1.as_raw()
+        };
         let user = RunAs::new(uid, gid, "user");
         user.chown_tree(&path("given")).unwrap();
         let owner = |name: &str| path(name).symlink_metadata().unwrap().uid();
-        for name in ["given", "given/inner", "given/inner/file", "given/inner/link"] {
+        for name in [
+            "given",
+            "given/inner",
+            "given/inner/file",
+            "given/inner/link",
+        ] {
             assert_eq!(owner(name), uid, "{name}");
         }
         assert_eq!(owner("kept"), own.0.as_raw());
@@ -403,7 +451,10 @@ mod tests {
     fn a_thread_has_the_rights_that_it_entered_or_inherited() {
         let rights = |uid| {
             let user = Some(Arc::new(RunAs::new(uid, uid, "user")));
-            Arc::new(StepRights { user, confinement: None })
+            Arc::new(StepRights {
+                user,
+                confinement: None,
+            })
         };
         let uid = || current().map(|user| user.uid);
         let _outer = rights(1).enter();
@@ -423,8 +474,17 @@ mod tests {
     #[test]
     fn users_are_found_by_name_and_number() {
         let root = RunAs::new(0, 0, "root");
-        assert_eq!((RunAs::find("root"), RunAs::find("0")), (Ok(root.clone()), Ok(root)));
-        assert_eq!(RunAs::find("61999").map(|user| (user.uid, user.gid)), Ok((61_999, 61_999)));
-        assert_eq!(RunAs::find("no such"), Err("user `no such` not found".to_owned()));
+        assert_eq!(
+            (RunAs::find("root"), RunAs::find("0")),
+            (Ok(root.clone()), Ok(root))
+        );
+        assert_eq!(
+            RunAs::find("61999").map(|user| (user.uid, user.gid)),
+            Ok((61_999, 61_999))
+        );
+        assert_eq!(
+            RunAs::find("no such"),
+            Err("user `no such` not found".to_owned())
+        );
     }
 }

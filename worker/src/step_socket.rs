@@ -72,7 +72,10 @@ impl StepSocket {
     ) -> io::Result<()> {
         let listener = self.0.try_clone()?;
         let work = run_as::inherit(move || receive(&listener, on_request));
-        thread::Builder::new().name(name.to_owned()).spawn(work).map(drop)
+        thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(work)
+            .map(drop)
     }
 }
 
@@ -90,7 +93,11 @@ fn receive(
     let mut callers = VecDeque::<Caller>::new();
     loop {
         let mut watched = vec![PollFd::new(listener, PollFlags::IN)];
-        watched.extend(callers.iter().map(|caller| PollFd::new(&caller.stream, PollFlags::IN)));
+        watched.extend(
+            callers
+                .iter()
+                .map(|caller| PollFd::new(&caller.stream, PollFlags::IN)),
+        );
         if poll(&mut watched, None).is_err() {
             thread::sleep(RETRY_DELAY);
             continue;
@@ -110,7 +117,10 @@ fn receive(
             continue;
         }
         match listener.accept() {
-            Ok((stream, _)) => callers.push_back(Caller { stream, line: Vec::new() }),
+            Ok((stream, _)) => callers.push_back(Caller {
+                stream,
+                line: Vec::new(),
+            }),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(_) => thread::sleep(RETRY_DELAY),
         }
@@ -168,7 +178,11 @@ impl Refusal {
 pub fn send_first_reply(stream: &UnixStream, message: &Json) {
     // This fails only if the client has left.
     let _ = frame(message).and_then(|frame| {
-        Ok(rustix::net::send(stream, &frame, SendFlags::DONTWAIT | SendFlags::NOSIGNAL)?)
+        Ok(rustix::net::send(
+            stream,
+            &frame,
+            SendFlags::DONTWAIT | SendFlags::NOSIGNAL,
+        )?)
     });
 }
 
@@ -182,7 +196,9 @@ pub fn frame(message: &Json) -> io::Result<Vec<u8>> {
 pub fn read_reply(mut stream: &UnixStream) -> io::Result<Json> {
     let mut length = [0; 4];
     stream.read_exact(&mut length)?;
-    Ok(serde_json::from_reader(stream.take(u32::from_be_bytes(length).into()))?)
+    Ok(serde_json::from_reader(
+        stream.take(u32::from_be_bytes(length).into()),
+    )?)
 }
 
 impl Slots {
@@ -197,7 +213,10 @@ impl Slots {
             return Err(Refusal::Busy);
         }
         holders.push(fence);
-        Ok(Slot { slots: self.clone(), fence })
+        Ok(Slot {
+            slots: self.clone(),
+            fence,
+        })
     }
 }
 
@@ -238,13 +257,18 @@ mod tests {
         }
 
         let mut endless = connect();
-        endless.write_all(&[b'x'; SOCKET_REQUEST_BYTES_MAX + 1]).unwrap();
+        endless
+            .write_all(&[b'x'; SOCKET_REQUEST_BYTES_MAX + 1])
+            .unwrap();
         assert_eq!(
             read_reply(&endless).unwrap()["error"],
             "the request exceeds the limit of 64 KiB"
         );
 
         drop(socket);
-        assert!(read_reply(idle.last().unwrap()).is_err(), "the thread ends with the socket");
+        assert!(
+            read_reply(idle.last().unwrap()).is_err(),
+            "the thread ends with the socket"
+        );
     }
 }

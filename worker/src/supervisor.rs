@@ -114,7 +114,9 @@ impl SupervisorProcess {
         let is_running =
             |stat: procfs::ProcessStat| !stat.zombie && Some(stat.start_ticks) == self.start_ticks;
         let is_supervisor = |pid| pid == self.pid && procfs::stat(pid).is_some_and(is_running);
-        kill_all(SWEEP_TIMEOUT, |pid| is_supervisor(pid) || is_marked(pid, &self.mark));
+        kill_all(SWEEP_TIMEOUT, |pid| {
+            is_supervisor(pid) || is_marked(pid, &self.mark)
+        });
     }
 }
 
@@ -152,8 +154,15 @@ impl SupervisorClient {
         let hello = on_disconnect.hello(&mark, cpu_millis);
         let outlives_daemon = matches!(on_disconnect, OnDisconnect::Keep { .. });
         let (frames, pid) = (FrameReader::default(), child.id());
-        let supervisor =
-            Self::from_socket(socket_end, frames, pid, mark, outlives_daemon, Some(child), listen)?;
+        let supervisor = Self::from_socket(
+            socket_end,
+            frames,
+            pid,
+            mark,
+            outlives_daemon,
+            Some(child),
+            listen,
+        )?;
         supervisor.send_initial(&hello)?;
         Ok(supervisor)
     }
@@ -189,8 +198,18 @@ impl SupervisorClient {
         let mut frames = FrameReader::default();
         let (pid, tasks) = await_list(&socket_end, &mut frames)?;
         socket_end.set_read_timeout(None)?;
-        debug!(pid, tasks = tasks.len(), "found the supervisor of the previous worker");
-        Ok(AdoptableSupervisor { socket: socket_end, frames, pid, mark, tasks })
+        debug!(
+            pid,
+            tasks = tasks.len(),
+            "found the supervisor of the previous worker"
+        );
+        Ok(AdoptableSupervisor {
+            socket: socket_end,
+            frames,
+            pid,
+            mark,
+            tasks,
+        })
     }
 
     fn from_socket(
@@ -269,7 +288,11 @@ impl SupervisorClient {
     }
 
     pub fn process(&self) -> SupervisorProcess {
-        SupervisorProcess { pid: self.pid, start_ticks: self.start_ticks, mark: self.mark.clone() }
+        SupervisorProcess {
+            pid: self.pid,
+            start_ticks: self.start_ticks,
+            mark: self.mark.clone(),
+        }
     }
 
     /// Whether SIGTERM was sent to the supervisor, which blocks that signal.
@@ -337,7 +360,13 @@ impl AdoptableSupervisor {
         self,
         listen: impl FnMut(SupervisorMessage<'_>) + Send + 'static,
     ) -> io::Result<SupervisorClient> {
-        let AdoptableSupervisor { socket, frames, pid, mark, .. } = self;
+        let AdoptableSupervisor {
+            socket,
+            frames,
+            pid,
+            mark,
+            ..
+        } = self;
         SupervisorClient::from_socket(socket, frames, pid, mark, true, None, listen)
     }
 }
@@ -350,7 +379,9 @@ pub(crate) fn short_socket_path(socket: &Path) -> io::Result<(OwnedFd, PathBuf)>
     };
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let directory = rustix::fs::open(directory, flags, Mode::empty())?;
-    let path = Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name);
+    let path = Path::new("/proc/self/fd")
+        .join(directory.as_raw_fd().to_string())
+        .join(name);
     Ok((directory, path))
 }
 
@@ -368,7 +399,9 @@ impl OnDisconnect {
     }
 
     fn listener(&self) -> io::Result<Stdio> {
-        let OnDisconnect::Keep { socket, .. } = self else { return Ok(Stdio::null()) };
+        let OnDisconnect::Keep { socket, .. } = self else {
+            return Ok(Stdio::null());
+        };
         // A daemon tries to adopt before it starts a supervisor, so this socket is dead.
         files::remove_if_exists(socket).map_err(io::Error::other)?;
         let (_directory, socket) = short_socket_path(socket)?;
@@ -378,12 +411,16 @@ impl OnDisconnect {
     fn hello(&self, mark: &SupervisorMark, cpu_millis: u32) -> RequestBatch {
         let on_close = match self {
             OnDisconnect::Exit { .. } => OnClose::Kill,
-            OnDisconnect::Keep { wait, .. } => {
-                OnClose::Keep { for_us: u64::try_from(wait.as_micros()).unwrap_or(u64::MAX - 1) }
-            }
+            OnDisconnect::Keep { wait, .. } => OnClose::Keep {
+                for_us: u64::try_from(wait.as_micros()).unwrap_or(u64::MAX - 1),
+            },
         };
         let mut hello = RequestBatch::default();
-        hello.push(&Request::Hello { on_close, cpu_millis, mark: mark.0.as_bytes() });
+        hello.push(&Request::Hello {
+            on_close,
+            cpu_millis,
+            mark: mark.0.as_bytes(),
+        });
         hello
     }
 }
@@ -400,7 +437,9 @@ fn await_list(socket: &UnixStream, frames: &mut FrameReader) -> io::Result<(u32,
                 continue;
             }
             Ok(Some(Ok(other))) => {
-                return Err(no_supervisor(format!("expected a task list, found {other:?}")));
+                return Err(no_supervisor(format!(
+                    "expected a task list, found {other:?}"
+                )));
             }
             Ok(Some(Err(malformed))) | Err(malformed) => {
                 return Err(no_supervisor(malformed.to_string()));
@@ -472,7 +511,10 @@ impl Reader {
                 is_marked(pid, &self.mark) || self.is_unmarked_orphan(pid)
             });
         }
-        listen(SupervisorMessage::Closed { expected, was_ready: self.was_ready });
+        listen(SupervisorMessage::Closed {
+            expected,
+            was_ready: self.was_ready,
+        });
     }
 
     /// Whether the supervisor is still running. A dying process closes its files just before it
@@ -498,7 +540,9 @@ impl Reader {
         stat.parent == own_pid
             && !stat.zombie
             && stat.session != own_stat.session
-            && self.start_ticks.is_some_and(|started| started <= stat.start_ticks)
+            && self
+                .start_ticks
+                .is_some_and(|started| started <= stat.start_ticks)
             && procfs::marks_of(pid).supervisor.is_none()
             && run_as::may_own_process(pid)
             && !is_helper(pid)

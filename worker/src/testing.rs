@@ -11,7 +11,10 @@ use dagmar_common::scope::Scope;
 /// A trial of a shell script.
 pub fn start(fence: u64, script: &str) -> StartTrial {
     let text = script.to_owned();
-    let function = Function::Process(TaskCommand::Script { text, shell: Shell::Sh });
+    let function = Function::Process(TaskCommand::Script {
+        text,
+        shell: Shell::Sh,
+    });
     StartTrial {
         fence: Fence(fence),
         name: TrialName {

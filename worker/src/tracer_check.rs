@@ -16,7 +16,10 @@ const INPUT: &str = "input";
 pub fn check() -> Result<(), Error> {
     let temp = files::private_temp_dir()?;
     let failed = |action, error| Error::storage(action, temp.path(), &error);
-    let root = temp.path().canonicalize().map_err(|error| failed("resolve", error))?;
+    let root = temp
+        .path()
+        .canonicalize()
+        .map_err(|error| failed("resolve", error))?;
     let (project, report) = (root.join("project"), root.join("report"));
     let created = fs::create_dir(&project).and_then(|()| fs::write(project.join(INPUT), "x"));
     created.map_err(|error| failed("write to", error))?;
@@ -28,19 +31,30 @@ pub fn check() -> Result<(), Error> {
         .stdin(Stdio::null())
         .output()
         .map_err(|error| unavailable([error.to_string()]))?;
-    let layout = Layout { project, ..Layout::default() };
+    let layout = Layout {
+        project,
+        ..Layout::default()
+    };
     let observed = dagmar_tracer::observe(&report, &layout, &FileHashes::default());
-    let saw_input = observed.inputs.iter().any(|input| input.path == TracedPath::new(INPUT));
+    let saw_input = observed
+        .inputs
+        .iter()
+        .any(|input| input.path == TracedPath::new(INPUT));
     if output.status.success() && saw_input {
         return Ok(());
     }
     let messages = String::from_utf8_lossy(&output.stderr);
     let doubts = observed.doubts.iter().map(ToString::to_string);
-    Err(unavailable(doubts.chain(messages.lines().map(str::to_owned))))
+    Err(unavailable(
+        doubts.chain(messages.lines().map(str::to_owned)),
+    ))
 }
 
 fn unavailable(causes: impl IntoIterator<Item = String>) -> Error {
-    let error = Error::new(Code::Usage, "steps cannot be traced, so `cache: true` has no effect");
+    let error = Error::new(
+        Code::Usage,
+        "steps cannot be traced, so `cache: true` has no effect",
+    );
     causes
         .into_iter()
         .fold(error, Error::with_detail)

@@ -69,7 +69,10 @@ pub struct TrialRecords {
 
 /// Replaces damaged records of an earlier daemon. The fences in `leftovers` count as started.
 pub fn recreate(path: &Path, leftovers: &[Fence]) -> io::Result<()> {
-    let leftovers = leftovers.iter().map(|fence| (*fence, OpenTrial::default())).collect();
+    let leftovers = leftovers
+        .iter()
+        .map(|fence| (*fence, OpenTrial::default()))
+        .collect();
     TrialRecords::create(path, &SupervisorMark::random()?, leftovers).map(|_| ())
 }
 
@@ -81,7 +84,9 @@ impl TrialRecords {
         mark: &SupervisorMark,
         mut leftovers: BTreeMap<Fence, OpenTrial>,
     ) -> io::Result<Self> {
-        leftovers.values_mut().for_each(|trial| trial.process = None);
+        leftovers
+            .values_mut()
+            .for_each(|trial| trial.process = None);
         TrialRecords::resume(path, mark, leftovers)
     }
 
@@ -93,14 +98,22 @@ impl TrialRecords {
         leftovers: BTreeMap<Fence, OpenTrial>,
     ) -> io::Result<Self> {
         let mut header = Vec::new();
-        Record::Opened { boot: boot_id()?, mark: mark.0.clone() }.seal_into(&mut header);
+        Record::Opened {
+            boot: boot_id()?,
+            mark: mark.0.clone(),
+        }
+        .seal_into(&mut header);
         let mut bytes = header.clone();
         seal_all(&leftovers, &mut bytes);
         let is_directory_synced = !leftovers.is_empty();
         let mut watermark = Watermark::new(path, mark.clone());
         watermark.reset()?;
         // Open trials of an earlier daemon must survive a power failure.
-        let durability = if is_directory_synced { Durability::Full } else { Durability::None };
+        let durability = if is_directory_synced {
+            Durability::Full
+        } else {
+            Durability::None
+        };
         let file = AtomicFile::write(path, &bytes, durability)?;
         Ok(TrialRecords {
             path: path.to_owned(),
@@ -117,10 +130,19 @@ impl TrialRecords {
     }
 
     pub fn requested(&mut self, fence: Fence, trial: RecordedTrial) {
-        let record = Record::Requested { fence, trial: trial.clone() };
+        let record = Record::Requested {
+            fence,
+            trial: trial.clone(),
+        };
         record.seal_into(&mut self.buffer);
         self.is_urgent = true;
-        self.open.insert(fence, OpenTrial { trial, ..OpenTrial::default() });
+        self.open.insert(
+            fence,
+            OpenTrial {
+                trial,
+                ..OpenTrial::default()
+            },
+        );
     }
 
     pub fn started(&mut self, process: RecordedProcess) {
@@ -153,7 +175,11 @@ impl TrialRecords {
     /// Kills all processes that have started and not ended, by their identity. After the death of a
     /// supervisor this is the only way to find processes that cleared their environment.
     pub fn kill_open(&self) {
-        kill_groups(self.open.values().filter_map(|trial| trial.process.as_ref()));
+        kill_groups(
+            self.open
+                .values()
+                .filter_map(|trial| trial.process.as_ref()),
+        );
     }
 
     /// Writes the buffered records if a later daemon needs one of them, without an fsync.
@@ -189,7 +215,8 @@ impl TrialRecords {
     /// Compacts the file, dropping acknowledged trials.
     pub fn compact_if_needed(&mut self) -> io::Result<()> {
         if std::mem::take(&mut self.has_acknowledged) {
-            self.compact().inspect_err(|_| self.has_acknowledged = true)?;
+            self.compact()
+                .inspect_err(|_| self.has_acknowledged = true)?;
             self.buffer.clear();
             self.is_urgent = false;
         }
@@ -208,10 +235,26 @@ impl TrialRecords {
 }
 
 fn seal_all(open: &BTreeMap<Fence, OpenTrial>, out: &mut Vec<u8>) {
-    for (fence, OpenTrial { trial, process, outcome }) in open {
-        Record::Requested { fence: *fence, trial: trial.clone() }.seal_into(out);
-        process.iter().for_each(|process| Record::Started(*process).seal_into(out));
-        outcome.iter().for_each(|outcome| Record::Finished(outcome.clone()).seal_into(out));
+    for (
+        fence,
+        OpenTrial {
+            trial,
+            process,
+            outcome,
+        },
+    ) in open
+    {
+        Record::Requested {
+            fence: *fence,
+            trial: trial.clone(),
+        }
+        .seal_into(out);
+        process
+            .iter()
+            .for_each(|process| Record::Started(*process).seal_into(out));
+        outcome
+            .iter()
+            .for_each(|outcome| Record::Finished(outcome.clone()).seal_into(out));
     }
 }
 
@@ -222,7 +265,9 @@ pub fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
 
 /// Names this boot of the host.
 pub fn boot_id() -> io::Result<String> {
-    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?
+        .trim()
+        .to_owned())
 }
 
 #[cfg(test)]

@@ -96,7 +96,9 @@ impl VirtualEnvironment {
         is_copy: bool,
         cache_dir: &Path,
     ) -> ResolvedEnvironment {
-        let Some(requested) = &task.environment.python else { return Ok(None) };
+        let Some(requested) = &task.environment.python else {
+            return Ok(None);
+        };
         run_as::impersonate(|| Self::inspect(requested, directory, is_copy, cache_dir)).map(Some)
     }
 
@@ -106,7 +108,13 @@ impl VirtualEnvironment {
         is_copy: bool,
         cache_dir: &Path,
     ) -> Result<Self, String> {
-        let PythonEnvironment { version, packages, requirements, lockfile, pin } = requested;
+        let PythonEnvironment {
+            version,
+            packages,
+            requirements,
+            lockfile,
+            pin,
+        } = requested;
         let is_locked = !lockfile.is_empty();
         let name = if is_locked { lockfile } else { requirements };
         let file = (!name.is_empty()).then(|| directory.join(name));
@@ -114,22 +122,32 @@ impl VirtualEnvironment {
         let mut text = format!("{version}\n{is_locked}\n{}\n", packages.join("\n"));
         let to_message = |error| format!("cannot read the requirements in {name}: {error}");
         let local = if let Some((format, file)) = format.zip(file.as_ref()) {
-            format.read(file, directory, &mut text).map_err(to_message)?
+            format
+                .read(file, directory, &mut text)
+                .map_err(to_message)?
         } else {
             let mut files = file.iter();
-            files.try_for_each(|file| add_text(file, &mut text, 0, &mut 0)).map_err(to_message)?;
+            files
+                .try_for_each(|file| add_text(file, &mut text, 0, &mut 0))
+                .map_err(to_message)?;
             let local = |line| LocalPackage::from_requirement(line, directory, is_copy);
             text.lines().filter_map(local).collect()
         };
         let is_exact = format.is_some() || text.contains("--hash");
         for package in &local {
             text += &package.fingerprint().map_err(|error| {
-                format!("cannot read the local package {}: {error}", package.path.display())
+                format!(
+                    "cannot read the local package {}: {error}",
+                    package.path.display()
+                )
             })?;
         }
-        let links_project =
-            local.iter().any(|package| matches!(package.link, Some(PackageLink::Relative(_))));
-        let copied = local.into_iter().filter(|it| it.link.is_none() && it.path.is_dir());
+        let links_project = local
+            .iter()
+            .any(|package| matches!(package.link, Some(PackageLink::Relative(_))));
+        let copied = local
+            .into_iter()
+            .filter(|it| it.link.is_none() && it.path.is_dir());
         let dir_for = |text: &str| cache_dir.join(&Digest::of(text.as_bytes()).to_string()[..32]);
         let mut environment = Self {
             dir: dir_for(&text),
@@ -152,12 +170,18 @@ impl VirtualEnvironment {
                 dir_for(&[text, version.clone(), pin.requirements().join("\n")].join("\0"));
             environment.pin = Some(Pin { version, packages });
         }
-        Ok(Self { is_built: environment.is_complete(), ..environment })
+        Ok(Self {
+            is_built: environment.is_complete(),
+            ..environment
+        })
     }
 
     fn satisfies(&self, pin: &PythonPin) -> bool {
         self.is_complete()
-            && Self::installation(&self.dir).and_then(|it| it.pin()).as_ref() == Some(pin)
+            && Self::installation(&self.dir)
+                .and_then(|it| it.pin())
+                .as_ref()
+                == Some(pin)
     }
 
     /// The versions in the environment in `dir`; None unless it was built completely.
@@ -185,8 +209,16 @@ impl VirtualEnvironment {
         let rest = declared.map(|(_, path)| path.as_bytes());
         let rest = rest.or(inherited.map(|(_, path)| path.as_bytes()));
         let dir = self.dir.as_os_str().as_bytes();
-        let path = [dir, b"/bin:", rest.unwrap_or(b"/usr/local/bin:/usr/bin:/bin")].concat();
-        [(VIRTUAL_ENV.to_owned(), dir.to_vec()), ("PATH".to_owned(), path)]
+        let path = [
+            dir,
+            b"/bin:",
+            rest.unwrap_or(b"/usr/local/bin:/usr/bin:/bin"),
+        ]
+        .concat();
+        [
+            (VIRTUAL_ENV.to_owned(), dir.to_vec()),
+            ("PATH".to_owned(), path),
+        ]
     }
 
     pub fn interpreter(&self) -> PathBuf {
@@ -211,7 +243,9 @@ impl VirtualEnvironment {
         };
         let recorded: PackageHashes = serde_json::from_slice(&recorded).unwrap_or_default();
         let actual = integrity::hashes(&self.dir);
-        let has_all = recorded.iter().all(|(name, hash)| actual.get(name) == Some(hash));
+        let has_all = recorded
+            .iter()
+            .all(|(name, hash)| actual.get(name) == Some(hash));
         if has_all {
             lock(&VERIFIED).insert(self.dir.clone());
         }
@@ -221,26 +255,36 @@ impl VirtualEnvironment {
     /// The first words of the builder's command line; those of the task follow.
     pub fn argv_prefix(&self) -> [String; 3] {
         let program = "/proc/self/exe".to_owned();
-        [program, ARGUMENT.to_owned(), serde_json::to_string(self).unwrap_or_default()]
+        [
+            program,
+            ARGUMENT.to_owned(),
+            serde_json::to_string(self).unwrap_or_default(),
+        ]
     }
 }
 
 /// The directory of all environments, which the workers of a user share.
 pub fn cache_dir(inherited: &[(OsString, OsString)], fallback: &Path) -> PathBuf {
     let variable = |requested: &str| {
-        let (_, path) =
-            inherited.iter().find(|(name, path)| name == requested && !path.is_empty())?;
+        let (_, path) = inherited
+            .iter()
+            .find(|(name, path)| name == requested && !path.is_empty())?;
         Some(PathBuf::from(path))
     };
     let cache = variable("XDG_CACHE_HOME").or(variable("HOME").map(|home| home.join(".cache")));
-    cache.unwrap_or_else(|| fallback.to_owned()).join("dagmar").join("python")
+    cache
+        .unwrap_or_else(|| fallback.to_owned())
+        .join("dagmar")
+        .join("python")
 }
 
 /// Adds the text of a file of requirements, and of those that it includes.
 fn add_text(file: &Path, text: &mut String, depth: usize, files: &mut usize) -> io::Result<()> {
     *files += 1;
     if *files > INCLUDES_MAX || text.len() as u64 > LIST_BYTES_MAX {
-        return Err(io::Error::other("too many included files; check for a circular include"));
+        return Err(io::Error::other(
+            "too many included files; check for a circular include",
+        ));
     }
     let content = read_text(file)?;
     for line in content.lines() {

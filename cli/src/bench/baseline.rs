@@ -37,14 +37,20 @@ pub fn spawn_loop(argv: &[&str], tasks: u32, threads: usize) -> anyhow::Result<T
         }
     });
     match failed.into_inner() {
-        0 => Ok(Timed { count: tasks, wall: started_at.elapsed(), cpu: cpu.elapsed() }),
+        0 => Ok(Timed {
+            count: tasks,
+            wall: started_at.elapsed(),
+            cpu: cpu.elapsed(),
+        }),
         failed => bail!("{failed} of {tasks} bare runs of {} failed", argv[0]),
     }
 }
 
 fn take_one(remaining: &AtomicU32) -> bool {
     remaining
-        .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(1))
+        .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| {
+            remaining.checked_sub(1)
+        })
         .is_ok()
 }
 
@@ -56,16 +62,24 @@ pub fn xargs(tasks: u32, threads: usize) -> anyhow::Result<Option<Timed>> {
         .args(["-P", &threads.to_string(), "-n1", "/bin/true"])
         .stdin(Stdio::piped())
         .spawn();
-    let Ok(mut child) = child else { return Ok(None) };
+    let Ok(mut child) = child else {
+        return Ok(None);
+    };
     let numbers: String = (1..=tasks).map(|number| format!("{number}\n")).collect();
     let mut input = child.stdin.take().context("xargs has no stdin")?;
-    input.write_all(numbers.as_bytes()).context("xargs stopped reading")?;
+    input
+        .write_all(numbers.as_bytes())
+        .context("xargs stopped reading")?;
     drop(input);
     let status = child.wait().context("waiting for xargs")?;
     if !status.success() {
         bail!("xargs failed: {status}");
     }
-    Ok(Some(Timed { count: tasks, wall: started_at.elapsed(), cpu: cpu.elapsed() }))
+    Ok(Some(Timed {
+        count: tasks,
+        wall: started_at.elapsed(),
+        cpu: cpu.elapsed(),
+    }))
 }
 
 /// Times durable appends to a plain file in `directory`, the fastest possible log.

@@ -23,7 +23,10 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
     let mut workers = session.workers.workers()?;
     workers.retain(|worker| worker.status() == WorkerStatus::Ready && !worker.draining);
     if workers.is_empty() && arguments.function != BenchFunction::Stub {
-        let error = Error::new(Code::Usage, "the cluster has no worker to run the benchmark");
+        let error = Error::new(
+            Code::Usage,
+            "the cluster has no worker to run the benchmark",
+        );
         return Err(error.with_help("dagmar worker ls").into());
     }
     let work = shapes::workload(arguments.shape, arguments.function, arguments.tasks);
@@ -49,9 +52,15 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
         bail!("{succeeded} of {nodes} steps succeeded");
     }
     let is_chain = arguments.shape == Shape::Chain;
-    let hops = if is_chain { hops_of(cluster.run_log(&run)?)? } else { Vec::new() };
+    let hops = if is_chain {
+        hops_of(cluster.run_log(&run)?)?
+    } else {
+        Vec::new()
+    };
     let contention = large.map(|large| {
-        let background = large.join().map_err(|_| anyhow!("the second submission failed"))??;
+        let background = large
+            .join()
+            .map_err(|_| anyhow!("the second submission failed"))??;
         let background = cluster.run_log(&background)?.record;
         concurrent_hops(&hops, background.submitted_at, &background)
     });
@@ -61,14 +70,21 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
         shape: value_name(arguments.shape),
         function: value_name(arguments.function),
         tasks: arguments.tasks,
-        cpus: workers.iter().map(|worker| worker.cpu_millis as usize).sum::<usize>() / 1_000,
+        cpus: workers
+            .iter()
+            .map(|worker| worker.cpu_millis as usize)
+            .sum::<usize>()
+            / 1_000,
         wall_s: wall.as_secs_f64(),
         trials_per_s: nodes as f64 / wall.as_secs_f64(),
         submitted_s: submitted.as_secs_f64(),
         hop_p50_ms: quantile_ms(&mut hops, 0.5),
         hop_p99_ms: quantile_ms(&mut hops, 0.99),
         concurrent: contention,
-        cluster: Some(ClusterReport { workers: workers.len(), run_id: run.to_string() }),
+        cluster: Some(ClusterReport {
+            workers: workers.len(),
+            run_id: run.to_string(),
+        }),
         local: None,
     })
 }
@@ -88,7 +104,10 @@ fn with_unique_name(submission: Submission) -> Result<Submission, Error> {
 fn wait(cluster: &dyn RunService, run: &RunId) -> anyhow::Result<()> {
     for change in cluster.watch(run, WatchDetail::Steps)? {
         match change {
-            RunChange::Ended { status: RunStatus::Succeeded, .. } => return Ok(()),
+            RunChange::Ended {
+                status: RunStatus::Succeeded,
+                ..
+            } => return Ok(()),
             RunChange::Ended { .. } => {
                 let error = Error::new(Code::Usage, format!("{run} did not succeed"));
                 return Err(error.with_help(format!("dagmar show {run}")).into());
@@ -96,6 +115,11 @@ fn wait(cluster: &dyn RunService, run: &RunId) -> anyhow::Result<()> {
             _ => {}
         }
     }
-    let error = Error::new(Code::Unreachable, format!("lost the connection during {run}"));
-    Err(error.with_help(format!("dagmar cancel {run}    then rerun the benchmark")).into())
+    let error = Error::new(
+        Code::Unreachable,
+        format!("lost the connection during {run}"),
+    );
+    Err(error
+        .with_help(format!("dagmar cancel {run}    then rerun the benchmark"))
+        .into())
 }

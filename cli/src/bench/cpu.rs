@@ -48,7 +48,11 @@ pub fn resident() -> (u64, u64) {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = |key: &str| {
         let rest = status.lines().find_map(|line| line.strip_prefix(key))?;
-        rest.trim().trim_end_matches(" kB").parse::<u64>().ok().map(|kib| kib << 10)
+        rest.trim()
+            .trim_end_matches(" kB")
+            .parse::<u64>()
+            .ok()
+            .map(|kib| kib << 10)
     };
     (line("VmRSS:").unwrap_or(0), line("VmHWM:").unwrap_or(0))
 }

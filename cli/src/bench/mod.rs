@@ -81,7 +81,10 @@ pub enum BenchFunction {
 
 /// The name of a value on the command line.
 fn value_name(value: impl ValueEnum) -> String {
-    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    value
+        .to_possible_value()
+        .map(|value| value.get_name().to_owned())
+        .unwrap_or_default()
 }
 
 /// Benchmarks the embedded engine, in a temporary directory next to the runs.
@@ -112,14 +115,20 @@ fn print_report(
     printed.map_err(|error| {
         error.downcast().unwrap_or_else(|error: anyhow::Error| {
             let causes = error.chain().skip(1).map(ToString::to_string);
-            causes.fold(Error::new(Code::Internal, error.to_string()), Error::with_detail)
+            causes.fold(
+                Error::new(Code::Internal, error.to_string()),
+                Error::with_detail,
+            )
         })
     })
 }
 
 fn run(project: &Project, arguments: &BenchArguments) -> anyhow::Result<BenchReport> {
     project.prepare()?;
-    let directory = project.state_dir().join("bench").join(std::process::id().to_string());
+    let directory = project
+        .state_dir()
+        .join("bench")
+        .join(std::process::id().to_string());
     std::fs::create_dir_all(&directory).with_context(|| format!("{}", directory.display()))?;
     let report = measure(arguments, &directory);
     // A leftover directory only costs disk space.
@@ -143,8 +152,10 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Bench
     let baselines = before.add(BaselineTimings::measure(arguments, threads)?);
     let mut hops = measured.hops;
     let rate = nodes as f64 / measured.wall.as_secs_f64();
-    let (spawn_loop, xargs) =
-        (baselines.spawn_loop.map(Rate::from_timed), baselines.xargs.map(Rate::from_timed));
+    let (spawn_loop, xargs) = (
+        baselines.spawn_loop.map(Rate::from_timed),
+        baselines.xargs.map(Rate::from_timed),
+    );
     let compared = BaselineReport {
         append_p50_ms: quantile_ms(&mut appends, 0.5).context("no append was timed")?,
         spawn_loop,
@@ -187,7 +198,10 @@ impl BaselineTimings {
             BenchFunction::True => &["/bin/true"],
             BenchFunction::ShTrue => &["/bin/sh", "-e", "-c", "/bin/true"],
             BenchFunction::Noop | BenchFunction::Stub => {
-                return Ok(BaselineTimings { spawn_loop: None, xargs: None });
+                return Ok(BaselineTimings {
+                    spawn_loop: None,
+                    xargs: None,
+                });
             }
         };
         let half = arguments.tasks.div_ceil(2);
@@ -244,8 +258,12 @@ fn measure_embedded(
     let (cpu, started_at) = (CpuTime::now(), Instant::now());
     let run = embedded.runs().submit(submission)?;
     let id = run.clone();
-    let number =
-        handle.read(move |state| state.within_default().find_run(&id).map(|view| view.number()))?;
+    let number = handle.read(move |state| {
+        state
+            .within_default()
+            .find_run(&id)
+            .map(|view| view.number())
+    })?;
     let number = number.context("benchmark run not found")?;
     wait_until_ready(&handle, number)?;
     let (submitted, (memory_ready, _)) = (started_at.elapsed(), resident());
@@ -260,7 +278,11 @@ fn measure_embedded(
     check_succeeded(&handle, number, nodes)?;
     let (_, memory_peak) = resident();
     let runs = embedded.runs();
-    let hops = if is_chain { hops_of(runs.run_log(&run)?)? } else { Vec::new() };
+    let hops = if is_chain {
+        hops_of(runs.run_log(&run)?)?
+    } else {
+        Vec::new()
+    };
     let concurrent_hops = match background.map(JoinHandle::join) {
         None => None,
         Some(Err(_)) => bail!("the second submission failed"),
@@ -298,7 +320,11 @@ fn submission(request: u128, run: &str, work: Workload) -> Submission {
 }
 
 fn submission_of_stubs(stubs: u32) -> Submission {
-    submission(2, "concurrent", shapes::workload(Shape::Layers, BenchFunction::Stub, stubs))
+    submission(
+        2,
+        "concurrent",
+        shapes::workload(Shape::Layers, BenchFunction::Stub, stubs),
+    )
 }
 
 /// Waits until any node of the run is ready or has ended.
@@ -328,7 +354,10 @@ fn wait_for_end(
     number: RunNo,
 ) -> anyhow::Result<RunStatus> {
     loop {
-        match watched.recv().context("the engine stopped during the benchmark")? {
+        match watched
+            .recv()
+            .context("the engine stopped during the benchmark")?
+        {
             WatchItem::Event(RunEvent::RunEnded { run, status, .. }) if run == number => {
                 return Ok(status);
             }
@@ -366,9 +395,14 @@ fn concurrent_hops(
 ) -> anyhow::Result<ConcurrentHops> {
     let unmeasurable = |reason, help| Error::new(Code::Usage, reason).with_help(help);
     let ended = other.ended_at.ok_or_else(|| {
-        unmeasurable("the chain finished before the second run", "increase --tasks")
+        unmeasurable(
+            "the chain finished before the second run",
+            "increase --tasks",
+        )
     })?;
-    let during = hops.iter().filter(|(at, _)| (started_at..=ended).contains(at));
+    let during = hops
+        .iter()
+        .filter(|(at, _)| (started_at..=ended).contains(at));
     let mut times: Vec<Duration> = during.map(|(_, duration)| *duration).collect();
     let mut hop = |quantile| {
         quantile_ms(&mut times, quantile).ok_or_else(|| {

@@ -123,13 +123,22 @@ impl BenchReport {
             self.shape, self.tasks, self.function, self.cpus
         );
         let mut line = |name: &str, value: String| text.push_str(&format!("  {name:<18}{value}\n"));
-        line("attempts", format!("{:.0}/s in {:.3} s", self.trials_per_s, self.wall_s));
+        line(
+            "attempts",
+            format!("{:.0}/s in {:.3} s", self.trials_per_s, self.wall_s),
+        );
         if let Some(ClusterReport { workers, run_id }) = &self.cluster {
-            line("cluster", format!("{}, run {run_id}", format_count(*workers as u64, "worker")));
+            line(
+                "cluster",
+                format!("{}, run {run_id}", format_count(*workers as u64, "worker")),
+            );
         }
         let mut ready = format!("after {:.3} s", self.submitted_s);
         if let Some(local) = &self.local {
-            line("CPU per attempt", format!("{:.1} µs, all processes", local.cpu_us_per_trial));
+            line(
+                "CPU per attempt",
+                format!("{:.1} µs, all processes", local.cpu_us_per_trial),
+            );
             ready += &format!(", {:.0} bytes per step", local.bytes_per_node);
         }
         line("first step ready", ready);
@@ -137,8 +146,17 @@ impl BenchReport {
             line("hop", format!("{p50:.2} ms p50, {p99:.2} ms p99"));
         }
         if let Some(concurrent) = &self.concurrent {
-            let ConcurrentHops { took_s, hops, hop_p50_ms, hop_p99_ms, hop_most_ms } = concurrent;
-            line("second run", format!("submitted and finished in {took_s:.3} s"));
+            let ConcurrentHops {
+                took_s,
+                hops,
+                hop_p50_ms,
+                hop_p99_ms,
+                hop_most_ms,
+            } = concurrent;
+            line(
+                "second run",
+                format!("submitted and finished in {took_s:.3} s"),
+            );
             line(
                 "hop under load",
                 format!(
@@ -146,15 +164,30 @@ impl BenchReport {
                 ),
             );
         }
-        let Some(local) = &self.local else { return text };
+        let Some(local) = &self.local else {
+            return text;
+        };
         line(
             "one commit",
-            format!("{:.2} ms p50, {:.2} ms p99", local.commit_p50_ms, local.commit_p99_ms),
+            format!(
+                "{:.2} ms p50, {:.2} ms p99",
+                local.commit_p50_ms, local.commit_p99_ms
+            ),
         );
-        line("bare append", format!("{:.2} ms p50", local.compared.append_p50_ms));
-        line("memory growth", format!("{:.1} MiB", local.memory_growth_mib));
+        line(
+            "bare append",
+            format!("{:.2} ms p50", local.compared.append_p50_ms),
+        );
+        line(
+            "memory growth",
+            format!("{:.1} MiB", local.memory_growth_mib),
+        );
         let baselines = [
-            ("bare spawn loop", local.compared.spawn_loop, local.compared.to_spawn_loop),
+            (
+                "bare spawn loop",
+                local.compared.spawn_loop,
+                local.compared.to_spawn_loop,
+            ),
             ("xargs", local.compared.xargs, local.compared.to_xargs),
         ];
         for (name, rate, ratio) in baselines {

@@ -32,11 +32,17 @@ pub fn workload(shape: Shape, function: BenchFunction, tasks: u32) -> Workload {
         BenchFunction::Noop => (NodeKind::Task(TaskNo(0)), Some(Function::Noop)),
         BenchFunction::True => {
             let argv = vec!["/bin/true".to_owned()];
-            (NodeKind::Task(TaskNo(0)), Some(Function::Process(TaskCommand::Argv(argv))))
+            (
+                NodeKind::Task(TaskNo(0)),
+                Some(Function::Process(TaskCommand::Argv(argv))),
+            )
         }
         BenchFunction::ShTrue => {
             let text = "/bin/true".to_owned();
-            let script = TaskCommand::Script { text, shell: Default::default() };
+            let script = TaskCommand::Script {
+                text,
+                shell: Default::default(),
+            };
             (NodeKind::Task(TaskNo(0)), Some(Function::Process(script)))
         }
     };
@@ -54,7 +60,11 @@ pub fn workload(shape: Shape, function: BenchFunction, tasks: u32) -> Workload {
         ..Graph::default()
     }
     .finish();
-    Workload { graph, parameters, nodes: u64::from(tasks) }
+    Workload {
+        graph,
+        parameters,
+        nodes: u64::from(tasks),
+    }
 }
 
 fn one_cpu(function: Function) -> Task {
@@ -98,7 +108,11 @@ fn layers(kind: NodeKind, tasks: u32) -> Section {
         for parent in 0..parents {
             // Parents at growing distances connect the whole layer instead of 1,000 chains.
             let below = (column + parent * 7) % LAYER_WIDTH;
-            section.edge(NodeNo((layer - 1) * LAYER_WIDTH + below), EdgeKind::Needs, node);
+            section.edge(
+                NodeNo((layer - 1) * LAYER_WIDTH + below),
+                EdgeKind::Needs,
+                node,
+            );
         }
     }
     section.finish()
@@ -127,5 +141,9 @@ fn map(kind: NodeKind, tasks: u32) -> GraphParts {
     }
     items.push(']');
     let items = Value::from_raw_json(items);
-    (vec![root.finish(), body.finish()], vec![Composite::new(mode)], vec![(ITEMS.into(), items)])
+    (
+        vec![root.finish(), body.finish()],
+        vec![Composite::new(mode)],
+        vec![(ITEMS.into(), items)],
+    )
 }

@@ -95,7 +95,9 @@ fn save_api_token(
     token_file: Option<&Path>,
 ) -> Result<Submitter, Error> {
     let given = GivenToken::find(token_file)?;
-    let token = given.ok_or_else(|| connection::no_api_token_error(&url.first()))?.api_token()?;
+    let token = given
+        .ok_or_else(|| connection::no_api_token_error(&url.first()))?
+        .api_token()?;
     let caller = Client::connect(url, &Credentials::ApiToken(token.clone()))?.caller()?;
     contexts::save_token(name, url, &token, None)?;
     Ok(caller)
@@ -108,17 +110,24 @@ fn join(
     token_file: Option<&Path>,
 ) -> Result<Submitter, Error> {
     let no_token = || {
-        Error::new(Code::Forbidden, "a join token is required to join a cluster")
-            .with_help("dagmar token create submitter --name NAME    on the coordinator's machine")
+        Error::new(
+            Code::Forbidden,
+            "a join token is required to join a cluster",
+        )
+        .with_help("dagmar token create submitter --name NAME    on the coordinator's machine")
     };
     let given = GivenToken::find(token_file)?.ok_or_else(no_token)?;
     let token = given.join_token()?.ok_or_else(no_token)?;
     if token.role() == Some(Role::Worker) {
-        return Err(Error::new(Code::Forbidden, "this is a worker token, not a user token")
-            .with_help(format!("dagmar worker --join {endpoints} --token-file FILE"))
-            .with_help(
-                "dagmar token create submitter --name NAME    on the coordinator's machine",
-            ));
+        return Err(
+            Error::new(Code::Forbidden, "this is a worker token, not a user token")
+                .with_help(format!(
+                    "dagmar worker --join {endpoints} --token-file FILE"
+                ))
+                .with_help(
+                    "dagmar token create submitter --name NAME    on the coordinator's machine",
+                ),
+        );
     }
     let key = MemberKey::generate()?;
     let path = contexts::save_certificate(name, |path| {
@@ -126,7 +135,12 @@ fn join(
     })?;
     discover_coordinators(endpoints, &path);
     let holder = MemberCertificate::read(&path)?.claims.member;
-    Ok(holder.map(|it| Submitter { name: it.name, role: it.role.to_string() }).unwrap_or_default())
+    Ok(holder
+        .map(|it| Submitter {
+            name: it.name,
+            role: it.role.to_string(),
+        })
+        .unwrap_or_default())
 }
 
 /// Saves the addresses of all coordinators, so that the context can reach any of them.
@@ -134,7 +148,11 @@ fn discover_coordinators(endpoints: &AddressList, path: &Path) {
     let credentials = Credentials::Certificate(path.to_owned());
     let result = runtime().and_then(|runtime| {
         let connection = runtime.block_on(connection::connect(endpoints, &credentials))?;
-        runtime.block_on(connection::discover_members(endpoints, &credentials, connection));
+        runtime.block_on(connection::discover_members(
+            endpoints,
+            &credentials,
+            connection,
+        ));
         MemberCertificate::save_addresses(path, endpoints)
     });
     if let Err(error) = result {
@@ -143,7 +161,14 @@ fn discover_coordinators(endpoints: &AddressList, path: &Path) {
 }
 
 fn list() -> CommandResult {
-    for SavedContext { name, addresses, role, expires_at, .. } in contexts::list()? {
+    for SavedContext {
+        name,
+        addresses,
+        role,
+        expires_at,
+        ..
+    } in contexts::list()?
+    {
         let address = addresses.map_or_else(String::new, |it| it.to_comma_separated());
         let (role, until) = (role.map_or("member", Role::as_str), expires_at.rfc3339());
         let namespace = Some(contexts::saved_namespace(&name)?).filter(|it| !it.is_default());

@@ -34,7 +34,11 @@ pub fn execute(session: &Session, arguments: &ApproveArguments) -> CommandResult
         comment: arguments.message.clone(),
     };
     let path = session.service.approve(&run, &approval)?;
-    let verdict = if arguments.reject { "rejected" } else { "approved" };
+    let verdict = if arguments.reject {
+        "rejected"
+    } else {
+        "approved"
+    };
     print_line(format!("{verdict} {run}/{}", format_step_path(&path)))?;
     Ok(Exit::Success)
 }

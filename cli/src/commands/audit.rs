@@ -68,10 +68,18 @@ pub fn execute(
         start_time: arguments.since.map(timestamp),
         end_time: arguments.until.map(timestamp),
         caller: arguments.caller.clone().unwrap_or_default(),
-        namespace: arguments.namespace.as_ref().map(Namespace::to_string).unwrap_or_default(),
+        namespace: arguments
+            .namespace
+            .as_ref()
+            .map(Namespace::to_string)
+            .unwrap_or_default(),
         method: arguments.method.clone().unwrap_or_default(),
         outcome: outcome.into(),
-        page_size: if arguments.all { u32::MAX } else { arguments.limit },
+        page_size: if arguments.all {
+            u32::MAX
+        } else {
+            arguments.limit
+        },
         page_token: String::new(),
     })?;
     found.records.reverse();
@@ -81,7 +89,9 @@ pub fn execute(
         OutputFormat::Table => print_lines(audit::table(&found.records, &session.out))?,
     }
     for warning in &found.warnings {
-        session.notices().warn(format!("records are missing: {}", escaped(warning)));
+        session
+            .notices()
+            .warn(format!("records are missing: {}", escaped(warning)));
     }
     if !found.next_page_token.is_empty() {
         session.hint("there are older records; --all shows them");

@@ -120,17 +120,22 @@ fn create(
         (_, true) => BackfillFilter::Failed,
         _ => BackfillFilter::Unspecified,
     };
-    let v1::CreateBackfillResponse { mut backfill, partitions, warnings } = service
-        .create_backfill(v1::CreateBackfillRequest {
-            pipeline: arguments.name.clone().unwrap_or_default(),
-            partitions: arguments.partitions.clone().unwrap_or_default(),
-            max_runs: arguments.max,
-            filter: filter.into(),
-            steps: arguments.step.clone(),
-            dry_run: arguments.dry_run,
-            request_id: Vec::new(),
-        })?;
-    warnings.iter().for_each(|warning| session.notices().warn(warning));
+    let v1::CreateBackfillResponse {
+        mut backfill,
+        partitions,
+        warnings,
+    } = service.create_backfill(v1::CreateBackfillRequest {
+        pipeline: arguments.name.clone().unwrap_or_default(),
+        partitions: arguments.partitions.clone().unwrap_or_default(),
+        max_runs: arguments.max,
+        filter: filter.into(),
+        steps: arguments.step.clone(),
+        dry_run: arguments.dry_run,
+        request_id: Vec::new(),
+    })?;
+    warnings
+        .iter()
+        .for_each(|warning| session.notices().warn(warning));
     let (is_text, mut exit) = (arguments.output == OutputFormat::Table, Exit::Success);
     let count = format_count(partitions.len() as u64, "partition");
     let count = format!("{count}, at most {} at a time", arguments.max);
@@ -182,7 +187,10 @@ fn find(
     pipeline: Option<&str>,
     id: u64,
 ) -> Result<v1::Backfill, Error> {
-    let found = service.list_backfills(pipeline)?.into_iter().find(|it| it.id == id);
+    let found = service
+        .list_backfills(pipeline)?
+        .into_iter()
+        .find(|it| it.id == id);
     found.ok_or_else(|| {
         Error::new(Code::NotFound, format!("backfill {id} not found"))
             .with_help("dagmar backfill ls")
@@ -197,7 +205,10 @@ fn wait(
 ) -> Result<v1::Backfill, Error> {
     let (mut shown, mut interval) = (String::new(), POLL_INTERVAL_MIN);
     while backfill.running > 0
-        || matches!(backfill.state(), BackfillState::Running | BackfillState::Paused)
+        || matches!(
+            backfill.state(),
+            BackfillState::Running | BackfillState::Paused
+        )
     {
         let line = render::status_line(&backfill);
         if line != shown {
@@ -219,7 +230,11 @@ fn report_end(session: &Session, backfill: &v1::Backfill) -> Exit {
         return Exit::Success;
     }
     let (name, range) = (escaped(&backfill.pipeline), render::range(backfill));
-    session.hint(&format!("  inspect    dagmar pipeline show {name} --partitions {range}"));
-    session.hint(&format!("  run again  dagmar backfill {name} {range} --failed"));
+    session.hint(&format!(
+        "  inspect    dagmar pipeline show {name} --partitions {range}"
+    ));
+    session.hint(&format!(
+        "  run again  dagmar backfill {name} {range} --failed"
+    ));
     Exit::Failed
 }

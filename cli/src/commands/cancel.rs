@@ -22,7 +22,10 @@ pub struct CancelArguments {
 
 pub fn execute(session: &Session, arguments: &CancelArguments) -> CommandResult {
     let run = session.resolve_run("cancel", &arguments.run)?;
-    let reason = Cancellation::by(user::name(), arguments.reason.as_deref().unwrap_or_default());
+    let reason = Cancellation::by(
+        user::name(),
+        arguments.reason.as_deref().unwrap_or_default(),
+    );
     let initial = session.service.summary(&run)?;
     session.service.cancel(&run, new_request_id()?, &reason)?;
     if initial.state() != RunState::Interrupted {
@@ -32,5 +35,9 @@ pub fn execute(session: &Session, arguments: &CancelArguments) -> CommandResult 
     // An interrupted run has ended by now, and may have failed before it was interrupted.
     let summary = session.service.summary(&run)?;
     print_line(end_line(&summary, &session.out))?;
-    Ok(if summary.status == RunStatus::Failed { Exit::Failed } else { Exit::Success })
+    Ok(if summary.status == RunStatus::Failed {
+        Exit::Failed
+    } else {
+        Exit::Success
+    })
 }

@@ -104,12 +104,24 @@ fn parse_grace_period(text: &str) -> Result<Span, &'static str> {
 
 pub fn execute(session: &Session, arguments: &CatalogArguments) -> CommandResult {
     match &arguments.action {
-        CatalogAction::Ls { run, path, recursive } => {
+        CatalogAction::Ls {
+            run,
+            path,
+            recursive,
+        } => {
             let selector = Some(select(session, run, path.as_deref())?);
-            let request = v1::ListArtifactsRequest { selector, recursive: *recursive };
+            let request = v1::ListArtifactsRequest {
+                selector,
+                recursive: *recursive,
+            };
             list(session, request, arguments.output)
         }
-        CatalogAction::Get { run, path, to, force } => {
+        CatalogAction::Get {
+            run,
+            path,
+            to,
+            force,
+        } => {
             let selector = select(session, run, path.as_deref())?;
             let report = download::download(&*session.service, &selector, to, *force)?;
             print_report(session, &report, arguments.output)
@@ -120,9 +132,10 @@ pub fn execute(session: &Session, arguments: &CatalogArguments) -> CommandResult
             print_lineage(session, file, *forward, arguments.output)
         }
         CatalogAction::Path { files } => paths(session, files, arguments.output),
-        CatalogAction::Gc { older_than, dry_run } => {
-            collect_garbage(session, *older_than, *dry_run, arguments.output)
-        }
+        CatalogAction::Gc {
+            older_than,
+            dry_run,
+        } => collect_garbage(session, *older_than, *dry_run, arguments.output),
     }?;
     Ok(Exit::Success)
 }
@@ -132,12 +145,22 @@ fn select(
     run: &str,
     path: Option<&Path>,
 ) -> Result<v1::ArtifactSelector, Error> {
-    let RunTarget { run, path: step, attempt } = session.resolve(run)?;
+    let RunTarget {
+        run,
+        path: step,
+        attempt,
+    } = session.resolve(run)?;
     if attempt.is_some() {
-        return Err(Error::new(Code::Usage, "only the last attempt of a step has artifacts")
-            .with_help("name the step without an attempt: RUN/STEP"));
+        return Err(
+            Error::new(Code::Usage, "only the last attempt of a step has artifacts")
+                .with_help("name the step without an attempt: RUN/STEP"),
+        );
     }
-    Ok(artifacts::selector(&run, step.as_deref(), path.unwrap_or(Path::new(""))))
+    Ok(artifacts::selector(
+        &run,
+        step.as_deref(),
+        path.unwrap_or(Path::new("")),
+    ))
 }
 
 /// Parses an argument of the form `RUN[/STEP]:PATH`; None if it has another form.
@@ -145,9 +168,17 @@ fn parse_selector(
     session: &Session,
     argument: &Path,
 ) -> Result<Option<v1::ArtifactSelector>, Error> {
-    let mut parts = argument.as_os_str().as_bytes().splitn(2, |byte| *byte == b':');
-    let (Some(run), Some(path)) = (parts.next(), parts.next()) else { return Ok(None) };
-    let (run, path) = (String::from_utf8_lossy(run), Path::new(OsStr::from_bytes(path)));
+    let mut parts = argument
+        .as_os_str()
+        .as_bytes()
+        .splitn(2, |byte| *byte == b':');
+    let (Some(run), Some(path)) = (parts.next(), parts.next()) else {
+        return Ok(None);
+    };
+    let (run, path) = (
+        String::from_utf8_lossy(run),
+        Path::new(OsStr::from_bytes(path)),
+    );
     select(session, &run, Some(path)).map(Some)
 }
 
@@ -187,23 +218,42 @@ fn print_report(
     report: &download::DownloadReport,
     output: OutputFormat,
 ) -> Result<(), Failure> {
-    let download::DownloadReport { files, bytes, unchanged, skipped, skip_reason } = report;
-    if let Some(Error { message, details, .. }) = skip_reason {
+    let download::DownloadReport {
+        files,
+        bytes,
+        unchanged,
+        skipped,
+        skip_reason,
+    } = report;
+    if let Some(Error {
+        message, details, ..
+    }) = skip_reason
+    {
         let (count, details) = (format_count(*skipped, "file"), details.join("; "));
-        session.notices().warn(format!("skipped {count}; {message}: {details}"));
+        session
+            .notices()
+            .warn(format!("skipped {count}; {message}: {details}"));
     }
     if output == OutputFormat::Json {
         let json =
             json!({ "files": files, "bytes": bytes, "unchanged": unchanged, "skipped": skipped });
         return Ok(print_json(&json)?);
     }
-    let rest = if *unchanged > 0 { format!(" ({unchanged} up to date)") } else { String::new() };
+    let rest = if *unchanged > 0 {
+        format!(" ({unchanged} up to date)")
+    } else {
+        String::new()
+    };
     let (files, bytes) = (format_count(*files, "file"), format_bytes(*bytes));
     Ok(print_line(format!("downloaded {files}, {bytes}{rest}"))?)
 }
 
 fn cat(session: &Session, selector: v1::ArtifactSelector) -> Result<(), Failure> {
-    let request = v1::ReadArtifactRequest { selector: Some(selector), offset: 0, length: None };
+    let request = v1::ReadArtifactRequest {
+        selector: Some(selector),
+        offset: 0,
+        length: None,
+    };
     let mut out = terminal::data_stdout();
     for chunk in session.service.read_artifact(request)? {
         out.write_all(&chunk?.data)?;
@@ -228,7 +278,9 @@ fn print_lineage(
     forward: bool,
     output: OutputFormat,
 ) -> Result<(), Failure> {
-    let lineage = session.service.lineage(lineage_request(session, file, forward)?)?;
+    let lineage = session
+        .service
+        .lineage(lineage_request(session, file, forward)?)?;
     if lineage.truncated {
         session
             .notices()
@@ -265,7 +317,10 @@ fn lineage_request(
     argument: &Path,
     forward: bool,
 ) -> Result<v1::GetLineageRequest, Error> {
-    let mut request = v1::GetLineageRequest { forward, ..Default::default() };
+    let mut request = v1::GetLineageRequest {
+        forward,
+        ..Default::default()
+    };
     // Traces have paths without symbolic links.
     let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let root = resolve(session.project.root());
@@ -316,7 +371,9 @@ fn paths(session: &Session, files: &[PathBuf], output: OutputFormat) -> Result<(
         })?;
         download::store_blob(service, blob, catalog)
     };
-    let paths = files.iter().map(|file| store(file).map(|path| path.display().to_string()));
+    let paths = files
+        .iter()
+        .map(|file| store(file).map(|path| path.display().to_string()));
     let paths = paths.collect::<Result<Vec<String>, Error>>()?;
     match output {
         OutputFormat::Json => print_json(&json!(paths))?,
@@ -331,9 +388,15 @@ fn collect_garbage(
     dry_run: bool,
     output: OutputFormat,
 ) -> Result<(), Failure> {
-    let request = v1::CollectGarbageRequest { grace_period: Some(duration(grace_period)), dry_run };
-    let v1::CollectGarbageResponse { blob_count: files, size_bytes: bytes, added_grace_period } =
-        session.service.collect_garbage(request)?;
+    let request = v1::CollectGarbageRequest {
+        grace_period: Some(duration(grace_period)),
+        dry_run,
+    };
+    let v1::CollectGarbageResponse {
+        blob_count: files,
+        size_bytes: bytes,
+        added_grace_period,
+    } = session.service.collect_garbage(request)?;
     if let added @ 1.. = span(&added_grace_period.unwrap_or_default()).0 {
         let days = format_count(added / DAY.0, "day");
         session.hint(&format!(
@@ -344,7 +407,11 @@ fn collect_garbage(
     match output {
         OutputFormat::Json => print_json(&json!({ "files": files, "bytes": bytes }))?,
         OutputFormat::Table => {
-            print_line(format!("{verb} {}, {}", format_count(files, "file"), format_bytes(bytes)))?;
+            print_line(format!(
+                "{verb} {}, {}",
+                format_count(files, "file"),
+                format_bytes(bytes)
+            ))?;
         }
     }
     Ok(())

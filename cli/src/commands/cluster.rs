@@ -87,16 +87,22 @@ pub fn execute(
 
     match action {
         ClusterAction::Status => print_lines(status_lines(&client, &members)?)?,
-        ClusterAction::Members { output: OutputFormat::Json } => {
+        ClusterAction::Members {
+            output: OutputFormat::Json,
+        } => {
             print_json(&members.iter().map(to_json).collect())?;
         }
-        ClusterAction::Members { output: OutputFormat::Table } if members.is_empty() => {
+        ClusterAction::Members {
+            output: OutputFormat::Table,
+        } if members.is_empty() => {
             session.hint(
                 "this cluster has a single coordinator; to add more, see `dagmar help \
                  high-availability`",
             );
         }
-        ClusterAction::Members { output: OutputFormat::Table } => {
+        ClusterAction::Members {
+            output: OutputFormat::Table,
+        } => {
             print_lines(coordinators::table(&members, &session.out))?;
         }
         ClusterAction::Transfer { to } => {
@@ -108,7 +114,11 @@ pub fn execute(
             let new = find_new_member(&members, members.iter().collect(), new)?;
             let new = wait_until_voter(&client, new)?
                 .ok_or_else(|| not_a_voter_error(format!("{} has joined", new.address)))?;
-            print_line(format!("{} is now one of {} coordinators", new.address, members.len()))?;
+            print_line(format!(
+                "{} is now one of {} coordinators",
+                new.address,
+                members.len()
+            ))?;
         }
         ClusterAction::Remove { member: named } => {
             let member = find_member(&members, named)?;
@@ -118,7 +128,11 @@ pub fn execute(
             }
             client.remove_coordinator(member.replica_id)?;
             // A coordinator that never answered has no address.
-            let name = if member.address.is_empty() { named } else { &member.address };
+            let name = if member.address.is_empty() {
+                named
+            } else {
+                &member.address
+            };
             print_line(format!("removed {name}"))?;
         }
         ClusterAction::Replace { old, by } => {
@@ -128,7 +142,11 @@ pub fn execute(
         ClusterAction::Backup { file } => {
             let write_error = |error| Error::storage("write", file, &error);
             // The parameters of runs may be secret.
-            let options = OpenOptions::new().write(true).create_new(true).mode(0o600).clone();
+            let options = OpenOptions::new()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .clone();
             let mut new = options.open(file).map_err(write_error)?;
             // A failed backup must not leave a file that blocks the next one.
             let backup = client.backup(&mut |data| new.write_all(data));
@@ -150,15 +168,24 @@ fn replace(
 ) -> Result<String, Error> {
     let old = find_member(members, old)?;
     if old.is_reachable {
-        return Err(Error::new(Code::Busy, format!("{} is still running", old.address))
-            .with_help("stop that coordinator, then rerun the command"));
+        return Err(
+            Error::new(Code::Busy, format!("{} is still running", old.address))
+                .with_help("stop that coordinator, then rerun the command"),
+        );
     }
-    let remaining: Vec<_> =
-        members.iter().filter(|member| member.replica_id != old.replica_id).collect();
-    let named = by.map(|by| find_new_member(members, remaining.clone(), by)).transpose()?;
+    let remaining: Vec<_> = members
+        .iter()
+        .filter(|member| member.replica_id != old.replica_id)
+        .collect();
+    let named = by
+        .map(|by| find_new_member(members, remaining.clone(), by))
+        .transpose()?;
     client.remove_coordinator(old.replica_id)?;
     let removed = format!("removed {}", old.address);
-    let learner = remaining.iter().copied().find(|it| !it.is_voter && it.is_reachable);
+    let learner = remaining
+        .iter()
+        .copied()
+        .find(|it| !it.is_voter && it.is_reachable);
     if let Some(new) = named.or(learner) {
         let new = wait_until_voter(client, new)?.ok_or_else(|| not_a_voter_error(removed))?;
         return Ok(format!("{} has replaced {}", new.address, old.address));
@@ -216,17 +243,27 @@ fn wait_until_voter(client: &Client, new: &Coordinator) -> Result<Option<Coordin
 }
 
 fn not_a_voter_error(progress: String) -> Error {
-    Error::new(Code::Busy, format!("{progress}, but the new coordinator is not a voter yet"))
-        .with_detail("it becomes a voter automatically after catching up")
-        .with_help("dagmar cluster members")
+    Error::new(
+        Code::Busy,
+        format!("{progress}, but the new coordinator is not a voter yet"),
+    )
+    .with_detail("it becomes a voter automatically after catching up")
+    .with_help("dagmar cluster members")
 }
 
 fn status_lines(client: &Client, members: &[Coordinator]) -> Result<Vec<String>, Error> {
     let status = client.status()?;
     let leader = members.iter().find(|member| member.is_leader);
-    let mut lines = vec![format!("cluster {} (dagmar {})", status.cluster_id, status.version)];
+    let mut lines = vec![format!(
+        "cluster {} (dagmar {})",
+        status.cluster_id, status.version
+    )];
     if let Some(leader) = leader {
-        lines.push(format!("{} is the leader; {}", leader.address, format_reachable(members)));
+        lines.push(format!(
+            "{} is the leader; {}",
+            leader.address,
+            format_reachable(members)
+        ));
     }
     let disconnected = match status.disconnected_worker_count {
         0 => String::new(),
@@ -253,7 +290,10 @@ fn format_reachable(members: &[Coordinator]) -> String {
         0 => String::new(),
         count => format!(", and {count} not voting yet"),
     };
-    format!("{reachable} of {} coordinators reachable{joining}", voters.len())
+    format!(
+        "{reachable} of {} coordinators reachable{joining}",
+        voters.len()
+    )
 }
 
 /// Finds a coordinator by its address or an id prefix.
@@ -263,8 +303,11 @@ fn find_member<'a>(members: &'a [Coordinator], query: &str) -> Result<&'a Coordi
         member.address == query || member.peer_address == query || host == Some(query)
     };
     find_by_name_or_id(members, query, has_name, id_text, "coordinators match")?.ok_or_else(|| {
-        Error::new(Code::NotFound, format!("coordinator {} not found", sanitize(query)))
-            .with_help("dagmar cluster members")
+        Error::new(
+            Code::NotFound,
+            format!("coordinator {} not found", sanitize(query)),
+        )
+        .with_help("dagmar cluster members")
     })
 }
 
@@ -285,10 +328,16 @@ mod tests {
 
     #[test]
     fn a_learner_does_not_count_as_a_reachable_coordinator() {
-        let member =
-            |is_voter, is_reachable| Coordinator { is_voter, is_reachable, ..Default::default() };
+        let member = |is_voter, is_reachable| Coordinator {
+            is_voter,
+            is_reachable,
+            ..Default::default()
+        };
         let with_third = |third| format_reachable(&[member(true, true), member(true, true), third]);
-        assert_eq!(with_third(member(true, false)), "2 of 3 coordinators reachable");
+        assert_eq!(
+            with_third(member(true, false)),
+            "2 of 3 coordinators reachable"
+        );
         assert_eq!(
             with_third(member(false, true)),
             "2 of 2 coordinators reachable, and 1 not voting yet"
@@ -302,9 +351,16 @@ mod tests {
             replica_id: id << 48,
             ..Coordinator::default()
         };
-        let members = [member("c1:7420", 1), member("c2:7420", 2), member("c2:7420", 3)];
+        let members = [
+            member("c1:7420", 1),
+            member("c2:7420", 2),
+            member("c2:7420", 3),
+        ];
         let found = |query| find_member(&members, query).map(|member| member.replica_id >> 48);
-        assert_eq!((found("c1"), found("c1:7420"), found("0003")), (Ok(1), Ok(1), Ok(3)));
+        assert_eq!(
+            (found("c1"), found("c1:7420"), found("0003")),
+            (Ok(1), Ok(1), Ok(3))
+        );
         assert_eq!(found("c4").map_err(|error| error.code), Err(Code::NotFound));
         let several = found("c2").expect_err("there are two").report();
         assert!(several.contains("00020000, 00030000"), "{several}");

@@ -51,11 +51,16 @@ pub fn execute(session: &BaseSession, arguments: &CompileArguments) -> CommandRe
         print_json(&dagmar_compiler::schema())?;
         return Ok(Exit::Success);
     }
-    let parameters =
-        ParameterArguments { config: arguments.config.clone(), ..ParameterArguments::default() };
+    let parameters = ParameterArguments {
+        config: arguments.config.clone(),
+        ..ParameterArguments::default()
+    };
     let source = source::collect(session, "compile", arguments.file.as_deref(), &parameters)?;
     // Parameter values are supplied when the graph is run.
-    let source = PipelineSource { is_graph_only: true, ..source };
+    let source = PipelineSource {
+        is_graph_only: true,
+        ..source
+    };
     let compiled = source.compile().map_err(Failure::Rejected)?;
     session.print_warnings(&compiled.warnings);
     let output = match (arguments.to, &arguments.output) {
@@ -72,10 +77,16 @@ pub fn execute(session: &BaseSession, arguments: &CompileArguments) -> CommandRe
                 .into());
         }
     };
-    files::replace(&session.project.root().join(output), &graph_file::seal(&compiled.graph))?;
+    files::replace(
+        &session.project.root().join(output),
+        &graph_file::seal(&compiled.graph),
+    )?;
 
     let steps = display::format_count(compiled.step_count as u64, "step");
-    print_line(format!("{}: {steps}", escaped(&output.display().to_string())))?;
+    print_line(format!(
+        "{}: {steps}",
+        escaped(&output.display().to_string())
+    ))?;
 
     Ok(Exit::Success)
 }

@@ -49,8 +49,10 @@ pub struct ManArguments {
 /// If a shell is asking for completions, prints them and exits.
 pub fn complete_if_requested() {
     let completer = CompleteEnv::with_factory(Arguments::command).var(COMPLETE_VARIABLE);
-    let completed =
-        completer.try_complete(crate::completion::words(), std::env::current_dir().ok().as_deref());
+    let completed = completer.try_complete(
+        crate::completion::words(),
+        std::env::current_dir().ok().as_deref(),
+    );
     if completed.unwrap_or_else(|error| error.exit()) {
         std::process::exit(0);
     }

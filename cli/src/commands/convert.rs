@@ -33,16 +33,25 @@ pub fn execute(session: &BaseSession, arguments: &ConvertArguments) -> CommandRe
         })
     });
     let texts = texts.collect::<Result<Vec<_>, _>>()?;
-    let targets = arguments.output.as_deref().map(|dir| targets(dir, &arguments.files));
+    let targets = arguments
+        .output
+        .as_deref()
+        .map(|dir| targets(dir, &arguments.files));
     let targets = targets.transpose()?;
     let mut out = stdout();
     let mut exit = Exit::Success;
     for (number, (file, text)) in arguments.files.iter().zip(&texts).enumerate() {
         let conversion = convert(file, text);
         writeln!(out, "{}", escaped(&file.display().to_string()))?;
-        let Conversion { translated, unresolved, .. } = &conversion;
-        let notes =
-            translated.iter().map(|note| ('+', note)).chain(unresolved.iter().map(|it| ('!', it)));
+        let Conversion {
+            translated,
+            unresolved,
+            ..
+        } = &conversion;
+        let notes = translated
+            .iter()
+            .map(|note| ('+', note))
+            .chain(unresolved.iter().map(|it| ('!', it)));
         for (mark, note) in notes {
             writeln!(out, "  {mark} {}", format_note(note))?;
         }
@@ -66,19 +75,27 @@ pub fn execute(session: &BaseSession, arguments: &ConvertArguments) -> CommandRe
 /// before anything is written if one of them exists.
 fn targets(dir: &Path, files: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
     let absolute = files.iter().map(|file| {
-        let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
+        let parent = file
+            .parent()
+            .filter(|parent| !parent.as_os_str().is_empty());
         let parent = std::fs::canonicalize(parent.unwrap_or(Path::new(".")));
         let parent = parent.map_err(|error| Error::storage("read", file, &error))?;
         Ok(parent.join(file.file_name().unwrap_or_default()))
     });
     let absolute = absolute.collect::<Result<Vec<_>, Error>>()?;
-    let mut common_ancestor =
-        absolute.first().and_then(|file| file.parent()).unwrap_or(Path::new("/"));
-    while !absolute.iter().all(|file| file.starts_with(common_ancestor)) {
+    let mut common_ancestor = absolute
+        .first()
+        .and_then(|file| file.parent())
+        .unwrap_or(Path::new("/"));
+    while !absolute
+        .iter()
+        .all(|file| file.starts_with(common_ancestor))
+    {
         common_ancestor = common_ancestor.parent().unwrap_or(Path::new("/"));
     }
-    let targets =
-        absolute.iter().map(|file| dir.join(file.strip_prefix(common_ancestor).unwrap_or(file)));
+    let targets = absolute
+        .iter()
+        .map(|file| dir.join(file.strip_prefix(common_ancestor).unwrap_or(file)));
     let targets: Vec<_> = targets.collect();
     match targets.iter().find(|target| target.exists()) {
         Some(target) => Err(exists_error(target)),
@@ -88,13 +105,21 @@ fn targets(dir: &Path, files: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
 
 fn directory_error(path: &Path) -> Error {
     let dir = shell_quote(&path.to_string_lossy());
-    Error::new(Code::Usage, format!("{dir} is a directory, but `convert` expects files"))
-        .with_help(format!("dagmar convert $(find {dir} -name '*.py' -o -name '*.y*ml')"))
+    Error::new(
+        Code::Usage,
+        format!("{dir} is a directory, but `convert` expects files"),
+    )
+    .with_help(format!(
+        "dagmar convert $(find {dir} -name '*.py' -o -name '*.y*ml')"
+    ))
 }
 
 fn exists_error(target: &Path) -> Error {
-    Error::new(Code::Storage, format!("{} already exists", target.display()))
-        .with_help("-o with a new directory")
+    Error::new(
+        Code::Storage,
+        format!("{} already exists", target.display()),
+    )
+    .with_help("-o with a new directory")
 }
 
 /// Writes a new file; never overwrites.

@@ -40,7 +40,10 @@ pub struct DeployArguments {
 
 pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult {
     let pipelines = session.pipelines("dagmar deploy")?;
-    let file = arguments.file.as_deref().map(|file| within(session.project.root(), file));
+    let file = arguments
+        .file
+        .as_deref()
+        .map(|file| within(session.project.root(), file));
     let file = source::locate(session, "deploy", file)?;
     let mut source = deployment::template(source::build(session, file, &arguments.parameters));
     let builder = session.submission_builder();
@@ -55,7 +58,10 @@ pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult 
         replace: arguments.replace,
         dry_run: arguments.dry_run,
     })?;
-    response.warnings.iter().for_each(|warning| session.notices().warn(warning));
+    response
+        .warnings
+        .iter()
+        .for_each(|warning| session.notices().warn(warning));
     match arguments.output {
         OutputFormat::Json => print_json(&render::deployment_json(&response))?,
         OutputFormat::Table => {
@@ -68,5 +74,7 @@ pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult 
 
 /// The path is part of a version, so `./etl.yaml` must not differ from `etl.yaml`.
 fn within<'a>(root: &Path, file: &'a Path) -> &'a Path {
-    file.strip_prefix(root).or_else(|_| file.strip_prefix(".")).unwrap_or(file)
+    file.strip_prefix(root)
+        .or_else(|_| file.strip_prefix("."))
+        .unwrap_or(file)
 }

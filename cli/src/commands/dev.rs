@@ -59,17 +59,26 @@ pub fn execute(session: &Session, arguments: &DevArguments) -> CommandResult {
         None => session.state()?.dev_directory()?,
     };
     let cluster = DevCluster::open(&directory)?;
-    let Some(action) = &arguments.action else { return start(session, &cluster, arguments) };
+    let Some(action) = &arguments.action else {
+        return start(session, &cluster, arguments);
+    };
     print_line(match action {
         DevAction::Kill { name, signal } => {
-            format!("sent {} to {}", name_of(*signal), cluster.kill(name, *signal)?.name)
+            format!(
+                "sent {} to {}",
+                name_of(*signal),
+                cluster.kill(name, *signal)?.name
+            )
         }
         DevAction::Start { name } => {
             format!("started {name} as process {}", cluster.restart(name)?.pid)
         }
         DevAction::Stop => {
             cluster.stop()?;
-            format!("stopped the cluster; its runs are kept in {}", cluster.path().display())
+            format!(
+                "stopped the cluster; its runs are kept in {}",
+                cluster.path().display()
+            )
         }
         DevAction::Env => {
             let manifest = cluster.manifest()?;
@@ -106,7 +115,10 @@ fn start(session: &Session, cluster: &DevCluster, arguments: &DevArguments) -> C
 fn command(verb: &str, arguments: &DevArguments) -> String {
     match &arguments.data {
         Some(data) => {
-            format!("dagmar dev {verb} --data {}", shell_quote(&data.display().to_string()))
+            format!(
+                "dagmar dev {verb} --data {}",
+                shell_quote(&data.display().to_string())
+            )
         }
         None => format!("dagmar dev {verb}"),
     }
@@ -122,7 +134,10 @@ const SIGNALS: [(&str, Signal); 6] = [
 ];
 
 fn name_of(signal: Signal) -> &'static str {
-    SIGNALS.iter().find(|(_, known)| *known == signal).map_or("a signal", |(name, _)| name)
+    SIGNALS
+        .iter()
+        .find(|(_, known)| *known == signal)
+        .map_or("a signal", |(name, _)| name)
 }
 
 /// Parses `KILL`, `SIGKILL` or `kill`.

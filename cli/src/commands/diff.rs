@@ -34,7 +34,11 @@ pub fn execute(session: &Session, arguments: &DiffArguments) -> CommandResult {
     let diff = session.service.diff(v1::DiffRunsRequest {
         left_run_id: left.to_string(),
         right_run_id: right.to_string(),
-        max_steps: if arguments.output == OutputFormat::Json { u32::MAX } else { STEPS_MAX },
+        max_steps: if arguments.output == OutputFormat::Json {
+            u32::MAX
+        } else {
+            STEPS_MAX
+        },
     })?;
     match arguments.output {
         OutputFormat::Json => print_json(&render::to_json(&diff))?,
@@ -50,7 +54,13 @@ pub fn execute(session: &Session, arguments: &DiffArguments) -> CommandResult {
     }
     if diff.uncompared_step_count > 0 {
         let steps = format_count(diff.uncompared_step_count, "step");
-        session.notices().warn(format!("the undeclared files of {steps} were not compared"));
+        session
+            .notices()
+            .warn(format!("the undeclared files of {steps} were not compared"));
     }
-    Ok(if diff.steps.is_empty() { Exit::Success } else { Exit::Failed })
+    Ok(if diff.steps.is_empty() {
+        Exit::Success
+    } else {
+        Exit::Failed
+    })
 }

@@ -45,14 +45,25 @@ pub fn execute(
     arguments: &DoctorArguments,
 ) -> CommandResult {
     let mut checks = vec![
-        ("version", Ok(format!("dagmar {}", env!("CARGO_PKG_VERSION")))),
+        (
+            "version",
+            Ok(format!("dagmar {}", env!("CARGO_PKG_VERSION"))),
+        ),
         ("directory", directory(session)),
         ("runs", runs(session)),
         ("open files", open_files()),
         ("python", python(session)),
-        ("tracing", dagmar_worker::tracer_check::check().map(|()| "available".to_owned())),
+        (
+            "tracing",
+            dagmar_worker::tracer_check::check().map(|()| "available".to_owned()),
+        ),
     ];
-    checks.extend(arguments.file.as_deref().map(|file| ("pipeline", pipeline(session, file))));
+    checks.extend(
+        arguments
+            .file
+            .as_deref()
+            .map(|file| ("pipeline", pipeline(session, file))),
+    );
     checks.extend(cluster.map(|cluster| ("cluster", cluster_status(cluster))));
     let health = cluster.map(Client::health);
     match &health {
@@ -64,7 +75,11 @@ pub fn execute(
         _ => {}
     }
     let is_healthy = checks.iter().all(|(_, check)| check.is_ok());
-    let exit = if is_healthy { Exit::Success } else { Exit::Failed };
+    let exit = if is_healthy {
+        Exit::Success
+    } else {
+        Exit::Failed
+    };
     if arguments.output == OutputFormat::Json {
         let checks = checks.into_iter().map(|(name, check)| match check {
             Ok(result) => json!({ "name": name, "result": result }),
@@ -112,13 +127,21 @@ fn runs(session: &BaseSession) -> Check {
             .with_detail(first)
             .with_help("dagmar ls    lists the unreadable runs"));
     }
-    let (runs, _) = list_runs(&*session.directory()?.service(), Default::default(), usize::MAX)?;
-    let interrupted: Vec<_> =
-        runs.iter().filter(|run| run.state() == RunState::Interrupted).collect();
+    let (runs, _) = list_runs(
+        &*session.directory()?.service(),
+        Default::default(),
+        usize::MAX,
+    )?;
+    let interrupted: Vec<_> = runs
+        .iter()
+        .filter(|run| run.state() == RunState::Interrupted)
+        .collect();
     if let Some(oldest) = interrupted.last() {
         let count = format_count(interrupted.len() as u64, "run");
-        return Err(Error::new(Code::Interrupted, format!("{count} interrupted"))
-            .with_help(format!("dagmar resume {}", oldest.run_id)));
+        return Err(
+            Error::new(Code::Interrupted, format!("{count} interrupted"))
+                .with_help(format!("dagmar resume {}", oldest.run_id)),
+        );
     }
     Ok(format_count(runs.len() as u64, "run"))
 }
@@ -126,11 +149,12 @@ fn runs(session: &BaseSession) -> Check {
 fn open_files() -> Check {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
     match limit {
-        Some(limit) if limit < OPEN_FILES_MIN => {
-            Err(Error::new(Code::Busy, format!("the limit of {limit} is too low"))
-                .with_detail("each running step needs several file descriptors")
-                .with_help(format!("ulimit -n {OPEN_FILES_MIN}")))
-        }
+        Some(limit) if limit < OPEN_FILES_MIN => Err(Error::new(
+            Code::Busy,
+            format!("the limit of {limit} is too low"),
+        )
+        .with_detail("each running step needs several file descriptors")
+        .with_help(format!("ulimit -n {OPEN_FILES_MIN}"))),
         Some(limit) => Ok(format!("up to {limit}")),
         None => Ok("no limit".to_owned()),
     }
@@ -139,11 +163,20 @@ fn open_files() -> Check {
 /// Only Python steps need it, so its absence is not an error.
 fn python(session: &BaseSession) -> Check {
     let interpreter = session.python.runtime()?.interpreter;
-    let output = Command::new(&interpreter).arg("--version").stdin(Stdio::null()).output();
-    let version = output.ok().filter(|it| it.status.success()).map(|it| it.stdout);
+    let output = Command::new(&interpreter)
+        .arg("--version")
+        .stdin(Stdio::null())
+        .output();
+    let version = output
+        .ok()
+        .filter(|it| it.status.success())
+        .map(|it| it.stdout);
     let interpreter = interpreter.display();
     Ok(match version {
-        Some(version) => format!("{} ({interpreter})", String::from_utf8_lossy(&version).trim()),
+        Some(version) => format!(
+            "{} ({interpreter})",
+            String::from_utf8_lossy(&version).trim()
+        ),
         None => format!("{interpreter} not found (only required for Python steps)"),
     })
 }

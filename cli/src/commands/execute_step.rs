@@ -28,7 +28,12 @@ pub struct ExecuteStepArguments {
     #[arg(long, value_name = "FILE", requires = "step")]
     pub frames: Option<PathBuf>,
     /// Like --frames, but write to a new object in the store
-    #[arg(long, value_name = "NAME", requires = "step", conflicts_with = "frames")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        requires = "step",
+        conflicts_with = "frames"
+    )]
     pub frames_name: Option<String>,
     /// Exit with 0 even if the step fails, for engines that retry on any other exit code
     #[arg(long, requires = "step")]
@@ -79,12 +84,20 @@ pub fn execute(session: &Session, arguments: &ExecuteStepArguments) -> CommandRe
     if run.is_past_deadline() {
         let path = format_step_path(path);
         session.hint(&format!("{path} was not started: the run timed out"));
-        return Ok(if arguments.repeated { Exit::Success } else { Exit::Failed });
+        return Ok(if arguments.repeated {
+            Exit::Success
+        } else {
+            Exit::Failed
+        });
     }
     let node = run.execute_step(path, &print_output)?;
     let exit = report(session, arguments, &node);
     let is_final = node.status.has_ended() || run.is_past_deadline();
-    Ok(if arguments.repeated && is_final { Exit::Success } else { exit })
+    Ok(if arguments.repeated && is_final {
+        Exit::Success
+    } else {
+        exit
+    })
 }
 
 fn open(
@@ -111,9 +124,16 @@ fn open(
         graph: compiled.graph,
         parameters: compiled.parameters,
         masked_variables: &arguments.masked,
-        start_time: arguments.start_time.map(|time| WallTime(time.as_microsecond())),
+        start_time: arguments
+            .start_time
+            .map(|time| WallTime(time.as_microsecond())),
     };
-    Ok(ExportedRun::open(session.state()?, store, plan, invocation)?)
+    Ok(ExportedRun::open(
+        session.state()?,
+        store,
+        plan,
+        invocation,
+    )?)
 }
 
 /// Prints how a step has ended, and returns the exit code for it.
@@ -130,7 +150,11 @@ fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord
     };
     let last = node.attempts.last().filter(|_| exit != Exit::Success);
     let exit_reason = last.and_then(|last| last.reason).map(display::exit_reason);
-    let reason = if reason.is_empty() { exit_reason } else { Some(reason.to_string()) };
+    let reason = if reason.is_empty() {
+        exit_reason
+    } else {
+        Some(reason.to_string())
+    };
     let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));
     let line = format!("{path} {outcome}{reason}");
     session.hint(&line);

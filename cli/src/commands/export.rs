@@ -32,13 +32,20 @@ pub struct ExportArguments {
 
 pub fn execute(session: &Session, arguments: &ExportArguments) -> CommandResult {
     let run = session.resolve_run("export", &arguments.run)?;
-    let target = arguments.output.clone().unwrap_or_else(|| PathBuf::from(format!("{run}.tar")));
+    let target = arguments
+        .output
+        .clone()
+        .unwrap_or_else(|| PathBuf::from(format!("{run}.tar")));
     let files = (!arguments.no_files).then(|| BundledFiles {
         input_bytes_max: arguments.max_input_size,
         external: arguments.external.clone(),
     });
-    let export =
-        Export { run: &run, target: &target, files: files.as_ref(), project: &session.project };
+    let export = Export {
+        run: &run,
+        target: &target,
+        files: files.as_ref(),
+        project: &session.project,
+    };
     if session.service.shares_working_tree() {
         export.write_local(session.directory()?)?;
     } else {

@@ -64,12 +64,18 @@ pub enum GraphFormat {
 
 pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
     let (target, mut out) = (arguments.target.as_deref(), stdout());
-    let default = if arguments.timeline { GraphFormat::Svg } else { GraphFormat::Mermaid };
+    let default = if arguments.timeline {
+        GraphFormat::Svg
+    } else {
+        GraphFormat::Mermaid
+    };
     let format = arguments.output.unwrap_or(default);
     if arguments.timeline && !matches!(format, GraphFormat::Svg | GraphFormat::Html) {
-        return Err(
-            Error::new(Code::Usage, "--timeline only supports `-o svg` and `-o html`").into()
-        );
+        return Err(Error::new(
+            Code::Usage,
+            "--timeline only supports `-o svg` and `-o html`",
+        )
+        .into());
     }
     let is_pipeline = |target: &str| target == source::STDIN || source::is_file(Path::new(target));
     let is_run = |target: &&str| arguments.timeline || !is_pipeline(target);
@@ -83,7 +89,13 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
             out.write_all(svg.as_bytes())?;
         } else {
             let run_log = service.run_log(&run)?;
-            write(&mut out, &run_log.decode_graph()?, run_log.entries, format, run.as_str())?;
+            write(
+                &mut out,
+                &run_log.decode_graph()?,
+                run_log.entries,
+                format,
+                run.as_str(),
+            )?;
         }
     } else {
         let file = target.map(Path::new);
@@ -128,9 +140,11 @@ fn write(
             writeln!(out, "{:#}", json(graph, &StepStates::read(graph, entries)?))?
         }
         GraphFormat::Proto if terminal::is_stdout_terminal() => {
-            return Err(Error::new(Code::Usage, "cannot write binary output to a terminal")
-                .with_help("dagmar graph FILE -o proto > graph.pb")
-                .into());
+            return Err(
+                Error::new(Code::Usage, "cannot write binary output to a terminal")
+                    .with_help("dagmar graph FILE -o proto > graph.pb")
+                    .into(),
+            );
         }
         GraphFormat::Proto => {
             let mut out = terminal::data_stdout();
@@ -143,19 +157,32 @@ fn write(
 
 fn timeline(service: &dyn RunService, summary: &RunSummary, path: &str) -> Result<String, Error> {
     let run = &summary.run_id;
-    let query = TimelineQuery { path: path.to_owned(), limit: ROWS_MAX, ..<_>::default() };
+    let query = TimelineQuery {
+        path: path.to_owned(),
+        limit: ROWS_MAX,
+        ..<_>::default()
+    };
     let mut rows = service.timeline(run, &query)?.rows;
     if rows.is_empty() && !path.is_empty() {
         return Err(no_such_step(run, path));
     }
-    let (mut start, mut end) =
-        (summary.submitted_at, summary.ended_at.unwrap_or_else(dagmar_daemon::clock::wall));
+    let (mut start, mut end) = (
+        summary.submitted_at,
+        summary.ended_at.unwrap_or_else(dagmar_daemon::clock::wall),
+    );
     if !path.is_empty() {
         // A part of a long run fills the whole diagram.
-        start =
-            rows.iter().filter_map(|row| row.ready_at.or(row.started_at)).min().unwrap_or(start);
+        start = rows
+            .iter()
+            .filter_map(|row| row.ready_at.or(row.started_at))
+            .min()
+            .unwrap_or(start);
         if rows.iter().all(|row| row.status.has_ended()) {
-            end = rows.iter().filter_map(|row| row.ended_at).max().unwrap_or(end);
+            end = rows
+                .iter()
+                .filter_map(|row| row.ended_at)
+                .max()
+                .unwrap_or(end);
         }
     }
     expand(
@@ -178,14 +205,24 @@ fn expand(
     for _ in 0..limit {
         let is_collapsed =
             |row: &TimelineRow| row.counts.total() > 0 && !expanded.contains(&row.path);
-        let order =
-            |row: &TimelineRow| (row.status != NodeStatus::Failed, row.path.matches('.').count());
+        let order = |row: &TimelineRow| {
+            (
+                row.status != NodeStatus::Failed,
+                row.path.matches('.').count(),
+            )
+        };
         let collapsed = rows.iter().enumerate().filter(|(_, row)| is_collapsed(row));
         let next = collapsed.min_by_key(|(_, row)| order(row));
-        let Some((index, row)) = next.filter(|_| rows.len() < ROWS_MAX) else { break };
+        let Some((index, row)) = next.filter(|_| rows.len() < ROWS_MAX) else {
+            break;
+        };
         expanded.push(row.path.clone());
         let path = row.path.to_string();
-        let mut query = TimelineQuery { path, limit: INNER_ROWS_MAX, ..<_>::default() };
+        let mut query = TimelineQuery {
+            path,
+            limit: INNER_ROWS_MAX,
+            ..<_>::default()
+        };
         let mut inner = service.timeline(run, &query)?;
         if inner.total > inner.rows.len() as u64 {
             query.statuses = vec![NodeStatus::Failed];
@@ -227,7 +264,10 @@ fn write_output(
 ) -> Result<(), Failure> {
     out.write_all(b"<h2>Logs</h2>\n<pre>")?;
     // Control characters other than colours are escaped, as on a terminal.
-    let style = OutputStyle { is_terminal: true, ..OutputStyle::default() };
+    let style = OutputStyle {
+        is_terminal: true,
+        ..OutputStyle::default()
+    };
     let mut printer = OutputPrinter::new(HtmlText(&mut *out), style);
     let (mut tail, mut remaining) = (Tail::default(), html_report::OUTPUT_BYTES_MAX);
     for chunk in service.logs(run, LogQuery::default())? {

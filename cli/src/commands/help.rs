@@ -17,10 +17,32 @@ use crate::session::{BaseSession, print_line, print_lines};
 /// The commands of `dagmar --help`, in groups.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Write", &["init", "lint", "graph", "compile", "convert"]),
-    ("Run", &["run", "wait", "cancel", "pause", "resume", "retry", "approve"]),
-    ("Inspect", &["ls", "show", "logs", "why", "diff", "metrics", "top", "ui"]),
-    ("Data", &["catalog", "reproduce", "shell", "export", "import", "send", "rm"]),
-    ("Automate", &["deploy", "pipeline", "backfill", "schedule", "pool"]),
+    (
+        "Run",
+        &[
+            "run", "wait", "cancel", "pause", "resume", "retry", "approve",
+        ],
+    ),
+    (
+        "Inspect",
+        &["ls", "show", "logs", "why", "diff", "metrics", "top", "ui"],
+    ),
+    (
+        "Data",
+        &[
+            "catalog",
+            "reproduce",
+            "shell",
+            "export",
+            "import",
+            "send",
+            "rm",
+        ],
+    ),
+    (
+        "Automate",
+        &["deploy", "pipeline", "backfill", "schedule", "pool"],
+    ),
     (
         "Cluster",
         &[
@@ -54,7 +76,9 @@ pub fn template() -> String {
     for (group, names) in GROUPS {
         template += &format!("\n{group}:\n");
         for name in *names {
-            let about = commands.find_subcommand(name).and_then(clap::Command::get_about);
+            let about = commands
+                .find_subcommand(name)
+                .and_then(clap::Command::get_about);
             template += &format!("  {name:<13}{}\n", about.cloned().unwrap_or_default());
         }
     }
@@ -82,7 +106,10 @@ fn topic_help(topic: &str) -> Result<String, Error> {
     let matches = guides.search(topic.trim_end_matches(".md"));
     let best = matches.first();
     let command = command_help(topic);
-    if let Some(guide) = guides.get(topic.trim_end_matches(".md")).filter(|_| command.is_none()) {
+    if let Some(guide) = guides
+        .get(topic.trim_end_matches(".md"))
+        .filter(|_| command.is_none())
+    {
         return Ok(guide.text.clone());
     }
     let explanations = dagmar_compiler::explain(topic);
@@ -96,9 +123,16 @@ fn topic_help(topic: &str) -> Result<String, Error> {
     }
     match best {
         Some(best) if best.relevance == Relevance::Title => Ok(best.guide.text.clone()),
-        Some(_) => Ok(matches.iter().take(SEARCH_RESULTS_MAX).map(search_result).collect()),
-        None => Err(Error::new(Code::NotFound, format!("no help found for {}", sanitize(topic)))
-            .with_help("dagmar help guides    lists all guides")),
+        Some(_) => Ok(matches
+            .iter()
+            .take(SEARCH_RESULTS_MAX)
+            .map(search_result)
+            .collect()),
+        None => Err(Error::new(
+            Code::NotFound,
+            format!("no help found for {}", sanitize(topic)),
+        )
+        .with_help("dagmar help guides    lists all guides")),
     }
 }
 
@@ -106,13 +140,19 @@ fn topic_help(topic: &str) -> Result<String, Error> {
 fn command_help(path: &str) -> Option<String> {
     let mut dagmar = Arguments::command();
     dagmar.build();
-    let command = path.split(' ').try_fold(&mut dagmar, clap::Command::find_subcommand_mut)?;
+    let command = path
+        .split(' ')
+        .try_fold(&mut dagmar, clap::Command::find_subcommand_mut)?;
     Some(command.render_long_help().to_string())
 }
 
 /// The command that shows a guide.
 fn help_command(guide: &str) -> String {
-    let extension = if Command::has_subcommand(guide) { ".md" } else { "" };
+    let extension = if Command::has_subcommand(guide) {
+        ".md"
+    } else {
+        ""
+    };
     format!("dagmar help {guide}{extension}")
 }
 
@@ -121,9 +161,18 @@ fn search_result(found: &Match<'_>) -> String {
 }
 
 fn explanation_help(topic: &str, explanation: &Explanation) -> String {
-    let Explanation { context, text, details, guide } = explanation;
+    let Explanation {
+        context,
+        text,
+        details,
+        guide,
+    } = explanation;
     let mut help = format!("{topic} ({context})\n  {text}\n");
-    help.extend(details.iter().map(|(label, value)| format!("  {label}: {value}\n")));
+    help.extend(
+        details
+            .iter()
+            .map(|(label, value)| format!("  {label}: {value}\n")),
+    );
     let stem = guide.and_then(|path| path.rsplit('/').next());
     help.extend(stem.map(|stem| format!("  See: {}\n", help_command(stem))));
     help
@@ -154,7 +203,9 @@ mod tests {
     #[test]
     fn every_visible_command_is_in_one_group() {
         let dagmar = Arguments::command();
-        let visible = dagmar.get_subcommands().filter(|command| !command.is_hide_set());
+        let visible = dagmar
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set());
         let grouped = GROUPS.iter().flat_map(|(_, names)| names.iter().copied());
         assert_eq!(
             grouped.collect::<Vec<_>>(),

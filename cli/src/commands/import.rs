@@ -63,7 +63,10 @@ fn is_url(source: &str) -> bool {
 
 fn import_file(session: &Session, file: &str) -> Result<Vec<RunId>, Error> {
     if !Path::new(file).exists() {
-        return Err(with_usage(Error::new(Code::NotFound, format!("file {file} not found"))));
+        return Err(with_usage(Error::new(
+            Code::NotFound,
+            format!("file {file} not found"),
+        )));
     }
     bundle::import(session.directory()?, Path::new(file))
 }

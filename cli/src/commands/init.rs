@@ -35,19 +35,25 @@ pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {
     };
     let new = OpenOptions::new().write(true).create_new(true).open(&path);
     let mut new = new.map_err(|error| match error.kind() {
-        ErrorKind::AlreadyExists => {
-            Error::new(Code::Usage, format!("{} already exists", arguments.file.display()))
-                .with_help(&command)
-                .with_help("dagmar init other.yaml")
-        }
+        ErrorKind::AlreadyExists => Error::new(
+            Code::Usage,
+            format!("{} already exists", arguments.file.display()),
+        )
+        .with_help(&command)
+        .with_help("dagmar init other.yaml"),
         _ => Error::storage("write", &path, &error),
     })?;
     session.state()?.prepare()?;
     let schema = session.state()?.state_dir().join(SCHEMA);
-    files::replace(&schema, format!("{:#}\n", dagmar_compiler::schema()).as_bytes())?;
+    files::replace(
+        &schema,
+        format!("{:#}\n", dagmar_compiler::schema()).as_bytes(),
+    )?;
     // Editors resolve the schema path relative to the file.
     let is_in_root = path.parent() == Some(session.project.root());
-    let relative = schema.strip_prefix(session.project.root()).unwrap_or(&schema);
+    let relative = schema
+        .strip_prefix(session.project.root())
+        .unwrap_or(&schema);
     let schema_path = if is_in_root { relative } else { &schema };
     let (_, example) = EXAMPLE.split_once("\n\n").unwrap_or_default();
     let text = format!(
@@ -58,6 +64,8 @@ pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {
     );
     let written = new.write_all(text.as_bytes());
     written.map_err(|error| Error::storage("write", &path, &error))?;
-    print_line(format!("created the example pipeline {file}\n  next   {command}"))?;
+    print_line(format!(
+        "created the example pipeline {file}\n  next   {command}"
+    ))?;
     Ok(Exit::Success)
 }

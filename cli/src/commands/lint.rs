@@ -30,12 +30,19 @@ pub struct LintArguments {
 
 pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResult {
     let config = arguments.parameters.config.as_deref();
-    let source = source::collect(session, "lint", arguments.file.as_deref(), &arguments.parameters);
+    let source = source::collect(
+        session,
+        "lint",
+        arguments.file.as_deref(),
+        &arguments.parameters,
+    );
     if let Some(config) = config.filter(|_| arguments.output == OutputFormat::Table) {
         print_services(session, config)?;
         // Without a pipeline, only the configuration is checked.
         if arguments.file.is_none()
-            && source.as_ref().is_err_and(|it| it.code == Code::NoPipelineFile)
+            && source
+                .as_ref()
+                .is_err_and(|it| it.code == Code::NoPipelineFile)
         {
             return Ok(Exit::Success);
         }
@@ -43,7 +50,11 @@ pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResul
     let mut source = match source {
         Err(error) if error.code == Code::BadPipeline && arguments.output == OutputFormat::Json => {
             let file = arguments.file.as_deref().map(|file| file.to_string_lossy());
-            print_json(&json_report(file.as_deref(), None, &[json_of_program_error(&error)]))?;
+            print_json(&json_report(
+                file.as_deref(),
+                None,
+                &[json_of_program_error(&error)],
+            ))?;
             return Ok(Exit::Usage);
         }
         source => source?,
@@ -71,7 +82,11 @@ pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResul
         }
     }
     out.flush()?;
-    Ok(if steps.is_some() { Exit::Success } else { Exit::Usage })
+    Ok(if steps.is_some() {
+        Exit::Success
+    } else {
+        Exit::Usage
+    })
 }
 
 fn json_report(file: Option<&str>, steps: Option<usize>, findings: &[Json]) -> Json {
@@ -86,7 +101,15 @@ fn print_services(session: &BaseSession, file: &std::path::Path) -> Result<(), F
         return Err(Failure::Rejected(diagnostics));
     }
     let services = configuration.explain();
-    let files: Vec<String> = source.files.iter().map(|file| file.display().to_string()).collect();
-    let rows = [("files", files.join(", then "))].into_iter().chain(services);
-    Ok(print_lines(rows.map(|(name, text)| format!("{name:<10}{text}")))?)
+    let files: Vec<String> = source
+        .files
+        .iter()
+        .map(|file| file.display().to_string())
+        .collect();
+    let rows = [("files", files.join(", then "))]
+        .into_iter()
+        .chain(services);
+    Ok(print_lines(
+        rows.map(|(name, text)| format!("{name:<10}{text}")),
+    )?)
 }

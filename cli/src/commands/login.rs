@@ -34,23 +34,47 @@ pub fn execute(
     arguments: &LoginArguments,
     on: Option<&str>,
 ) -> CommandResult {
-    let LoginArguments { cluster, context, ca_file, id_token_file } = arguments;
-    let target =
-        LoginTarget::resolve(cluster.as_deref().or(on), context.as_deref(), ca_file.as_deref())?;
+    let LoginArguments {
+        cluster,
+        context,
+        ca_file,
+        id_token_file,
+    } = arguments;
+    let target = LoginTarget::resolve(
+        cluster.as_deref().or(on),
+        context.as_deref(),
+        ca_file.as_deref(),
+    )?;
     let login = runtime()?.block_on(target.sign_in(id_token_file.as_deref(), |device| {
-        session.hint(&format!("open {}", escape_invisible(&device.verification_url)));
-        session.hint(&format!("and confirm the code {}", sanitize(&device.user_code)));
+        session.hint(&format!(
+            "open {}",
+            escape_invisible(&device.verification_url)
+        ));
+        session.hint(&format!(
+            "and confirm the code {}",
+            sanitize(&device.user_code)
+        ));
     }))?;
     let member = escape_invisible(&format!("{} ({})", login.name, roles(&login)));
     print_line(format!("signed in to {} as {member}", target.addresses))?;
     target.select_namespace(session.namespace_flag())?;
-    session.hint(&format!("try: dagmar ls --on {}", shell_quote(&target.context)));
+    session.hint(&format!(
+        "try: dagmar ls --on {}",
+        shell_quote(&target.context)
+    ));
     Ok(Exit::Success)
 }
 
 /// Such as `viewer, submitter in ml`.
 fn roles(login: &v1::LoginSession) -> String {
     let cluster = Some(login.cluster_role.clone()).filter(|role| !role.is_empty());
-    let others = login.namespace_roles.iter().map(|it| format!("{} in {}", it.role, it.namespace));
-    cluster.into_iter().chain(others).collect::<Vec<_>>().join(", ")
+    let others = login
+        .namespace_roles
+        .iter()
+        .map(|it| format!("{} in {}", it.role, it.namespace));
+    cluster
+        .into_iter()
+        .chain(others)
+        .collect::<Vec<_>>()
+        .join(", ")
 }

@@ -46,11 +46,19 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
     // Check the name first: a typo would otherwise show only when the run ends.
     if arguments.follow
         && let Some(path) = &target.path
-        && !session.service.run_log(&target.run)?.decode_graph()?.may_contain(path)
+        && !session
+            .service
+            .run_log(&target.run)?
+            .decode_graph()?
+            .may_contain(path)
     {
         check_exists(session, &target)?;
     }
-    let interrupts = if arguments.follow { signals::listen() } else { crossbeam_channel::never() };
+    let interrupts = if arguments.follow {
+        signals::listen()
+    } else {
+        crossbeam_channel::never()
+    };
     let chunks = session.service.logs(&target.run, query)?;
     let mut has_output = false;
     let style = OutputStyle {
@@ -61,7 +69,11 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
     };
     // Output can be readable even if the run log is not.
     let replayed = replayed_output(session, &target).unwrap_or_default();
-    let mode = if arguments.follow { RedrawMode::of(session.out) } else { RedrawMode::Never };
+    let mode = if arguments.follow {
+        RedrawMode::of(session.out)
+    } else {
+        RedrawMode::Never
+    };
     let mut printer = OutputPrinter::new(LiveWriter::new(terminal::data_stdout(), mode), style)
         .with_replayed(replayed.clone());
     loop {
@@ -91,8 +103,15 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
     } else if arguments.follow {
         // A hit is recorded only after its output.
         let recorded = replayed_output(session, &target).unwrap_or_default();
-        for ((path, _), from) in recorded.iter().filter(|(key, _)| !replayed.contains_key(key)) {
-            session.hint(&format!("note: {}: {}", step_name(path), replay_notice(from)));
+        for ((path, _), from) in recorded
+            .iter()
+            .filter(|(key, _)| !replayed.contains_key(key))
+        {
+            session.hint(&format!(
+                "note: {}: {}",
+                step_name(path),
+                replay_notice(from)
+            ));
         }
     }
     Ok(Exit::Success)
@@ -105,7 +124,10 @@ fn replayed_output(session: &Session, target: &RunTarget) -> Result<ReplayedOutp
         return Ok(replayed);
     }
     for_each_step(run_log.entries, |step| {
-        if target.path.as_ref().is_none_or(|path| is_inside(&step.path, path))
+        if target
+            .path
+            .as_ref()
+            .is_none_or(|path| is_inside(&step.path, path))
             && let Some(CacheStatus::Hit { from }) = CacheStatus::find(&step.outputs)
         {
             replayed.insert((step.path.clone(), step.last_attempt()), from);

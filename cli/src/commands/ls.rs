@@ -50,7 +50,9 @@ impl LsArguments {
 }
 
 fn parse_parameter(text: &str) -> Result<(String, String), &'static str> {
-    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE, such as region=eu")?;
+    let (name, value) = text
+        .split_once('=')
+        .ok_or("expected NAME=VALUE, such as region=eu")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
@@ -70,8 +72,9 @@ pub fn execute(session: &Session, arguments: &LsArguments) -> CommandResult {
     }
 
     if arguments.output == OutputFormat::Table {
-        if let Some(run) =
-            runs.iter().find(|run| run.state() == RunState::Interrupted && !arguments.quiet)
+        if let Some(run) = runs
+            .iter()
+            .find(|run| run.state() == RunState::Interrupted && !arguments.quiet)
         {
             session.hint(&format!("to continue: dagmar resume {}", run.run_id));
         }
@@ -85,10 +88,17 @@ pub fn execute(session: &Session, arguments: &LsArguments) -> CommandResult {
 /// Returns the runs to show, and whether older runs are left out.
 fn select(session: &Session, arguments: &LsArguments) -> Result<(Vec<RunSummary>, bool), Error> {
     let (service, query) = (&*session.service, arguments.query());
-    let limit = if arguments.all { usize::MAX } else { DEFAULT_LIMIT };
+    let limit = if arguments.all {
+        usize::MAX
+    } else {
+        DEFAULT_LIMIT
+    };
     let (mut runs, has_more) = list_runs(service, query.clone(), limit)?;
     if has_more && query.admits(RunStatus::Running) {
-        let live = ListRunsQuery { statuses: vec![RunStatus::Running], ..query };
+        let live = ListRunsQuery {
+            statuses: vec![RunStatus::Running],
+            ..query
+        };
         let (live, _) = list_runs(service, live, usize::MAX)?;
         runs.retain(|run| live.iter().all(|live| live.run_id != run.run_id));
         runs.truncate(limit.saturating_sub(live.len()));

@@ -103,12 +103,16 @@ pub fn execute(
                 print_lines(render::table(&members, &session.out))?;
             }
         }
-        MemberAction::Set { member, role, scope } => {
-            print_line(set_role(member, Some(*role), scope)?)?
-        }
+        MemberAction::Set {
+            member,
+            role,
+            scope,
+        } => print_line(set_role(member, Some(*role), scope)?)?,
         MemberAction::Unset { member, scope } => print_line(set_role(member, None, scope)?)?,
         MemberAction::Rm { member } => {
-            client.remove_member(v1::RemoveMemberRequest { member: member.clone() })?;
+            client.remove_member(v1::RemoveMemberRequest {
+                member: member.clone(),
+            })?;
             print_line(format!("removed {member}"))?;
         }
     }

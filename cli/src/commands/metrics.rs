@@ -72,7 +72,9 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
     let format = arguments.output;
     if arguments.series && format != MetricsFormat::Json {
         let error = Error::new(Code::Usage, "--series requires -o json");
-        return Err(error.with_help("-o svg    draws the series as a chart").into());
+        return Err(error
+            .with_help("-o svg    draws the series as a chart")
+            .into());
     }
     let targets = select(session, arguments)?;
     let layout = Layout {
@@ -82,7 +84,9 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
     let load = |max_points| load_rows(session, &targets, arguments.all_attempts, max_points);
     let mut rows = load(match format {
         MetricsFormat::Table => None,
-        MetricsFormat::Json => arguments.series.then_some(arguments.max_points.unwrap_or(0)),
+        MetricsFormat::Json => arguments
+            .series
+            .then_some(arguments.max_points.unwrap_or(0)),
         MetricsFormat::Svg => Some(arguments.max_points.unwrap_or(CHART_POINTS)),
     })?;
     let has_series = |row: &MetricRow| row.metrics.values().any(|metric| metric.count > 1);
@@ -91,7 +95,10 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
     }
     for row in rows.iter().filter(|row| !row.error.is_empty()) {
         let step = format!("{}/{}:{}", row.run, row.step, row.attempt);
-        session.notices().warn(format!("the metrics of {step} are incomplete: {}", row.error));
+        session.notices().warn(format!(
+            "the metrics of {step} are incomplete: {}",
+            row.error
+        ));
     }
     if format != MetricsFormat::Json {
         if rows.iter().all(|row| row.metrics.is_empty()) {
@@ -120,7 +127,11 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
 /// The named runs and steps, or else the newest runs that match the filter, oldest first.
 fn select(session: &Session, arguments: &MetricsArguments) -> Result<Vec<RunTarget>, Error> {
     if !arguments.runs.is_empty() {
-        return arguments.runs.iter().map(|run| session.resolve(run)).collect();
+        return arguments
+            .runs
+            .iter()
+            .map(|run| session.resolve(run))
+            .collect();
     }
     let filter = &arguments.filter;
     let (runs, _) = dagmar_api::list_runs(&*session.service, filter.query(), RUNS_MAX)?;
@@ -156,11 +167,15 @@ fn load_rows(
     };
     let responses = targets.iter().map(load).collect::<Result<Vec<_>, _>>()?;
     let differs = |name: &&String| {
-        let mut values = responses.iter().map(|response| response.parameters_json.get(*name));
+        let mut values = responses
+            .iter()
+            .map(|response| response.parameters_json.get(*name));
         let first = values.next();
         values.any(|value| Some(value) != first)
     };
-    let names = responses.iter().flat_map(|response| response.parameters_json.keys());
+    let names = responses
+        .iter()
+        .flat_map(|response| response.parameters_json.keys());
     let differing: BTreeSet<String> = names.filter(differs).cloned().collect();
     let mut all = Vec::new();
     for (target, response) in targets.iter().zip(responses) {
@@ -168,11 +183,14 @@ fn load_rows(
         let parameters: BTreeMap<_, _> =
             parameters.filter(|it| differing.contains(&it.0)).collect();
         let rows = response.attempts.into_iter();
-        let mut rows: Vec<_> =
-            rows.map(|it| MetricRow::new(&target.run, &parameters, it)).collect();
+        let mut rows: Vec<_> = rows
+            .map(|it| MetricRow::new(&target.run, &parameters, it))
+            .collect();
         // An item without metrics is listed if other items of its step have some, or if the user
         // has asked for a step that has none at all.
-        let recording = rows.iter().filter(|row| !row.metrics.is_empty() || !row.error.is_empty());
+        let recording = rows
+            .iter()
+            .filter(|row| !row.metrics.is_empty() || !row.error.is_empty());
         let steps: BTreeSet<String> = recording.map(|row| row.pattern.clone()).collect();
         rows.retain(|row| {
             steps.contains(&row.pattern) || steps.is_empty() && target.path.is_some()
@@ -185,7 +203,9 @@ fn load_rows(
 /// Numbers come first, then other values as text, then NaN, then rows without the name.
 fn sort(rows: &mut [MetricRow], name: &str, is_descending: bool) -> Result<(), Error> {
     if !rows.is_empty() && rows.iter().all(|row| row.value(name).is_none()) {
-        let names = rows.iter().flat_map(|row| row.metrics.keys().chain(row.arguments.keys()));
+        let names = rows
+            .iter()
+            .flat_map(|row| row.metrics.keys().chain(row.arguments.keys()));
         let names: BTreeSet<String> = names.map(|name| escaped(name)).collect();
         let message = format!("no metric or argument is named `{}`", sanitize(name));
         let detail = format!("the names are {}", Vec::from_iter(names).join(", "));
@@ -200,9 +220,17 @@ fn sort(rows: &mut [MetricRow], name: &str, is_descending: bool) -> Result<(), E
     rows.sort_by(|a, b| {
         let (a, b) = (a.value(name), b.value(name));
         let ((class_a, number_a), (class_b, number_b)) = (rank(a), rank(b));
-        let text = if class_a == 1 { a.cmp(&b) } else { Ordering::Equal };
+        let text = if class_a == 1 {
+            a.cmp(&b)
+        } else {
+            Ordering::Equal
+        };
         let order = number_a.total_cmp(&number_b).then(text);
-        class_a.cmp(&class_b).then(if is_descending { order.reverse() } else { order })
+        class_a.cmp(&class_b).then(if is_descending {
+            order.reverse()
+        } else {
+            order
+        })
     });
     Ok(())
 }

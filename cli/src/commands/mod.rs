@@ -232,7 +232,9 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
     }
     let address = address(&arguments);
     let (on, token_file) = (address.as_deref(), arguments.token_file.as_deref());
-    let Some(command) = &mut arguments.command else { return help::print_intro() };
+    let Some(command) = &mut arguments.command else {
+        return help::print_intro();
+    };
     check_namespace(session, command, on)?;
     let bundle = take_bundle(command);
     let is_local = matches!(command.scope(), CommandScope::Directory);
@@ -281,9 +283,13 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
         Command::Schedule(arguments) => schedule::execute(session, &arguments.action),
         Command::Coordinator(arguments) => success(dagmar_coordinator::daemon::run(arguments)),
         Command::Worker(arguments) => match &arguments.action {
-            Some(action) => {
-                worker::execute(session, on, token_file, &arguments.daemon.namespaces, action)
-            }
+            Some(action) => worker::execute(
+                session,
+                on,
+                token_file,
+                &arguments.daemon.namespaces,
+                action,
+            ),
             None => success(dagmar_worker::daemon::run(arguments.daemon.clone())),
         },
         Command::Cluster(arguments) => cluster::execute(session, on, token_file, &arguments.action),
@@ -293,8 +299,14 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
         Command::Login(arguments) => login::execute(session, arguments, on),
         Command::Help(arguments) => help::execute(session, arguments),
         Command::Doctor(arguments) => {
-            let cluster = on.map(|on| connect_or_local(Some(on), token_file)).transpose()?;
-            doctor::execute(session, cluster.as_ref().map(|(_, client)| client), arguments)
+            let cluster = on
+                .map(|on| connect_or_local(Some(on), token_file))
+                .transpose()?;
+            doctor::execute(
+                session,
+                cluster.as_ref().map(|(_, client)| client),
+                arguments,
+            )
         }
         Command::Completion(arguments) => completion::execute(arguments),
         Command::Version => help::version(),
@@ -319,13 +331,17 @@ fn check_namespace(
         CommandScope::Cluster => false,
         CommandScope::None => matches!(command, Command::Compile(_) | Command::Schedule(_)),
     };
-    match session.namespace_flag().filter(|namespace| is_local && !namespace.is_default()) {
+    match session
+        .namespace_flag()
+        .filter(|namespace| is_local && !namespace.is_default())
+    {
         None => Ok(()),
-        Some(namespace) => {
-            Err(Error::new(Code::Usage, format!("--namespace {namespace} needs a cluster"))
-                .with_detail("this command works in the current directory, which has no namespaces")
-                .with_help("select a cluster with --on ADDRESS, or remove --namespace"))
-        }
+        Some(namespace) => Err(Error::new(
+            Code::Usage,
+            format!("--namespace {namespace} needs a cluster"),
+        )
+        .with_detail("this command works in the current directory, which has no namespaces")
+        .with_help("select a cluster with --on ADDRESS, or remove --namespace")),
     }
 }
 
@@ -411,7 +427,10 @@ fn take_bundle(command: &mut Command) -> Option<String> {
         Command::Ui(arguments) => arguments.run.as_mut()?,
         _ => return None,
     };
-    let mut ends = reference.match_indices('/').map(|(at, _)| at).chain([reference.len()]);
+    let mut ends = reference
+        .match_indices('/')
+        .map(|(at, _)| at)
+        .chain([reference.len()]);
     let end = ends.find(|end| is_bundle(Path::new(&reference[..*end])))?;
     let file = reference[..end].to_owned();
     reference.replace_range(..end, "@latest");
@@ -420,7 +439,10 @@ fn take_bundle(command: &mut Command) -> Option<String> {
 
 /// The cluster that the command line or the environment names.
 fn address(arguments: &Arguments) -> Option<String> {
-    let address = arguments.on.clone().or_else(dagmar_client::contexts::from_environment);
+    let address = arguments
+        .on
+        .clone()
+        .or_else(dagmar_client::contexts::from_environment);
     address.filter(|_| !arguments.local)
 }
 
@@ -446,13 +468,18 @@ mod tests {
     #[test]
     fn flags_of_run_are_parsed() {
         let line = "run a.yaml -p n=1 -p m=x --params p.yaml --run-id r --tag t --detach -v";
-        let Some(Command::Run(run)) = parse(line).unwrap().command else { panic!() };
+        let Some(Command::Run(run)) = parse(line).unwrap().command else {
+            panic!()
+        };
         assert_eq!(run.file.as_deref(), Some(std::path::Path::new("a.yaml")));
         assert_eq!(run.parameters.param, ["n=1", "m=x"]);
         assert_eq!((run.run_id.as_deref(), &*run.tag), (Some("r"), "t"));
         assert!(run.detach && run.verbosity.verbose && !run.verbosity.quiet);
         assert!(parse("").unwrap().command.is_none());
-        assert!(matches!(parse("list --all").unwrap().command, Some(Command::Ls(_))));
+        assert!(matches!(
+            parse("list --all").unwrap().command,
+            Some(Command::Ls(_))
+        ));
         assert_eq!(parse("ls --color never").unwrap().color, ColorChoice::Never);
     }
 
@@ -472,6 +499,9 @@ mod tests {
     fn internal_commands_are_hidden() {
         let help = Arguments::command().render_long_help().to_string();
         assert!(!help.contains("__"), "{help}");
-        assert!(matches!(parse("__supervisor").unwrap().command, Some(Command::Supervisor)));
+        assert!(matches!(
+            parse("__supervisor").unwrap().command,
+            Some(Command::Supervisor)
+        ));
     }
 }

@@ -95,10 +95,14 @@ pub fn execute(
                 "add a member: dagmar token create submitter --name NAME --namespace {name}"
             ));
         }
-        NamespaceAction::Ls { output: OutputFormat::Json } => {
+        NamespaceAction::Ls {
+            output: OutputFormat::Json,
+        } => {
             print_json(&client.namespaces()?.iter().map(render::json).collect())?;
         }
-        NamespaceAction::Ls { output: OutputFormat::Table } => {
+        NamespaceAction::Ls {
+            output: OutputFormat::Table,
+        } => {
             print_lines(render::table(&client.namespaces()?, &session.out))?;
         }
         NamespaceAction::Set(settings @ SettingsArguments { name, .. }) => {
@@ -122,8 +126,15 @@ pub fn execute(
 }
 
 fn parse_cpus(text: &str) -> Result<v1::QuotaLimit, String> {
-    let cpus = text.parse::<f64>().ok().filter(|cpus| cpus.is_finite() && *cpus >= 0.0);
-    quota_limit(text, cpus.map(|cpus| (cpus * 1_000.0).round() as u64), "a number such as 8 or 0.5")
+    let cpus = text
+        .parse::<f64>()
+        .ok()
+        .filter(|cpus| cpus.is_finite() && *cpus >= 0.0);
+    quota_limit(
+        text,
+        cpus.map(|cpus| (cpus * 1_000.0).round() as u64),
+        "a number such as 8 or 0.5",
+    )
 }
 
 fn parse_count(text: &str) -> Result<v1::QuotaLimit, String> {

@@ -17,7 +17,9 @@ pub struct PauseArguments {
 
 pub fn execute(session: &Session, arguments: &PauseArguments) -> CommandResult {
     let run = session.resolve_run("pause", &arguments.run)?;
-    session.service.pause(&run, new_request_id()?, Some(user::name()))?;
+    session
+        .service
+        .pause(&run, new_request_id()?, Some(user::name()))?;
     print_line(session.suggesting(&format!(
         "{run} is paused; running steps will finish. To continue: dagmar resume {run}"
     )))?;

@@ -89,10 +89,15 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
         }
         PipelineAction::Show { name, partitions } => {
             let partitions = partitions.clone().unwrap_or_default();
-            let found =
-                service.pipeline(v1::GetPipelineRequest { name: name.clone(), partitions })?;
+            let found = service.pipeline(v1::GetPipelineRequest {
+                name: name.clone(),
+                partitions,
+            })?;
             let lines = render::details(&found, &session.out);
-            (render::details_json(&found), lines.iter().map(|it| session.suggesting(it)).collect())
+            (
+                render::details_json(&found),
+                lines.iter().map(|it| session.suggesting(it)).collect(),
+            )
         }
         PipelineAction::Diff { name, left, right } => {
             let diff = service.diff_versions(v1::DiffPipelineVersionsRequest {
@@ -103,7 +108,11 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
             let mut lines: Vec<String> = diff.changes.iter().map(|line| escaped(line)).collect();
             for file in diff.files.iter().filter(|file| !file.text_diff.is_empty()) {
                 lines.extend([String::new(), escaped(&file.name)]);
-                lines.extend(file.text_diff.lines().map(|line| format!("  {}", escaped(line))));
+                lines.extend(
+                    file.text_diff
+                        .lines()
+                        .map(|line| format!("  {}", escaped(line))),
+                );
             }
             let file = |it: &v1::Cause| json!({ "name": it.name, "text_diff": it.text_diff });
             let files: Vec<_> = diff.files.iter().map(file).collect();
@@ -112,14 +121,18 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
         PipelineAction::Pause { name } => {
             let pipeline = service.pause_pipeline(name, true)?;
             let name = escaped(name);
-            let line = session
-                .suggesting(&format!("paused {name}; to continue: dagmar pipeline resume {name}"));
+            let line = session.suggesting(&format!(
+                "paused {name}; to continue: dagmar pipeline resume {name}"
+            ));
             (render::summary_json(&pipeline), vec![line])
         }
         PipelineAction::Resume { name } => {
             let pipeline = service.pause_pipeline(name, false)?;
             let headline = format!("resumed {}", escaped(name));
-            (render::summary_json(&pipeline), render::report(headline, &[], &pipeline))
+            (
+                render::summary_json(&pipeline),
+                render::report(headline, &[], &pipeline),
+            )
         }
         PipelineAction::Rollback { name, to } => {
             let v1::RollBackPipelineResponse { pipeline, changes } =
@@ -136,7 +149,9 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
         }
         PipelineAction::Rm { name } => {
             let warnings = service.remove_pipeline(name)?.warnings;
-            warnings.iter().for_each(|warning| session.notices().warn(warning));
+            warnings
+                .iter()
+                .for_each(|warning| session.notices().warn(warning));
             let line = format!("removed pipeline {}", escaped(name));
             (json!({ "name": name, "warnings": warnings }), vec![line])
         }

@@ -17,7 +17,9 @@ use crate::session::{BaseSession, print_lines};
 use crate::source;
 
 /// The options of `run` that the help lists, by their ids.
-const OPTIONS: [&str; 8] = ["param", "params", "logs", "dry_run", "step", "from", "jobs", "on"];
+const OPTIONS: [&str; 8] = [
+    "param", "params", "logs", "dry_run", "step", "from", "jobs", "on",
+];
 
 /// Prints the help if `error` stands for `--help` together with a pipeline file.
 pub fn print_if_requested(error: &clap::Error) -> Option<Exit> {
@@ -26,7 +28,12 @@ pub fn print_if_requested(error: &clap::Error) -> Option<Exit> {
     }
     let words = std::env::args_os().filter(|word| word != "--help" && word != "-h");
     let Arguments { command, color, .. } = Arguments::try_parse_from(words).ok()?;
-    let Command::Run(RunArguments { file: Some(file), parameters, .. }) = command? else {
+    let Command::Run(RunArguments {
+        file: Some(file),
+        parameters,
+        ..
+    }) = command?
+    else {
         return None;
     };
     let session = BaseSession::new(color, None).ok()?;
@@ -39,10 +46,20 @@ pub fn print_if_requested(error: &clap::Error) -> Option<Exit> {
 
 fn print(session: &BaseSession, file: &Path, parameters: ParameterArguments) -> CommandResult {
     // The values may be what the user needs help with.
-    let parameters = ParameterArguments { config: parameters.config, ..Default::default() };
-    let mut source =
-        source::build(session, source::locate(session, "run", Some(file))?, &parameters);
-    (source.parameters_file, source.environment, source.is_graph_only) = (None, Vec::new(), true);
+    let parameters = ParameterArguments {
+        config: parameters.config,
+        ..Default::default()
+    };
+    let mut source = source::build(
+        session,
+        source::locate(session, "run", Some(file))?,
+        &parameters,
+    );
+    (
+        source.parameters_file,
+        source.environment,
+        source.is_graph_only,
+    ) = (None, Vec::new(), true);
     let signature = session.python.load(&mut source)?;
     let compiled = source.compile().map_err(Failure::Rejected)?;
     let graph =
@@ -56,10 +73,17 @@ fn print(session: &BaseSession, file: &Path, parameters: ParameterArguments) -> 
 fn options() -> Vec<(String, String)> {
     let mut dagmar = Arguments::command();
     dagmar.build();
-    let arguments = || dagmar.find_subcommand("run").into_iter().flat_map(|it| it.get_arguments());
+    let arguments = || {
+        dagmar
+            .find_subcommand("run")
+            .into_iter()
+            .flat_map(|it| it.get_arguments())
+    };
     let options = OPTIONS.iter().filter_map(|id| {
         let option = arguments().find(|argument| argument.get_id() == id)?;
-        let short = option.get_short().map_or("    ".to_owned(), |short| format!("-{short}, "));
+        let short = option
+            .get_short()
+            .map_or("    ".to_owned(), |short| format!("-{short}, "));
         let help = option.get_help()?.to_string();
         let sentence = help.split(". ").next()?.split(" [").next()?;
         Some((format!("{short}{option}"), sentence.to_owned()))

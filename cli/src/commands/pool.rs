@@ -44,7 +44,10 @@ pub fn execute(session: &Session, action: &PoolAction) -> CommandResult {
     match action {
         PoolAction::Set { name, size } => {
             session.pools.set_pool(name, *size)?;
-            print_line(format!("pool {name} has {}", format_count(u64::from(*size), "slot")))?;
+            print_line(format!(
+                "pool {name} has {}",
+                format_count(u64::from(*size), "slot")
+            ))?;
         }
         PoolAction::Ls { output } => {
             let pools = session.pools.pools()?;

@@ -104,13 +104,19 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
             Ok(Some(report)) => report,
             Ok(None) => return Ok(Exit::Cancelled),
             Err(Failure::Error(refusal)) if refusal.code == Code::FilesMissing => {
-                error::lines(&refusal, &session.err).iter().for_each(|line| session.hint(line));
+                error::lines(&refusal, &session.err)
+                    .iter()
+                    .for_each(|line| session.hint(line));
                 reproduction::refused(&original, &refusal)
             }
             Err(failure) => return Err(failure),
         };
         if arguments.output == ReportFormat::Table {
-            print_lines(reproduction::lines(&report, arguments.has_changes(), arguments.verbose))?;
+            print_lines(reproduction::lines(
+                &report,
+                arguments.has_changes(),
+                arguments.verbose,
+            ))?;
         }
         reports.push(report);
     }
@@ -135,15 +141,21 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
 
 fn originals(session: &Session, arguments: &ReproduceArguments) -> Result<Vec<RunId>, Error> {
     let Some(count) = arguments.last else {
-        return arguments.runs.iter().map(|run| session.resolve_run("reproduce", run)).collect();
+        return arguments
+            .runs
+            .iter()
+            .map(|run| session.resolve_run("reproduce", run))
+            .collect();
     };
     let file = given_file(session, arguments)?;
     let builder = session.submission_builder();
     let runs = builder.last_runs(count.into(), arguments.pipeline.as_deref(), file.as_ref())?;
     if runs.is_empty() {
-        return Err(Error::new(Code::NotFound, "this project has no successful run to try")
-            .with_help("dagmar ls --all")
-            .with_help("add --file FILE to include the runs of that file by other users"));
+        return Err(
+            Error::new(Code::NotFound, "this project has no successful run to try")
+                .with_help("dagmar ls --all")
+                .with_help("add --file FILE to include the runs of that file by other users"),
+        );
     }
     Ok(runs)
 }
@@ -165,17 +177,30 @@ fn reproduce(
     let code = if arguments.has_changes() {
         let record = session.service.run_log(original)?.record;
         let file = given_file(session, arguments)?;
-        let overrides = Overrides { parameters: arguments.param.clone(), ..Overrides::default() };
-        let submission = session.submission_builder().with_inputs_of(&record, file, overrides)?;
+        let overrides = Overrides {
+            parameters: arguments.param.clone(),
+            ..Overrides::default()
+        };
+        let submission = session
+            .submission_builder()
+            .with_inputs_of(&record, file, overrides)?;
         let recorded_inputs = arguments.recorded_input.clone();
-        ReproducedCode::Changed { submission: Box::new(submission), recorded_inputs }
+        ReproducedCode::Changed {
+            submission: Box::new(submission),
+            recorded_inputs,
+        }
     } else {
-        ReproducedCode::Recorded { runs_non_idempotent: arguments.run_non_idempotent }
+        ReproducedCode::Recorded {
+            runs_non_idempotent: arguments.run_non_idempotent,
+        }
     };
     let request = ReproduceRequest {
         request: new_request_id()?,
         original: original.clone(),
-        run: arguments.run_id.as_deref().map_or_else(|| Ok(run_names::generate()), check_run_id)?,
+        run: arguments
+            .run_id
+            .as_deref()
+            .map_or_else(|| Ok(run_names::generate()), check_run_id)?,
         is_id_generated: arguments.run_id.is_none(),
         code,
         overwrite: arguments.overwrite,
@@ -184,7 +209,11 @@ fn reproduce(
     let mode = FollowOptions::new(Verbosity::Normal).start_mode();
     let started = session.service.reproduce(request, mode)?;
     let run = started.run.clone();
-    let verb = if arguments.has_changes() { "trying the changes on" } else { "reproducing" };
+    let verb = if arguments.has_changes() {
+        "trying the changes on"
+    } else {
+        "reproducing"
+    };
     session.hint(&format!("{run}  {verb} {original}"));
     follow::report_start(session, &started);
     if follow::on_stderr(session, started)? == RunStatus::Cancelled {

@@ -22,7 +22,9 @@ pub fn execute(session: &Session, arguments: &ResumeArguments) -> CommandResult 
     session.set_quiet(arguments.verbosity.quiet);
     let run = session.resolve_run("resume", &arguments.run)?;
     let follow_options = FollowOptions::new(Verbosity::from_flags(arguments.verbosity));
-    let started = session.service.resume(&run, new_request_id()?, follow_options.start_mode())?;
+    let started = session
+        .service
+        .resume(&run, new_request_id()?, follow_options.start_mode())?;
     if started.foreground.is_some() {
         return follow::to_end(session, started, follow_options);
     }

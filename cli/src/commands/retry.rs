@@ -37,7 +37,12 @@ pub struct RetryArguments {
     pub item: Vec<u32>,
     /// Treat this failed step as succeeded without running it, and run its dependents. -p then sets
     /// its outputs instead of the run's parameters. Can be repeated
-    #[arg(long, value_name = "STEP", requires = "message", conflicts_with = "params")]
+    #[arg(
+        long,
+        value_name = "STEP",
+        requires = "message",
+        conflicts_with = "params"
+    )]
     pub mark_succeeded: Vec<String>,
     /// Reason for --mark-succeeded, recorded with your name
     #[arg(short, long, value_name = "REASON", requires = "mark_succeeded")]
@@ -76,9 +81,17 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
     let run = session.resolve_run("retry", &arguments.run)?;
     let run_log = session.service.run_log(&run)?;
     let graph = run_log.decode_graph()?;
-    let RunLog { record, graph: encoded, entries } = run_log;
+    let RunLog {
+        record,
+        graph: encoded,
+        entries,
+    } = run_log;
     // The process of a local run ends only after its last stream, so this drops it in any case.
-    let earlier = arguments.logs.then_some(entries).map(last_attempts).transpose()?;
+    let earlier = arguments
+        .logs
+        .then_some(entries)
+        .map(last_attempts)
+        .transpose()?;
 
     let locate = |file| source::locate(session, &format!("retry {run}"), Some(file));
     let mut options = RetryOptions {
@@ -90,7 +103,9 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
         overrides: source::overrides(&arguments.parameters),
     };
     let mark = mark(arguments, &mut options.overrides.parameters)?;
-    let mut request = session.submission_builder().retry_request(&record, encoded, &options)?;
+    let mut request = session
+        .submission_builder()
+        .retry_request(&record, encoded, &options)?;
     request.mark = mark;
     if arguments.dry_run {
         return follow::report_plan(&session.service.plan_retry(request)?, arguments.output);
@@ -101,10 +116,16 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
         earlier: earlier.as_ref(),
         ..FollowOptions::from_flags(arguments.verbosity, arguments.output)
     };
-    let started = session.service.retry(request, follow_options.start_mode())?;
-    let Some(plan) = &started.plan else { return report_live_retry(&record, &options.selection) };
+    let started = session
+        .service
+        .retry(request, follow_options.start_mode())?;
+    let Some(plan) = &started.plan else {
+        return report_live_retry(&record, &options.selection);
+    };
     let reused = render::plan::reused_steps(plan.reused_count);
-    session.notices().info(format!("{run}  retry {}: {reused}", plan.generation));
+    session
+        .notices()
+        .info(format!("{run}  retry {}: {reused}", plan.generation));
     follow::report_start(session, &started);
     follow::to_end(session, started, follow_options)
 }
@@ -116,20 +137,34 @@ fn mark(
 ) -> Result<Option<MarkSucceeded>, Error> {
     let Some(reason) = arguments.message.clone() else {
         if arguments.original && !arguments.parameters.param.is_empty() {
-            return Err(Error::new(Code::Usage, "--original cannot be used with --param")
-                .with_help("remove --original to change parameters"));
+            return Err(
+                Error::new(Code::Usage, "--original cannot be used with --param")
+                    .with_help("remove --original to change parameters"),
+            );
         }
         return Ok(None);
     };
-    let steps = arguments.mark_succeeded.iter().map(|step| parse_step_path(step));
-    let mut mark =
-        MarkSucceeded { steps: steps.collect::<Result<_, _>>()?, reason, ..Default::default() };
+    let steps = arguments
+        .mark_succeeded
+        .iter()
+        .map(|step| parse_step_path(step));
+    let mut mark = MarkSucceeded {
+        steps: steps.collect::<Result<_, _>>()?,
+        reason,
+        ..Default::default()
+    };
     parameters.clear();
     for argument in &arguments.parameters.param {
         let usage =
             |problem| Error::new(Code::Usage, format!("-p {}: {problem}", sanitize(argument)));
-        let (name, text) = argument.split_once('=').ok_or_else(|| usage("expected name=value"))?;
-        if mark.outputs.insert(name.to_owned(), text.to_owned()).is_some() {
+        let (name, text) = argument
+            .split_once('=')
+            .ok_or_else(|| usage("expected name=value"))?;
+        if mark
+            .outputs
+            .insert(name.to_owned(), text.to_owned())
+            .is_some()
+        {
             return Err(usage("the output is given twice"));
         }
     }
@@ -145,7 +180,10 @@ fn last_attempts(
             if let RunLogEntry::Node(step) = entry {
                 // An attempt that did not finish may be repeated under the same number.
                 let finished = step.attempts.iter().rfind(|attempt| {
-                    matches!(attempt.status, AttemptStatus::Succeeded | AttemptStatus::Failed)
+                    matches!(
+                        attempt.status,
+                        AttemptStatus::Succeeded | AttemptStatus::Failed
+                    )
                 });
                 last.extend(finished.map(|attempt| (step.path.clone(), attempt.number)));
             }
@@ -158,7 +196,10 @@ fn last_attempts(
 /// Steps that run again within a live run are not waited for.
 fn report_live_retry(record: &RunRecord, selection: &RetrySelection) -> CommandResult {
     let run = &record.run_id;
-    let files = record.context.code_snapshot.map(|_| format!(" with the original files of {run}"));
+    let files = record
+        .context
+        .code_snapshot
+        .map(|_| format!(" with the original files of {run}"));
     for step in selection.named().into_iter().flatten() {
         print_line(format!(
             "retrying {run}/{}{}",
@@ -187,7 +228,11 @@ fn selection(
                     .with_help(format!("dagmar retry {run} --step 'MAP[3]' --step OTHER")));
             }
         };
-        steps = arguments.item.iter().map(|item| format!("{map}.{item}")).collect();
+        steps = arguments
+            .item
+            .iter()
+            .map(|item| format!("{map}.{item}"))
+            .collect();
     }
     Ok(RetrySelection::new(steps, arguments.all_failed))
 }
@@ -198,8 +243,10 @@ fn only_map(graph: &Graph) -> Result<String, Error> {
     find_maps(graph, SectionNo(0), "", &mut maps);
     match &mut maps[..] {
         [map] => Ok(std::mem::take(map)),
-        [] => Err(Error::new(Code::Usage, "cannot use --item: the pipeline has no map")
-            .with_help("--step NAME instead of --item")),
+        [] => Err(
+            Error::new(Code::Usage, "cannot use --item: the pipeline has no map")
+                .with_help("--step NAME instead of --item"),
+        ),
         _ => {
             let names: Vec<String> = maps.iter().map(|map| format_step_path(map)).collect();
             Err(Error::new(
@@ -218,9 +265,13 @@ fn only_map(graph: &Graph) -> Result<String, Error> {
 fn find_maps(graph: &Graph, section: SectionNo, prefix: &str, maps: &mut Vec<String>) {
     let steps = graph.section(section);
     for node in steps.nodes() {
-        let NodeKind::Composite(composite) = steps.kind(node) else { continue };
-        let (composite, path) =
-            (graph.composite(composite), format!("{prefix}{}", steps.name(node)));
+        let NodeKind::Composite(composite) = steps.kind(node) else {
+            continue;
+        };
+        let (composite, path) = (
+            graph.composite(composite),
+            format!("{prefix}{}", steps.name(node)),
+        );
         if composite.is_map() {
             maps.push(path);
         } else if !composite.is_loop() {

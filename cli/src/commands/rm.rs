@@ -41,16 +41,24 @@ pub struct RemoveArguments {
 }
 
 pub fn execute(session: &Session, arguments: &RemoveArguments) -> CommandResult {
-    let run_ids = arguments.runs.iter().map(|run| Ok(session.resolve_run("rm", run)?.to_string()));
+    let run_ids = arguments
+        .runs
+        .iter()
+        .map(|run| Ok(session.resolve_run("rm", run)?.to_string()));
     let removed = session.service.remove(v1::RemoveRunsRequest {
         run_ids: run_ids.collect::<Result<_, dagmar_common::error::Error>>()?,
         policy: arguments.runs.is_empty().then(|| policy(arguments)),
         dry_run: arguments.dry_run,
     })?;
-    removed.warnings.iter().for_each(|warning| session.notices().warn(warning));
+    removed
+        .warnings
+        .iter()
+        .for_each(|warning| session.notices().warn(warning));
     if let retained @ 1.. = removed.retained_blob_count {
-        let (files, verb) =
-            (format_count(retained, "file"), if retained == 1 { "was" } else { "were" });
+        let (files, verb) = (
+            format_count(retained, "file"),
+            if retained == 1 { "was" } else { "were" },
+        );
         session.hint(&format!(
             "{files} {verb} kept because a live run may need the same content; to delete unused \
              files, run `dagmar catalog gc --older-than 0s` when no run is live"
@@ -77,7 +85,12 @@ pub fn execute(session: &Session, arguments: &RemoveArguments) -> CommandResult 
 fn policy(arguments: &RemoveArguments) -> v1::RetentionPolicy {
     let filter = &arguments.filter;
     v1::RetentionPolicy {
-        statuses: filter.query().states.iter().map(|it| run_status_to_wire(it.status())).collect(),
+        statuses: filter
+            .query()
+            .states
+            .iter()
+            .map(|it| run_status_to_wire(it.status()))
+            .collect(),
         pipeline: filter.pipeline.clone(),
         tag: filter.tag.clone(),
         submitted_since: filter.since.map(timestamp),

@@ -138,8 +138,14 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
             (source, Some(recorded))
         }
     };
-    let mut source = PipelineSource { is_traced: arguments.trace, ..source };
-    source.scheduled_time = arguments.scheduled_time.map(Into::into).or(source.scheduled_time);
+    let mut source = PipelineSource {
+        is_traced: arguments.trace,
+        ..source
+    };
+    source.scheduled_time = arguments
+        .scheduled_time
+        .map(Into::into)
+        .or(source.scheduled_time);
     builder.load(&mut source)?;
     // A step also takes its own arguments, and the outputs of other steps.
     source.rejects_undeclared &= step.is_none();
@@ -161,7 +167,10 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
         session.print_warnings(&pipeline.warnings);
     }
 
-    let use_cached = arguments.use_cached.as_ref().map(|run| session.resolve_run("run", run));
+    let use_cached = arguments
+        .use_cached
+        .as_ref()
+        .map(|run| session.resolve_run("run", run));
     let use_cached = use_cached.transpose()?;
     if arguments.dry_run {
         let submission = builder.build_dry_run(pipeline, use_cached.is_some())?;
@@ -177,13 +186,22 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     let mode = if arguments.detach {
         StartMode::Detached
     } else {
-        StartMode::Attached { detail: verbosity.detail(), terminal }
+        StartMode::Attached {
+            detail: verbosity.detail(),
+            terminal,
+        }
     };
     let reuse = use_cached.clone().map(ResultReuse::ValidResults);
-    let started = session.service.submit(SubmitRequest { submission, reuse, mode })?;
+    let started = session.service.submit(SubmitRequest {
+        submission,
+        reuse,
+        mode,
+    })?;
     if let (Some(earlier), Some(plan)) = (use_cached, &started.plan) {
         let reused = display::format_count(plan.reused_count, "result");
-        session.notices().info(format!("{}  reusing {reused} from {earlier}", started.run));
+        session
+            .notices()
+            .info(format!("{}  reusing {reused} from {earlier}", started.run));
     }
     follow::report_start(session, &started);
     if arguments.detach {
@@ -265,7 +283,10 @@ fn pipeline_source(
 ) -> Result<PipelineSource, Error> {
     let file = arguments.file.as_deref();
     if is_on_stdin(arguments) {
-        let name = arguments.stdin_filename.as_deref().unwrap_or(Path::new(source::STDIN));
+        let name = arguments
+            .stdin_filename
+            .as_deref()
+            .unwrap_or(Path::new(source::STDIN));
         return from_program(session, name, arguments);
     }
     let single = match &*arguments.command {
@@ -302,8 +323,14 @@ fn from_program(
     let file = PipelineFile::inline(name, source::read_stdin()?);
     let mut source = source::build(session, file, &arguments.parameters);
     // A notebook has no file from which its pipeline could be loaded.
-    let pipeline = arguments.stdin_pipeline.clone().filter(|it| !it.is_empty() && name.is_file());
-    source.python = pipeline.map(|name| PythonPipeline { name, ..PythonPipeline::default() });
+    let pipeline = arguments
+        .stdin_pipeline
+        .clone()
+        .filter(|it| !it.is_empty() && name.is_file());
+    source.python = pipeline.map(|name| PythonPipeline {
+        name,
+        ..PythonPipeline::default()
+    });
     if arguments.stdin_parameters {
         let text = source.text.take().unwrap_or_default();
         let (first, pipeline) = text.split_once('\n').unwrap_or((&text, ""));

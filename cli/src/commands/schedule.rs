@@ -75,8 +75,11 @@ fn install(
     file: Option<&Path>,
     parameters: &ParameterArguments,
 ) -> Result<(), Failure> {
-    let mut source =
-        source::build(session, source::locate(session, "schedule install", file)?, parameters);
+    let mut source = source::build(
+        session,
+        source::locate(session, "schedule install", file)?,
+        parameters,
+    );
     // This shell's variables are not available to a scheduled run.
     source.environment.clear();
     source.is_template = true;
@@ -89,15 +92,22 @@ fn install(
             Some(_) => "@dg.pipeline(on={\"schedule\": \"0 6 * * MON-FRI\"})",
             None => "on: {schedule: 0 6 * * MON-FRI}",
         };
-        return Err(Error::new(Code::Usage, format!("{file} has no `on.schedule`"))
-            .with_help(format!("{example}    for 06:00 on weekdays"))
-            .into());
+        return Err(
+            Error::new(Code::Usage, format!("{file} has no `on.schedule`"))
+                .with_help(format!("{example}    for 06:00 on weekdays"))
+                .into(),
+        );
     };
-    let (name, arguments) = (schedules::name_for(root, argument), run_arguments(parameters));
+    let (name, arguments) = (
+        schedules::name_for(root, argument),
+        run_arguments(parameters),
+    );
     let hints = schedules::install(&name, root, &pipeline.context, &schedule, arguments)?;
     let next = render::next_time(&schedule, clock::wall());
     print_line(format!("scheduled {file}, next run on {next}"))?;
-    hints.iter().for_each(|hint| session.hint(&format!("  {hint}")));
+    hints
+        .iter()
+        .for_each(|hint| session.hint(&format!("  {hint}")));
     Ok(())
 }
 
@@ -108,13 +118,21 @@ fn ls(session: &BaseSession) -> Result<(), Failure> {
             .hint("no schedules on this machine; create one with `dagmar schedule install FILE`");
         return Ok(());
     }
-    Ok(print_line(render::table(&schedules, clock::wall(), &session.out).join("\n"))?)
+    Ok(print_line(
+        render::table(&schedules, clock::wall(), &session.out).join("\n"),
+    )?)
 }
 
 /// The arguments that pass the same parameters to `run`.
 fn run_arguments(parameters: &ParameterArguments) -> Vec<String> {
-    let ParameterArguments { param, params, config } = parameters;
-    let named = param.iter().flat_map(|text| ["--param".to_owned(), text.clone()]);
+    let ParameterArguments {
+        param,
+        params,
+        config,
+    } = parameters;
+    let named = param
+        .iter()
+        .flat_map(|text| ["--param".to_owned(), text.clone()]);
     let files = [("--params", params), ("--config", config)].into_iter();
     let files = files.filter_map(|(name, file)| Some((name, file.as_ref()?)));
     let files = files.flat_map(|(name, file)| [name.to_owned(), file.display().to_string()]);

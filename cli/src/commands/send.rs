@@ -39,12 +39,20 @@ pub fn execute(
     session.set_quiet(arguments.verbosity.quiet);
     let local = session.local()?;
     let run = local.resolve_run("send", &arguments.run)?;
-    let started =
-        Transfer { directory: local.directory()?, cluster: &cluster, cluster_name }.send(&run)?;
+    let started = Transfer {
+        directory: local.directory()?,
+        cluster: &cluster,
+        cluster_name,
+    }
+    .send(&run)?;
     let session = &local.on_cluster(cluster);
 
     let reused = reused_steps(started.plan.as_ref().map_or(0, |plan| plan.reused_count));
-    let target = if session.namespace_flag().is_some() { " --local" } else { "" };
+    let target = if session.namespace_flag().is_some() {
+        " --local"
+    } else {
+        ""
+    };
     session.notices().info(format!(
         "{run}  continues on {cluster_name}: {reused}\n  earlier logs remain in this directory: \
          dagmar logs {run}{target}"

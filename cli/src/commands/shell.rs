@@ -38,7 +38,10 @@ pub fn execute(session: &Session, arguments: &ShellArguments) -> CommandResult {
     // The shell's run has values and files of the earlier run, which must not outlive that run. A
     // failed one is kept, because it says why no shell started.
     if exit != Exit::Failed {
-        local.service.remove(RemoveRunsRequest { run_ids, ..Default::default() })?;
+        local.service.remove(RemoveRunsRequest {
+            run_ids,
+            ..Default::default()
+        })?;
     }
     Ok(exit)
 }

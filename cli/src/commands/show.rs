@@ -72,9 +72,17 @@ fn show_trace(session: &Session, target: &RunTarget, arguments: &ShowArguments) 
     let path = target.required_step("show", "--trace")?;
     let step = find_step(session.service.run_log(&target.run)?, path)?;
     let name = escaped(&format_step_reference(&target.run, path));
-    if target.attempt.is_some_and(|attempt| attempt != step.last_attempt()) {
-        let error = Error::new(Code::NotFound, "only the last attempt of a step keeps its trace");
-        return Err(error.with_help(format!("dagmar show {} --trace", shell_quote(&name))).into());
+    if target
+        .attempt
+        .is_some_and(|attempt| attempt != step.last_attempt())
+    {
+        let error = Error::new(
+            Code::NotFound,
+            "only the last attempt of a step keeps its trace",
+        );
+        return Err(error
+            .with_help(format!("dagmar show {} --trace", shell_quote(&name)))
+            .into());
     }
     let blob = Trace::named_in(&step.outputs).ok_or_else(|| {
         Error::new(Code::NotFound, format!("{name} has no trace"))
@@ -92,15 +100,29 @@ fn show_trace(session: &Session, target: &RunTarget, arguments: &ShowArguments) 
 fn command_lines(command: &str) -> Vec<String> {
     let line = |(index, text): (usize, &str)| {
         let label = if index == 0 { "command" } else { "" };
-        let text = if index == COMMAND_LINES_MAX { "…" } else { text };
-        format!("  {label:<12}{}", escaped(text)).trim_end().to_owned()
+        let text = if index == COMMAND_LINES_MAX {
+            "…"
+        } else {
+            text
+        };
+        format!("  {label:<12}{}", escaped(text))
+            .trim_end()
+            .to_owned()
     };
-    command.lines().take(COMMAND_LINES_MAX + 1).enumerate().map(line).collect()
+    command
+        .lines()
+        .take(COMMAND_LINES_MAX + 1)
+        .enumerate()
+        .map(line)
+        .collect()
 }
 
 fn files_to_review(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     let mut lines = Vec::new();
-    for explanation in session.service.explain(&target.run, target.path.as_deref())? {
+    for explanation in session
+        .service
+        .explain(&target.run, target.path.as_deref())?
+    {
         let files = render::catalog::shown_files(&target.run, &explanation);
         if !files.is_empty() {
             let step = escaped(&format_step_path(&explanation.path));
@@ -127,7 +149,9 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
             {
                 attempts = runs::attempts(node, screen);
                 is_single_step = node.frame_count == 0;
-                let attempt = target.attempt.map_or(node.attempts.last(), |it| node.attempt(it));
+                let attempt = target
+                    .attempt
+                    .map_or(node.attempts.last(), |it| node.attempt(it));
                 usage = attempt.map(runs::usage).unwrap_or_default();
                 step_code = attempt
                     .and_then(|it| node.code_identity(context, &context.code_identities, it));
@@ -139,10 +163,14 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         })?;
     }
     filter.check_found(run)?;
-    let details = target.path.as_deref().filter(|_| is_single_step).map(|path| {
-        let (run_id, path) = (run.to_string(), format_step_path(path));
-        session.service.step(v1::GetStepRequest { run_id, path })
-    });
+    let details = target
+        .path
+        .as_deref()
+        .filter(|_| is_single_step)
+        .map(|path| {
+            let (run_id, path) = (run.to_string(), format_step_path(path));
+            session.service.step(v1::GetStepRequest { run_id, path })
+        });
     let details = details.transpose()?.unwrap_or_default();
 
     let origin = Origin {
@@ -160,7 +188,10 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         && state != RunState::Interrupted
         && let Some(eta) = session.service.eta(run)?
     {
-        lines.push(format!("  eta         {}", display::format_eta(eta, clock::wall())));
+        lines.push(format!(
+            "  eta         {}",
+            display::format_eta(eta, clock::wall())
+        ));
     }
     lines.push(String::new());
     let needs_graph = steps.has_composites() || target.path.is_some();
@@ -181,7 +212,11 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     }
     if metrics.needs_logs() {
         let path = format_step_path(target.path.as_deref().unwrap_or_default());
-        let request = v1::GetMetricsRequest { run_id: run.to_string(), path, ..Default::default() };
+        let request = v1::GetMetricsRequest {
+            run_id: run.to_string(),
+            path,
+            ..Default::default()
+        };
         // The run can be shown without them.
         let response = session.service.metrics(&request).and_then(collect_metrics);
         metrics.add_from_logs(&response.unwrap_or_default().attempts);
@@ -193,7 +228,10 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     let next = match (bundle, retry) {
         _ if state == RunState::Interrupted => vec![format!("  next   dagmar resume {run}")],
         (Some(file), Some(retry)) => {
-            vec![format!("  next   dagmar import {}", shell_quote(file)), retry]
+            vec![
+                format!("  next   dagmar import {}", shell_quote(file)),
+                retry,
+            ]
         }
         (_, retry) => Vec::from_iter(retry),
     };

@@ -122,7 +122,11 @@ pub fn execute(
                 print_lines(render::token_table(&members, &session.out))?;
             }
         }
-        TokenAction::Revoke { name, worker, external } => {
+        TokenAction::Revoke {
+            name,
+            worker,
+            external,
+        } => {
             let target = if *worker {
                 Target::WorkerId(find_worker(&client.workers()?, name)?.worker_id.clone())
             } else if *external {
@@ -130,7 +134,9 @@ pub fn execute(
             } else {
                 Target::Name(name.clone())
             };
-            client.revoke(v1::RevokeRequest { target: Some(target) })?;
+            client.revoke(v1::RevokeRequest {
+                target: Some(target),
+            })?;
             print_line(format!("revoked {name}"))?;
             if *worker {
                 session.hint("its join token admits no more workers; those that have joined stay");
@@ -147,7 +153,9 @@ fn create(
     arguments: &CreateArguments,
 ) -> CommandResult {
     let created = client.create_token(arguments.request())?;
-    let CreateArguments { days, hours, uses, .. } = *arguments;
+    let CreateArguments {
+        days, hours, uses, ..
+    } = *arguments;
     if arguments.output == OutputFormat::Json {
         print_json(&render::created_json(&created))?;
     } else if arguments.quiet {
@@ -157,22 +165,40 @@ fn create(
         session.hint(&format!(
             "valid for {days} days; {program} must send it as `authorization: Bearer TOKEN`"
         ));
-        session.hint(&format!("to revoke it: dagmar token revoke {}", created.token_id));
+        session.hint(&format!(
+            "to revoke it: dagmar token revoke {}",
+            created.token_id
+        ));
     } else {
         // An address that works from here also works from other hosts, unless it is loopback. A URL
         // does not accept client certificates.
         let is_unsuitable = address.is_loopback() || address.scheme == Scheme::Https;
         let is_local_only = is_unsuitable && created.address.is_empty();
-        let address =
-            if is_unsuitable && !is_local_only { created.address } else { address.to_string() };
+        let address = if is_unsuitable && !is_local_only {
+            created.address
+        } else {
+            address.to_string()
+        };
         print_line(format!(
             "echo {} | {} --token-file -",
             created.token,
             arguments.join_command(&address)
         ))?;
-        let machine = if is_local_only { "coordinator's" } else { "other" };
-        let within = if hours == 1 { "hour".to_owned() } else { format!("{hours} hours") };
-        let times = if uses == 1 { "once".to_owned() } else { format!("{uses} times") };
+        let machine = if is_local_only {
+            "coordinator's"
+        } else {
+            "other"
+        };
+        let within = if hours == 1 {
+            "hour".to_owned()
+        } else {
+            format!("{hours} hours")
+        };
+        let times = if uses == 1 {
+            "once".to_owned()
+        } else {
+            format!("{uses} times")
+        };
         session.hint(&format!(
             "run this command on the {machine} machine within the next {within}; it can be used {times}"
         ));
@@ -186,19 +212,33 @@ fn create(
 impl CreateArguments {
     fn request(&self) -> v1::CreateTokenRequest {
         let api_token = self.program.is_some();
-        let seconds = if api_token { self.days * DAY } else { self.hours * HOUR };
-        let labels = self.label.iter().cloned().map(|(key, value)| v1::Label { key, value });
+        let seconds = if api_token {
+            self.days * DAY
+        } else {
+            self.hours * HOUR
+        };
+        let labels = self
+            .label
+            .iter()
+            .cloned()
+            .map(|(key, value)| v1::Label { key, value });
         let restricts_labels = self.no_labels || !self.label.is_empty();
         v1::CreateTokenRequest {
             role: role_to_wire(self.role),
             ttl: Some(duration(Span::from_secs(seconds))),
             max_uses: self.uses,
-            name: self.program.as_ref().or(self.name.as_ref()).cloned().unwrap_or_default(),
+            name: self
+                .program
+                .as_ref()
+                .or(self.name.as_ref())
+                .cloned()
+                .unwrap_or_default(),
             api_token,
             namespaces: self.scope.names(),
             all_namespaces: self.scope.all_namespaces,
-            allowed_labels: restricts_labels
-                .then(|| v1::AllowedLabels { labels: labels.collect() }),
+            allowed_labels: restricts_labels.then(|| v1::AllowedLabels {
+                labels: labels.collect(),
+            }),
             reuse: self.reuse,
         }
     }
@@ -207,9 +247,18 @@ impl CreateArguments {
         if self.role != Role::Worker {
             return format!("dagmar context add cluster {address}");
         }
-        let namespaces = self.scope.names().into_iter().map(|name| format!(" --namespace {name}"));
-        let labels =
-            self.label.iter().map(|(key, value)| format!(" --label {key}={}", shell_quote(value)));
-        format!("dagmar worker --join {address}{}", String::from_iter(namespaces.chain(labels)))
+        let namespaces = self
+            .scope
+            .names()
+            .into_iter()
+            .map(|name| format!(" --namespace {name}"));
+        let labels = self
+            .label
+            .iter()
+            .map(|(key, value)| format!(" --label {key}={}", shell_quote(value)));
+        format!(
+            "dagmar worker --join {address}{}",
+            String::from_iter(namespaces.chain(labels))
+        )
     }
 }

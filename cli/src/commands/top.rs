@@ -58,7 +58,10 @@ pub fn execute(session: &Session, arguments: &TopArguments) -> CommandResult {
         let height = render::Screen::stdout(session.color).height;
         let mut out = stdout();
         out.write_all(terminal::trusted(CLEAR_SCREEN).as_bytes())?;
-        lines.iter().take(height.saturating_sub(1)).try_for_each(|line| writeln!(out, "{line}"))?;
+        lines
+            .iter()
+            .take(height.saturating_sub(1))
+            .try_for_each(|line| writeln!(out, "{line}"))?;
         out.flush()?;
         if wait_for_quit(&interrupts, terminal.is_some()) {
             return Ok(Exit::Success);
@@ -80,33 +83,53 @@ fn wait_for_quit(interrupts: &Receiver<()>, has_keyboard: bool) -> bool {
 }
 
 fn read_keys_without_blocking(mode: &mut Termios) {
-    mode.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
+    mode.local_modes
+        .remove(LocalModes::ICANON | LocalModes::ECHO);
     mode.special_codes[SpecialCodeIndex::VMIN] = 0;
     mode.special_codes[SpecialCodeIndex::VTIME] = 0;
 }
 
 fn is_quit_pressed() -> bool {
     let mut keys = [0; 64];
-    stdin().read(&mut keys).is_ok_and(|length| keys[..length].contains(&b'q'))
+    stdin()
+        .read(&mut keys)
+        .is_ok_and(|length| keys[..length].contains(&b'q'))
 }
 
 fn live_runs(session: &Session) -> Result<Vec<RunSummary>, Error> {
-    let query = ListRunsQuery { statuses: vec![RunStatus::Running], ..ListRunsQuery::default() };
+    let query = ListRunsQuery {
+        statuses: vec![RunStatus::Running],
+        ..ListRunsQuery::default()
+    };
     Ok(dagmar_api::list_runs(&*session.service, query, LIVE_MAX)?.0)
 }
 
 fn lines(session: &Session) -> Result<Vec<String>, Error> {
     let mut runs = live_runs(session)?;
-    let (newest, _) =
-        dagmar_api::list_runs(&*session.service, Default::default(), runs.len() + ENDED_RUNS_MAX)?;
+    let (newest, _) = dagmar_api::list_runs(
+        &*session.service,
+        Default::default(),
+        runs.len() + ENDED_RUNS_MAX,
+    )?;
     runs.extend(
-        newest.into_iter().filter(|run| run.status != RunStatus::Running).take(ENDED_RUNS_MAX),
+        newest
+            .into_iter()
+            .filter(|run| run.status != RunStatus::Running)
+            .take(ENDED_RUNS_MAX),
     );
-    let running =
-        runs.iter().filter(|run| run.ended_at.is_none() && run.state() != RunState::Interrupted);
+    let running = runs
+        .iter()
+        .filter(|run| run.ended_at.is_none() && run.state() != RunState::Interrupted);
     let running = running.count() as u64;
-    let mut lines = vec![format!("{} in progress", format_count(running, "run")), String::new()];
-    lines.extend(render::runs::table(&runs, dagmar_daemon::clock::wall(), &session.out));
+    let mut lines = vec![
+        format!("{} in progress", format_count(running, "run")),
+        String::new(),
+    ];
+    lines.extend(render::runs::table(
+        &runs,
+        dagmar_daemon::clock::wall(),
+        &session.out,
+    ));
     let (workers, queue) = (session.workers.workers()?, session.workers.queue()?);
     if !workers.is_empty() {
         lines.push(String::new());

@@ -27,14 +27,21 @@ pub struct UiArguments {
 }
 
 pub fn execute(session: &Session, arguments: &UiArguments) -> CommandResult {
-    let target = arguments.run.as_deref().map(|run| session.resolve(run)).transpose()?;
+    let target = arguments
+        .run
+        .as_deref()
+        .map(|run| session.resolve(run))
+        .transpose()?;
     let view = target.map_or_else(String::new, |target| format!("/run/{}", target.run));
     let interrupts = signals::listen();
     let server = UiServer::start(&*session.ui, arguments.port)?;
     let link = format!("http://{}/#token={}{view}", server.address, server.token);
     print_line(&link)?;
-    let redirect =
-        if arguments.no_browser { None } else { open_browser(&link, server.address.port()) };
+    let redirect = if arguments.no_browser {
+        None
+    } else {
+        open_browser(&link, server.address.port())
+    };
     if redirect.is_none() {
         session.hint("open this URL in a browser on this machine");
     }
@@ -47,14 +54,24 @@ pub fn execute(session: &Session, arguments: &UiArguments) -> CommandResult {
 
 /// Opens a browser if a display is available.
 fn open_browser(link: &str, port: u16) -> Option<Redirect> {
-    let has_display =
-        ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|it| std::env::var_os(it).is_some());
-    let program =
-        if cfg!(target_os = "macos") { "open" } else { has_display.then_some("xdg-open")? };
+    let has_display = ["DISPLAY", "WAYLAND_DISPLAY"]
+        .iter()
+        .any(|it| std::env::var_os(it).is_some());
+    let program = if cfg!(target_os = "macos") {
+        "open"
+    } else {
+        has_display.then_some("xdg-open")?
+    };
     let redirect = Redirect::write(link, port);
-    let redirect = redirect.inspect_err(|error| tracing::warn!("{error}")).ok()?;
+    let redirect = redirect
+        .inspect_err(|error| tracing::warn!("{error}"))
+        .ok()?;
     let mut command = Command::new(program);
-    command.arg(&redirect.0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command
+        .arg(&redirect.0)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
     command.spawn().ok().map(|_| redirect)
 }
 

@@ -31,7 +31,9 @@ pub struct WaitArguments {
 }
 
 pub fn execute(session: &Session, arguments: &WaitArguments) -> CommandResult {
-    let deadline = arguments.timeout.map(|timeout| Instant::now() + timeout.as_std());
+    let deadline = arguments
+        .timeout
+        .map(|timeout| Instant::now() + timeout.as_std());
     let verbosity = Verbosity::from_flags(arguments.verbosity);
     let follow_options = FollowOptions {
         verbosity,
@@ -41,10 +43,17 @@ pub fn execute(session: &Session, arguments: &WaitArguments) -> CommandResult {
         has_result: true,
     };
     // Resolve all names first, so that a typo is not reported only after a long wait.
-    let runs = arguments.runs.iter().map(|run| session.resolve_run("wait", run));
+    let runs = arguments
+        .runs
+        .iter()
+        .map(|run| session.resolve_run("wait", run));
     let runs = runs.collect::<Result<Vec<_>, _>>()?;
-    let exits = runs.iter().map(|run| follow::wait(session, run, follow_options, deadline));
+    let exits = runs
+        .iter()
+        .map(|run| follow::wait(session, run, follow_options, deadline));
     let exits = exits.collect::<Result<Vec<_>, _>>()?;
-    let worst = [Exit::Failed, Exit::Cancelled].into_iter().find(|exit| exits.contains(exit));
+    let worst = [Exit::Failed, Exit::Cancelled]
+        .into_iter()
+        .find(|exit| exits.contains(exit));
     Ok(worst.unwrap_or(Exit::Success))
 }

@@ -38,7 +38,9 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
     if arguments.cache {
         return explain_cache(session, &target, arguments.output);
     }
-    let reasons = session.service.explain(&target.run, target.path.as_deref())?;
+    let reasons = session
+        .service
+        .explain(&target.run, target.path.as_deref())?;
     if reasons.is_empty()
         && let Some(path) = &target.path
     {
@@ -68,13 +70,25 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
                 "" => target.run.to_string(),
                 path => format!("{}/{}", target.run, step_name(path)),
             };
-            writeln!(out, "{subject}  {}", session.suggesting(&escaped(&reason.message)))?;
-            for detail in reason.details.iter().chain(&shown_files(&target.run, reason)) {
+            writeln!(
+                out,
+                "{subject}  {}",
+                session.suggesting(&escaped(&reason.message))
+            )?;
+            for detail in reason
+                .details
+                .iter()
+                .chain(&shown_files(&target.run, reason))
+            {
                 writeln!(out, "  {}", session.suggesting(&escaped(detail)))?;
             }
         }
         if state == RunState::Interrupted {
-            writeln!(out, "{0} was interrupted; to continue: dagmar resume {0}", target.run)?;
+            writeln!(
+                out,
+                "{0} was interrupted; to continue: dagmar resume {0}",
+                target.run
+            )?;
         }
     }
     out.flush()?;
@@ -82,7 +96,10 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
 }
 
 fn prompt_json(prompt: &ApprovalPrompt) -> serde_json::Value {
-    let artifacts = prompt.files.iter().map(|file| artifact_json(&describe_shown_file(file)));
+    let artifacts = prompt
+        .files
+        .iter()
+        .map(|file| artifact_json(&describe_shown_file(file)));
     serde_json::json!({
         "message": prompt.message,
         "artifacts": artifacts.collect::<Vec<_>>(),
@@ -120,7 +137,9 @@ fn explain_cache(session: &Session, target: &RunTarget, output: OutputFormat) ->
         }))?;
     } else {
         let summary = format!("{}/{}  {}", target.run, step_name(path), escaped(&summary));
-        let details = details.iter().map(|detail| format!("  {}", escaped(detail)));
+        let details = details
+            .iter()
+            .map(|detail| format!("  {}", escaped(detail)));
         print_lines(std::iter::once(summary).chain(details))?;
     }
     Ok(Exit::Success)

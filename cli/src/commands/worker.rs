@@ -91,7 +91,10 @@ pub fn execute(
             let (client, summaries) = connect()?;
             let found = find_worker(&summaries, worker)?;
             client.remove_worker(&found.worker_id)?;
-            print_line(format!("removed {}; its steps will be rescheduled", found.name))?;
+            print_line(format!(
+                "removed {}; its steps will be rescheduled",
+                found.name
+            ))?;
         }
     }
 
@@ -116,8 +119,11 @@ pub fn find_worker<'a>(
     let has_name = |worker: &v1::WorkerSummary| worker.name == query;
     let found = find_by_name_or_id(summaries, query, has_name, id_text, "workers match")?;
     found.ok_or_else(|| {
-        Error::new(Code::NotFound, format!("worker {} not found", sanitize(query)))
-            .with_help("dagmar worker ls")
+        Error::new(
+            Code::NotFound,
+            format!("worker {} not found", sanitize(query)),
+        )
+        .with_help("dagmar worker ls")
     })
 }
 

@@ -26,10 +26,15 @@ pub struct Files {
 impl Files {
     pub fn push(&mut self, node: &NodeRecord, path: &str) {
         // A composite repeats the artifacts of its frames.
-        let Some(attempt) = node.attempts.last() else { return };
+        let Some(attempt) = node.attempts.last() else {
+            return;
+        };
         // The step may have selected only some files of a directory.
         let inputs = list_files(&attempt.parameters, "from ");
-        let (put, unstored) = (list_files(&node.outputs, ""), unstored_files::unstored_files(node));
+        let (put, unstored) = (
+            list_files(&node.outputs, ""),
+            unstored_files::unstored_files(node),
+        );
         if inputs.is_empty() && put.is_empty() && unstored.is_empty() {
             return;
         }
@@ -63,10 +68,16 @@ impl Files {
 /// The artifacts among these entries: `a.csv (1.2 kB), images/ (20 files, 3.0 MB) and 4 more`.
 /// `tree_prefix` precedes each directory.
 fn list_files(entries: &[(Arc<str>, Value)], tree_prefix: &str) -> String {
-    let files = entries.iter().filter_map(|(name, value)| Artifact::from_output(name, value));
+    let files = entries
+        .iter()
+        .filter_map(|(name, value)| Artifact::from_output(name, value));
     let files: Vec<Artifact> = files.collect();
     let describe = |artifact: &Artifact| {
-        let prefix = if matches!(artifact, Artifact::Tree(_)) { tree_prefix } else { "" };
+        let prefix = if matches!(artifact, Artifact::Tree(_)) {
+            tree_prefix
+        } else {
+            ""
+        };
         format!("{prefix}{}", escaped(&display::format_artifact(artifact)))
     };
     let names: Vec<String> = files.iter().take(LISTED_MAX).map(describe).collect();

@@ -14,16 +14,28 @@ use super::table::{Cell, Table};
 use super::text::escaped;
 
 pub fn table(records: &[v1::AuditRecord], screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(&["TIME", "CALLER", "FROM", "METHOD", "OUTCOME", "DETAILS"], &[]);
+    let mut table = Table::new(
+        &["TIME", "CALLER", "FROM", "METHOD", "OUTCOME", "DETAILS"],
+        &[],
+    );
     for record in records {
         let (time, details) = (time(record).rfc3339_seconds(), details(record));
-        let cells =
-            [&time, &record.caller, &record.address, &record.method, outcome(record), &details];
+        let cells = [
+            &time,
+            &record.caller,
+            &record.address,
+            &record.method,
+            outcome(record),
+            &details,
+        ];
         let cell = |text: &str| Cell::plain(&escaped(non_empty(text).unwrap_or("-")));
         table.row(cells.into_iter().map(cell).collect());
     }
     // The details are what people search for, so they are never cut off.
-    table.lines(&Screen { width: usize::MAX, ..*screen })
+    table.lines(&Screen {
+        width: usize::MAX,
+        ..*screen
+    })
 }
 
 pub fn json(record: &v1::AuditRecord) -> Json {

@@ -10,7 +10,15 @@ use super::table::{Cell, Table};
 use super::text::escaped;
 
 pub fn table(backfills: &[v1::Backfill], screen: &Screen) -> Vec<String> {
-    let headers = ["BACKFILL", "PIPELINE", "PARTITIONS", "STATE", "PROGRESS", "BY", "OPTIONS"];
+    let headers = [
+        "BACKFILL",
+        "PIPELINE",
+        "PARTITIONS",
+        "STATE",
+        "PROGRESS",
+        "BY",
+        "OPTIONS",
+    ];
     let mut table = Table::new(&headers, &["BY", "OPTIONS"]);
     for backfill in backfills {
         let texts = [
@@ -29,7 +37,12 @@ pub fn table(backfills: &[v1::Backfill], screen: &Screen) -> Vec<String> {
 
 /// `backfill 3 running: 12 of 30 done, 3 running, 1 failed`
 pub fn status_line(backfill: &v1::Backfill) -> String {
-    format!("backfill {} {}: {}", backfill.id, state(backfill), progress(backfill))
+    format!(
+        "backfill {} {}: {}",
+        backfill.id,
+        state(backfill),
+        progress(backfill)
+    )
 }
 
 pub fn range(backfill: &v1::Backfill) -> String {
@@ -53,10 +66,29 @@ fn options(backfill: &v1::Backfill) -> String {
 }
 
 fn progress(backfill: &v1::Backfill) -> String {
-    let v1::Backfill { total, running, succeeded, failed, skipped, .. } = *backfill;
-    let mut parts = vec![format!("{succeeded} of {} done", total.saturating_sub(skipped))];
-    let others = [(running, "running"), (failed, "failed"), (skipped, "skipped")].into_iter();
-    parts.extend(others.filter(|(count, _)| *count > 0).map(|(n, word)| format!("{n} {word}")));
+    let v1::Backfill {
+        total,
+        running,
+        succeeded,
+        failed,
+        skipped,
+        ..
+    } = *backfill;
+    let mut parts = vec![format!(
+        "{succeeded} of {} done",
+        total.saturating_sub(skipped)
+    )];
+    let others = [
+        (running, "running"),
+        (failed, "failed"),
+        (skipped, "skipped"),
+    ]
+    .into_iter();
+    parts.extend(
+        others
+            .filter(|(count, _)| *count > 0)
+            .map(|(n, word)| format!("{n} {word}")),
+    );
     parts.join(", ")
 }
 

@@ -45,7 +45,10 @@ struct NotStored {
 impl CacheReport {
     pub fn of(summary: &RunSummary) -> Self {
         let retried_at = summary.first_submitted_at.map(|_| summary.submitted_at);
-        CacheReport { retried_at, ..CacheReport::default() }
+        CacheReport {
+            retried_at,
+            ..CacheReport::default()
+        }
     }
 
     pub fn push(&mut self, entry: &RunLogEntry) {
@@ -79,14 +82,25 @@ impl CacheReport {
                 lookups.add(&status, count);
             }
         }
-        let CacheStatus::Miss { not_stored: Some(reason), .. } = status else { return };
+        let CacheStatus::Miss {
+            not_stored: Some(reason),
+            ..
+        } = status
+        else {
+            return;
+        };
         let name = wildcard.map_or_else(|| step_name(path), |name| escaped(&name));
         if self.not_stored.iter().any(|step| step.name == name) {
             return;
         }
         if self.not_stored.len() < STEPS_MAX {
             let (path, trace) = (path.to_owned(), Trace::named_in(&node.outputs));
-            self.not_stored.push(NotStored { name, path, reason, trace });
+            self.not_stored.push(NotStored {
+                name,
+                path,
+                reason,
+                trace,
+            });
         } else {
             self.has_omitted = true;
         }
@@ -101,7 +115,13 @@ impl CacheReport {
         for (name, lookups) in &self.repeated {
             lines.push(format!("         {}: {lookups}", escaped(name)));
         }
-        for NotStored { name, path, reason, trace } in &self.not_stored {
+        for NotStored {
+            name,
+            path,
+            reason,
+            trace,
+        } in &self.not_stored
+        {
             lines.push(format!("{name} was not cached: {}", escaped(reason)));
             let trace = trace.and_then(&load);
             if trace.is_some_and(|it| it.doubts.is_empty() && !it.connections.is_empty()) {
@@ -109,11 +129,15 @@ impl CacheReport {
                 lines.push(format!("  fix    {fix}"));
             } else {
                 let step = escaped(&format_step_reference(run, path));
-                lines.push(format!("  trace  dagmar show {} --trace", shell_quote(&step)));
+                lines.push(format!(
+                    "  trace  dagmar show {} --trace",
+                    shell_quote(&step)
+                ));
             }
         }
         lines.extend(
-            self.has_omitted.then(|| format!("more steps were not cached: dagmar show {run}")),
+            self.has_omitted
+                .then(|| format!("more steps were not cached: dagmar show {run}")),
         );
         lines
     }
@@ -121,7 +145,11 @@ impl CacheReport {
 
 impl Lookups {
     fn add(&mut self, status: &CacheStatus, count: u64) {
-        *(if status.is_hit() { &mut self.hits } else { &mut self.misses }) += count;
+        *(if status.is_hit() {
+            &mut self.hits
+        } else {
+            &mut self.misses
+        }) += count;
     }
 }
 

@@ -15,21 +15,41 @@ use super::text::escaped;
 /// For a step that waits for approval: the command that downloads each file to review, and what is
 /// not shown. The lines are not escaped.
 pub fn shown_files(run: &RunId, explanation: &Explanation) -> Vec<String> {
-    let Some(prompt) = &explanation.approval else { return Vec::new() };
+    let Some(prompt) = &explanation.approval else {
+        return Vec::new();
+    };
     let step = format_step_reference(run, &explanation.path);
     let commands = prompt.files.iter().map(|file| {
         let path = display_path(&file.path);
         // The name must not look like an option.
-        let path = if path.starts_with('-') { format!("./{path}") } else { path };
-        format!("dagmar catalog get {} {}", shell_quote(&step), shell_quote(&path))
+        let path = if path.starts_with('-') {
+            format!("./{path}")
+        } else {
+            path
+        };
+        format!(
+            "dagmar catalog get {} {}",
+            shell_quote(&step),
+            shell_quote(&path)
+        )
     });
-    let missing = prompt.missing.iter().map(|entry| format!("no artifact matches `{entry}`"));
-    let truncated = prompt.is_truncated.then(|| "`show` may match more files".to_owned());
+    let missing = prompt
+        .missing
+        .iter()
+        .map(|entry| format!("no artifact matches `{entry}`"));
+    let truncated = prompt
+        .is_truncated
+        .then(|| "`show` may match more files".to_owned());
     commands.chain(missing).chain(truncated).collect()
 }
 
 pub fn header(with_hashes: bool) -> String {
-    columns("SIZE", if with_hashes { "SHA-256" } else { "FILES" }, "PATH", with_hashes)
+    columns(
+        "SIZE",
+        if with_hashes { "SHA-256" } else { "FILES" },
+        "PATH",
+        with_hashes,
+    )
 }
 
 pub fn row(artifact: &v1::Artifact, with_hashes: bool) -> String {
@@ -43,7 +63,11 @@ pub fn row(artifact: &v1::Artifact, with_hashes: bool) -> String {
     } else if kind == ArtifactKind::Object {
         name += "  (Python object)";
     }
-    let size = if kind == ArtifactKind::Link { String::new() } else { format_bytes(artifact.size) };
+    let size = if kind == ArtifactKind::Link {
+        String::new()
+    } else {
+        format_bytes(artifact.size)
+    };
     let second = match kind {
         _ if with_hashes => format!("{:.12}", artifact.sha256),
         ArtifactKind::Directory => artifact.file_count.to_string(),

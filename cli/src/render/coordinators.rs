@@ -14,15 +14,25 @@ pub fn table(members: &[Coordinator], screen: &Screen) -> Vec<String> {
             "" => "unknown",
             address => address,
         };
-        let state = if member.store_error.is_empty() { READY } else { NO_STORE };
+        let state = if member.store_error.is_empty() {
+            READY
+        } else {
+            NO_STORE
+        };
         table.row(vec![
             Cell::plain(&escaped(address)),
-            Cell::marked(if member.is_reachable { state } else { DISCONNECTED }),
+            Cell::marked(if member.is_reachable {
+                state
+            } else {
+                DISCONNECTED
+            }),
             Cell::plain(role(member)),
             Cell::plain(&id_text(member)[..8]),
         ]);
     }
-    let faulty = members.iter().filter(|member| !member.store_error.is_empty());
+    let faulty = members
+        .iter()
+        .filter(|member| !member.store_error.is_empty());
     let faults = faulty.map(|it| format!("{}: {}", escaped(&it.address), escaped(&it.store_error)));
     table.lines(screen).into_iter().chain(faults).collect()
 }

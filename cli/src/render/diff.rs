@@ -17,7 +17,12 @@ pub fn lines(runs: &str, diff: &DiffRunsResponse) -> Vec<String> {
         None => format!("{runs} have the same results"),
         Some(first) => format!("{runs} first differ in {}", escaped(first)),
     }];
-    if first.is_some() && diff.causes.iter().all(|it| it.relevance() == Relevance::Unrelated) {
+    if first.is_some()
+        && diff
+            .causes
+            .iter()
+            .all(|it| it.relevance() == Relevance::Unrelated)
+    {
         lines.extend([String::new(), "no recorded input differs".to_owned()]);
     }
     add_causes(&mut lines, "caused by", diff, Relevance::Input);
@@ -27,12 +32,22 @@ pub fn lines(runs: &str, diff: &DiffRunsResponse) -> Vec<String> {
         lines.extend(step.differences.iter().map(line));
     }
     if diff.omitted_step_count > 0 {
-        lines.extend([String::new(), format!("and {} more steps", diff.omitted_step_count)]);
+        lines.extend([
+            String::new(),
+            format!("and {} more steps", diff.omitted_step_count),
+        ]);
     }
-    let heading = if first.is_some() { "other differences" } else { "inputs that differ" };
+    let heading = if first.is_some() {
+        "other differences"
+    } else {
+        "inputs that differ"
+    };
     add_causes(&mut lines, heading, diff, Relevance::Unrelated);
     if diff.omitted_cause_count > 0 {
-        lines.extend([String::new(), format!("and {} more inputs", diff.omitted_cause_count)]);
+        lines.extend([
+            String::new(),
+            format!("and {} more inputs", diff.omitted_cause_count),
+        ]);
     }
     lines
 }
@@ -43,19 +58,33 @@ fn add_causes(
     diff: &DiffRunsResponse,
     relevance: Relevance,
 ) {
-    let mut causes = diff.causes.iter().filter(|cause| cause.relevance() == relevance).peekable();
+    let mut causes = diff
+        .causes
+        .iter()
+        .filter(|cause| cause.relevance() == relevance)
+        .peekable();
     if causes.peek().is_some() {
         lines.extend([String::new(), heading.to_owned()]);
     }
     for cause in causes.by_ref().take(CAUSES_MAX) {
-        let is_elsewhere = diff.steps.first().is_some_and(|first| first.path != cause.step)
+        let is_elsewhere = diff
+            .steps
+            .first()
+            .is_some_and(|first| first.path != cause.step)
             && relevance == Relevance::Input
             && cause.kind() != CauseKind::Definition;
-        let place =
-            if is_elsewhere { format!("  (in {})", escaped(&cause.step)) } else { String::new() };
+        let place = if is_elsewhere {
+            format!("  (in {})", escaped(&cause.step))
+        } else {
+            String::new()
+        };
         lines.push(cause_line(cause) + &place);
         let mut text = cause.text_diff.lines();
-        lines.extend(text.by_ref().take(DIFF_LINES_MAX).map(|it| format!("    {}", escaped(it))));
+        lines.extend(
+            text.by_ref()
+                .take(DIFF_LINES_MAX)
+                .map(|it| format!("    {}", escaped(it))),
+        );
         if let more @ 1.. = text.count() {
             lines.push(format!("    and {more} more lines"));
         }
@@ -90,7 +119,13 @@ pub fn to_json(diff: &DiffRunsResponse) -> Json {
         |it: &Difference| json!({ "subject": it.subject, "left": it.left, "right": it.right });
     let cause = |cause: &Cause| {
         let label = |name: &str, prefix| json!(name.trim_start_matches(prefix).to_lowercase());
-        let text = |text: &str| if text.is_empty() { Json::Null } else { json!(text) };
+        let text = |text: &str| {
+            if text.is_empty() {
+                Json::Null
+            } else {
+                json!(text)
+            }
+        };
         let mut json = difference(&cause.difference.clone().unwrap_or_default());
         json["kind"] = label(cause.kind().as_str_name(), "CAUSE_KIND_");
         json["relevance"] = label(cause.relevance().as_str_name(), "RELEVANCE_");

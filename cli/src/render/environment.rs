@@ -10,7 +10,10 @@ pub fn summary(environment: &v1::StepEnvironment) -> String {
     if !environment.python.is_empty() {
         let count = environment.packages.len();
         let plural = if count == 1 { "" } else { "s" };
-        text += &format!(", Python {} with {count} package{plural}", environment.python);
+        text += &format!(
+            ", Python {} with {count} package{plural}",
+            environment.python
+        );
     }
     format!("  environment  {}", escaped(&text))
 }

@@ -13,8 +13,18 @@ pub fn lines(error: &Error, screen: &Screen) -> Vec<String> {
     if !error.location.is_empty() {
         lines.push(format!("  --> {}", escaped(&error.location)));
     }
-    lines.extend(error.details.iter().map(|detail| format!("  {}", escaped(detail))));
-    lines.extend(error.help.iter().map(|help| format!("  try: {}", escaped(help))));
+    lines.extend(
+        error
+            .details
+            .iter()
+            .map(|detail| format!("  {}", escaped(detail))),
+    );
+    lines.extend(
+        error
+            .help
+            .iter()
+            .map(|help| format!("  try: {}", escaped(help))),
+    );
     lines
 }
 
@@ -80,7 +90,10 @@ mod tests {
     #[test]
     fn json_has_the_same_fields() {
         let json = error().to_json();
-        assert_eq!((&json["code"], &json["reason"]), (&"E0702".into(), &"NOT_FOUND".into()));
+        assert_eq!(
+            (&json["code"], &json["reason"]),
+            (&"E0702".into(), &"NOT_FOUND".into())
+        );
         assert_eq!(json["help"][0], "dagmar ls --all");
     }
 }

@@ -31,9 +31,16 @@ pub fn line(run: &RunId, change: &RunChange) -> Option<String> {
 }
 
 fn step_line(run: &RunId, step: &StepChange) -> Option<String> {
-    let (time, path) = (step.at.rfc3339(), field(&escaped(&format_step_path(&step.path))));
+    let (time, path) = (
+        step.at.rfc3339(),
+        field(&escaped(&format_step_path(&step.path))),
+    );
     if let Some(ended) = &step.ended {
-        let mut line = format!("{time} {run} {path}:{} {}", ended.number, attempt_label(ended));
+        let mut line = format!(
+            "{time} {run} {path}:{} {}",
+            ended.number,
+            attempt_label(ended)
+        );
         if let Some(reason) = ended.reason {
             line += &format!(" {}", display::exit_field(reason));
         }
@@ -56,7 +63,10 @@ fn step_line(run: &RunId, step: &StepChange) -> Option<String> {
         NodeStatus::Waiting if !step.reason.is_empty() => "WAITING",
         NodeStatus::Waiting | NodeStatus::Ready => return None,
         NodeStatus::Leased => {
-            return Some(format!("{time} {run} {path}:{} LEASED", step.attempt.max(1)));
+            return Some(format!(
+                "{time} {run} {path}:{} LEASED",
+                step.attempt.max(1)
+            ));
         }
         NodeStatus::Succeeded => "SUCCEEDED",
         NodeStatus::Failed => "FAILED",
@@ -113,7 +123,16 @@ mod tests {
     fn step(path: &str, status: NodeStatus, attempt: u32, ended: Option<AttemptEnd>) -> StepChange {
         let (path, index) = (path.into(), LogIndex(0));
         let (reason, item) = Default::default();
-        StepChange { at: NOON, path, status, attempt, ended, reason, item, index }
+        StepChange {
+            at: NOON,
+            path,
+            status,
+            attempt,
+            ended,
+            reason,
+            item,
+            index,
+        }
     }
 
     fn failed(number: u32) -> Option<AttemptEnd> {
@@ -132,7 +151,10 @@ mod tests {
         let time = "2025-11-20T12:02:11.869Z hello-3";
         check(&RunChange::Started { at: NOON }, &format!("{time} STARTED"));
         let end = step("square.2.work", NodeStatus::Failed, 1, failed(1));
-        let end = StepChange { item: "b 2.csv".into(), ..end };
+        let end = StepChange {
+            item: "b 2.csv".into(),
+            ..end
+        };
         check(
             &RunChange::Step(end),
             &format!(
@@ -149,9 +171,15 @@ mod tests {
             &format!("{time} total SKIPPED msg=\"upstream failed: square\""),
         );
         let spaced = step("load data", NodeStatus::Leased, 2, None);
-        check(&RunChange::Step(spaced), &format!("{time} \"load data\":2 LEASED"));
-        let end =
-            RunChange::Ended { at: NOON, status: RunStatus::Failed, reason: "time limit".into() };
+        check(
+            &RunChange::Step(spaced),
+            &format!("{time} \"load data\":2 LEASED"),
+        );
+        let end = RunChange::Ended {
+            at: NOON,
+            status: RunStatus::Failed,
+            reason: "time limit".into(),
+        };
         check(&end, &format!("{time} FAILED msg=\"time limit\""));
     }
 
@@ -159,7 +187,10 @@ mod tests {
     fn a_retried_attempt_names_the_next() {
         let retried = RunChange::Step(step("a", NodeStatus::Ready, 2, failed(1)));
         let text = line(&RunId::new("r"), &retried).unwrap();
-        assert!(text.contains(" a:1 FAILED exit=1 dur=0.2s next=2 msg="), "{text}");
+        assert!(
+            text.contains(" a:1 FAILED exit=1 dur=0.2s next=2 msg="),
+            "{text}"
+        );
         check(&RunChange::Step(step("a", NodeStatus::Ready, 1, None)), "");
     }
 
@@ -172,8 +203,10 @@ mod tests {
             duration,
             ..failed(3).unwrap()
         };
-        let text =
-            line(&RunId::new("r"), &RunChange::Step(step("a", NodeStatus::Failed, 3, Some(end))));
+        let text = line(
+            &RunId::new("r"),
+            &RunChange::Step(step("a", NodeStatus::Failed, 3, Some(end))),
+        );
         assert!(text.unwrap().contains(" a:3 LOST msg="));
     }
 }

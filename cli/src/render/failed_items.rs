@@ -35,7 +35,9 @@ enum Entry {
 impl FailedItems {
     /// Records a change if it is a final failure: an attempt that will be retried is not.
     pub fn push(&mut self, change: &StepChange) {
-        let Some((step, _)) = change.path.split_once('.') else { return };
+        let Some((step, _)) = change.path.split_once('.') else {
+            return;
+        };
         if change.status != NodeStatus::Failed {
             return;
         }
@@ -46,7 +48,9 @@ impl FailedItems {
         }
         seen.push(change.path.clone());
         self.pending.push(if seen.len() > LISTED_MAX {
-            Entry::LimitReached { step: step.to_owned() }
+            Entry::LimitReached {
+                step: step.to_owned(),
+            }
         } else {
             Entry::Failure(change.clone())
         });
@@ -79,7 +83,10 @@ fn failure_line(change: &StepChange, screen: &Screen) -> String {
         cause += &format!(", attempt {}", change.attempt);
     }
     let mut line = Line::marked("", mark_of_node(NodeStatus::Failed), screen);
-    let name_width = line.available.saturating_sub(width(&cause) + 2).max(line.available / 2);
+    let name_width = line
+        .available
+        .saturating_sub(width(&cause) + 2)
+        .max(line.available / 2);
     let mut name = short_name(&change.path, name_width);
     // An item that equals its index adds nothing.
     if !change.item.is_empty() && change.path.rsplit('.').nth(1) != Some(&*change.item) {
@@ -131,18 +138,35 @@ mod tests {
         let mut items = FailedItems::default();
         changes.into_iter().for_each(|change| items.push(&change));
         let lines = items.take_lines(&screen);
-        assert_eq!(items.take_lines(&screen), [""; 0], "a failure is printed once");
+        assert_eq!(
+            items.take_lines(&screen),
+            [""; 0],
+            "a failure is printed once"
+        );
         lines
     }
 
     #[test]
     fn only_final_failures_inside_composites_are_listed() {
-        let without_attempt =
-            |path, reason: &str| StepChange { ended: None, reason: reason.into(), ..failed(path) };
+        let without_attempt = |path, reason: &str| StepChange {
+            ended: None,
+            reason: reason.into(),
+            ..failed(path)
+        };
         let changes = [
-            StepChange { status: NodeStatus::Ready, attempt: 2, ..failed("each.3.fit") },
-            StepChange { attempt: 2, ..failed("each.3.fit") },
-            StepChange { item: "b.csv".into(), ..failed("each.3.files.1.load") },
+            StepChange {
+                status: NodeStatus::Ready,
+                attempt: 2,
+                ..failed("each.3.fit")
+            },
+            StepChange {
+                attempt: 2,
+                ..failed("each.3.fit")
+            },
+            StepChange {
+                item: "b.csv".into(),
+                ..failed("each.3.files.1.load")
+            },
             without_attempt("each.3.files", "1 of 2 items failed"),
             without_attempt("each.3.folds", "parameter `k` is not a list"),
             failed("report"),
@@ -168,8 +192,15 @@ mod tests {
 
     #[test]
     fn a_narrow_screen_keeps_the_name_and_the_cause() {
-        let change = StepChange { item: "2025-11-20.csv".into(), ..failed("each.3.fit") };
-        let screen = Screen { width: 30, has_symbols: false, ..Screen::plain() };
+        let change = StepChange {
+            item: "2025-11-20.csv".into(),
+            ..failed("each.3.fit")
+        };
+        let screen = Screen {
+            width: 30,
+            has_symbols: false,
+            ..Screen::plain()
+        };
         assert_eq!(rendered([change], screen), ["FAIL each[3].fit  exit 1"]);
     }
 }

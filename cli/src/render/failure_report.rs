@@ -50,7 +50,11 @@ impl Failures {
             && self.first_tolerant.is_none()
         {
             let name = self.items.name(&node.path);
-            self.first_tolerant = Some(NamedStep { name, node: node.clone(), is_allowed: true });
+            self.first_tolerant = Some(NamedStep {
+                name,
+                node: node.clone(),
+                is_allowed: true,
+            });
         }
         let mut found = Vec::new();
         self.finder.push(entry, &mut |failure| found.push(failure));
@@ -60,11 +64,19 @@ impl Failures {
     fn add(&mut self, failure: FailedStep) {
         self.count += failure.count;
         let free = Some(self.shown.len()).filter(|count| *count < STEPS_MAX);
-        let Some(slot) = free.or_else(|| self.slot_for(&failure.node.path)) else { return };
+        let Some(slot) = free.or_else(|| self.slot_for(&failure.node.path)) else {
+            return;
+        };
         let (is_allowed, mut items) = (failure.is_tolerated(), Items::default());
-        failure.frames.into_iter().for_each(|(frame, _)| items.push(&RunLogEntry::Frame(frame)));
-        let step =
-            NamedStep { name: items.name(&failure.node.path), node: failure.node, is_allowed };
+        failure
+            .frames
+            .into_iter()
+            .for_each(|(frame, _)| items.push(&RunLogEntry::Frame(frame)));
+        let step = NamedStep {
+            name: items.name(&failure.node.path),
+            node: failure.node,
+            is_allowed,
+        };
         match self.shown.get_mut(slot) {
             Some(repeated) => *repeated = step,
             None => self.shown.push(step),
@@ -75,11 +87,17 @@ impl Failures {
     /// take.
     fn slot_for(&self, path: &str) -> Option<usize> {
         let step = step_of(path);
-        let shown: Vec<String> = self.shown.iter().map(|shown| step_of(&shown.node.path)).collect();
+        let shown: Vec<String> = self
+            .shown
+            .iter()
+            .map(|shown| step_of(&shown.node.path))
+            .collect();
         if shown.contains(&step) {
             return None;
         }
-        (1..shown.len()).rev().find(|index| shown[..*index].contains(&shown[*index]))
+        (1..shown.len())
+            .rev()
+            .find(|index| shown[..*index].contains(&shown[*index]))
     }
 
     /// The first failed step, if all of them may have run and are not idempotent. Such steps are
@@ -89,14 +107,18 @@ impl Failures {
             let last = failure.node.attempts.last();
             last.is_some_and(|attempt| attempt.status == AttemptStatus::Unknown)
         };
-        let first = self.shown.first().filter(|_| self.shown.iter().all(is_unknown))?;
+        let first = self
+            .shown
+            .first()
+            .filter(|_| self.shown.iter().all(is_unknown))?;
         Some(format_step_path(&first.node.path))
     }
 
     /// Keeps only the first failed item of each step, which leaves more lines for its output.
     pub fn keep_first_items(&mut self) {
         let mut steps = HashSet::new();
-        self.shown.retain(|failure| steps.insert(step_of(&failure.node.path)));
+        self.shown
+            .retain(|failure| steps.insert(step_of(&failure.node.path)));
     }
 
     /// Renders the report; empty if nothing failed. `run` is the reference to use in hints.
@@ -106,9 +128,14 @@ impl Failures {
         }
         // What has failed the run comes first.
         self.shown.sort_by_key(|failure| failure.is_allowed);
-        let Some(first) = self.shown.first() else { return Vec::new() };
-        let outputs: Vec<Vec<WrappedLine>> =
-            self.shown.iter().map(|step| last_lines(&step.node, screen)).collect();
+        let Some(first) = self.shown.first() else {
+            return Vec::new();
+        };
+        let outputs: Vec<Vec<WrappedLine>> = self
+            .shown
+            .iter()
+            .map(|step| last_lines(&step.node, screen))
+            .collect();
         let mut lines = vec![String::new()];
         for ((failure, output), share) in self.shown.iter().zip(&outputs).zip(shares(&outputs)) {
             lines.push(headline(failure, screen.width));
@@ -116,11 +143,23 @@ impl Failures {
         }
         let more = self.count.saturating_sub(self.shown.len() as u64);
         if more > 0 {
-            lines.push(format!("  and {}", display::format_count(more, "more failed step")));
+            lines.push(format!(
+                "  and {}",
+                display::format_count(more, "more failed step")
+            ));
         }
-        lines.extend(self.first_tolerant.iter().map(|map| headline(map, screen.width)));
+        lines.extend(
+            self.first_tolerant
+                .iter()
+                .map(|map| headline(map, screen.width)),
+        );
         lines.push(String::new());
-        if first.node.attempts.iter().any(|attempt| attempt.log.is_some()) {
+        if first
+            .node
+            .attempts
+            .iter()
+            .any(|attempt| attempt.log.is_some())
+        {
             let step = shell_quote(&format!("{run}/{}", format_step_path(&first.node.path)));
             lines.push(format!("  logs   dagmar logs {step}"));
         }
@@ -130,11 +169,16 @@ impl Failures {
 
 /// Divides the remaining lines fairly: a step that needs fewer leaves the rest to the others.
 fn shares(outputs: &[Vec<WrappedLine>]) -> Vec<usize> {
-    let needs: Vec<usize> = outputs.iter().map(|lines| lines.iter().map(Vec::len).sum()).collect();
+    let needs: Vec<usize> = outputs
+        .iter()
+        .map(|lines| lines.iter().map(Vec::len).sum())
+        .collect();
     let mut shares = vec![0; outputs.len()];
     for _ in outputs.len()..STEP_LINES {
         let unsatisfied = (0..outputs.len()).filter(|at| shares[*at] < needs[*at]);
-        let Some(next) = unsatisfied.min_by_key(|at| shares[*at]) else { break };
+        let Some(next) = unsatisfied.min_by_key(|at| shares[*at]) else {
+            break;
+        };
         shares[next] += 1;
     }
     shares
@@ -159,11 +203,21 @@ fn step_of(path: &str) -> String {
 /// middle, so that the item and the reason stay visible.
 fn headline(NamedStep { name, node, .. }: &NamedStep, width: usize) -> String {
     let line = |reason_text: &str, details: &str| {
-        let available = width.saturating_sub(text::width(reason_text) + 5).max(NAME_WIDTH_MIN);
-        truncate(&format!("  {}  {reason_text}{details}", truncate_middle(name, available)), width)
+        let available = width
+            .saturating_sub(text::width(reason_text) + 5)
+            .max(NAME_WIDTH_MIN);
+        truncate(
+            &format!(
+                "  {}  {reason_text}{details}",
+                truncate_middle(name, available)
+            ),
+            width,
+        )
     };
     let reason_text = escaped(&display::failure_reason(node));
-    let Some(last) = node.attempts.last() else { return line(&reason_text, "") };
+    let Some(last) = node.attempts.last() else {
+        return line(&reason_text, "");
+    };
     let mut details = Vec::new();
     if last.number > 1 {
         details.push(format!("attempt {}", last.number));
@@ -171,7 +225,11 @@ fn headline(NamedStep { name, node, .. }: &NamedStep, width: usize) -> String {
     let after = display::format_attempt_duration(last.status, last.duration)
         .map(|duration| format!("after {duration}"));
     let worker = escaped(&last.worker);
-    let on = if worker.is_empty() { None } else { Some(format!("on {worker}")) };
+    let on = if worker.is_empty() {
+        None
+    } else {
+        Some(format!("on {worker}"))
+    };
     let ending: Vec<String> = after.into_iter().chain(on).collect();
     details.push(ending.join(" "));
     details.retain(|detail| !detail.is_empty());
@@ -179,10 +237,16 @@ fn headline(NamedStep { name, node, .. }: &NamedStep, width: usize) -> String {
 }
 
 fn last_lines(node: &NodeRecord, screen: &Screen) -> Vec<WrappedLine> {
-    let Some(last) = node.attempts.last() else { return Vec::new() };
-    let written = last.last_lines.lines().filter(|line| !line.trim().is_empty());
-    let mut lines: Vec<WrappedLine> =
-        written.map(|line| wrapped(&escaped(line.trim_end()), "  | ", screen.width)).collect();
+    let Some(last) = node.attempts.last() else {
+        return Vec::new();
+    };
+    let written = last
+        .last_lines
+        .lines()
+        .filter(|line| !line.trim().is_empty());
+    let mut lines: Vec<WrappedLine> = written
+        .map(|line| wrapped(&escaped(line.trim_end()), "  | ", screen.width))
+        .collect();
     let missing = display::missing_output(last);
     if !missing.is_empty() {
         lines.push(wrapped(&missing, "  ! ", screen.width));
@@ -199,7 +263,10 @@ mod tests {
 
     #[test]
     fn a_line_that_fits_only_partly_keeps_its_start() {
-        let lines = [vec!["old".to_owned()], vec!["cause".to_owned(), "advice".to_owned()]];
+        let lines = [
+            vec!["old".to_owned()],
+            vec!["cause".to_owned(), "advice".to_owned()],
+        ];
         assert_eq!(tail(&lines, 1), ["cause"]);
         assert_eq!(tail(&lines, 3), ["old", "cause", "advice"]);
     }
@@ -230,7 +297,10 @@ mod tests {
             ..dagmar_fixtures::attempt(2, Some(ExitReason::TimeLimit), &text)
         };
         let failed = dagmar_fixtures::node("work", NodeStatus::Failed);
-        let node = NodeRecord { attempts: vec![attempt], ..failed };
+        let node = NodeRecord {
+            attempts: vec![attempt],
+            ..failed
+        };
         let repeated = RepeatedFrames {
             composite: "m".into(),
             first_index: 0,
@@ -241,9 +311,20 @@ mod tests {
         };
         let mut entries = vec![RunLogEntry::Repeated(repeated)];
         entries.extend((0..9).map(|_| RunLogEntry::Node(node.clone())));
-        let lines = rendered(&entries, Screen { width: 40, ..Screen::plain() });
+        let lines = rendered(
+            &entries,
+            Screen {
+                width: 40,
+                ..Screen::plain()
+            },
+        );
         assert_eq!(lines.len(), 14);
-        assert!(lines.iter().all(|line| super::super::text::width(line) <= 48), "{lines:#?}");
+        assert!(
+            lines
+                .iter()
+                .all(|line| super::super::text::width(line) <= 48),
+            "{lines:#?}"
+        );
         assert_eq!(lines[1], "  m[0].work  time limit  attempt 2, aft…");
         assert_eq!(lines[4], "  | line 39");
         assert_eq!(lines[11], "  and 1000004 more failed steps");
@@ -263,8 +344,17 @@ mod tests {
             .map(|item| failed(&format!("prepare-data.{item}.download-the-archive")))
             .collect();
         entries.push(failed("publish"));
-        let lines = rendered(&entries, Screen { width: 44, ..Screen::plain() });
-        assert!(lines[1].contains("data[0]") && lines[1].contains("exit 3"), "{lines:#?}");
+        let lines = rendered(
+            &entries,
+            Screen {
+                width: 44,
+                ..Screen::plain()
+            },
+        );
+        assert!(
+            lines[1].contains("data[0]") && lines[1].contains("exit 3"),
+            "{lines:#?}"
+        );
         assert!(lines[5].starts_with("  publish  exit 3"), "{lines:#?}");
         assert_eq!(lines[6], "  and 5 more failed steps");
     }
@@ -274,22 +364,43 @@ mod tests {
         let reason = "1 of 3 items failed (allowed)".into();
         let map = dagmar_fixtures::node("m", NodeStatus::Succeeded);
         let failed = |path| dagmar_fixtures::node(path, NodeStatus::Failed);
-        let nodes = [NodeRecord { frame_count: 3, reason, ..map }, failed("m.1.a"), failed("z")];
+        let nodes = [
+            NodeRecord {
+                frame_count: 3,
+                reason,
+                ..map
+            },
+            failed("m.1.a"),
+            failed("z"),
+        ];
         let mut entries = Vec::from(nodes.map(RunLogEntry::Node));
-        let item = FrameRecord { path: "m.1".into(), label: "".into(), status: NodeStatus::Failed };
+        let item = FrameRecord {
+            path: "m.1".into(),
+            label: "".into(),
+            status: NodeStatus::Failed,
+        };
         entries.insert(1, RunLogEntry::Frame(item));
         let lines = rendered(&entries, Screen::plain());
-        assert!(lines[1].starts_with("  z  ") && lines[2].starts_with("  m[1].a  "), "{lines:#?}");
+        assert!(
+            lines[1].starts_with("  z  ") && lines[2].starts_with("  m[1].a  "),
+            "{lines:#?}"
+        );
         assert_eq!(lines[3], "  m  1 of 3 items failed (allowed)");
     }
 
     #[test]
     fn a_lost_step_shows_its_reason_and_no_duration() {
-        let attempt =
-            AttemptRecord { status: AttemptStatus::Lost, ..dagmar_fixtures::attempt(2, None, "") };
+        let attempt = AttemptRecord {
+            status: AttemptStatus::Lost,
+            ..dagmar_fixtures::attempt(2, None, "")
+        };
         let reason = "crash limit".into();
         let failed = dagmar_fixtures::node("a", NodeStatus::Failed);
-        let node = NodeRecord { reason, attempts: vec![attempt], ..failed };
+        let node = NodeRecord {
+            reason,
+            attempts: vec![attempt],
+            ..failed
+        };
         let lines = rendered(&[RunLogEntry::Node(node)], Screen::plain());
         assert_eq!(lines[1], "  a  crash limit  attempt 2, on here");
     }
@@ -297,8 +408,11 @@ mod tests {
     #[test]
     fn a_composite_that_failed_by_itself_is_named() {
         let reason = "`items` is a number, not a list".into();
-        let map =
-            NodeRecord { frame_count: 0, reason, ..dagmar_fixtures::node("m", NodeStatus::Failed) };
+        let map = NodeRecord {
+            frame_count: 0,
+            reason,
+            ..dagmar_fixtures::node("m", NodeStatus::Failed)
+        };
         let lines = rendered(&[RunLogEntry::Node(map)], Screen::plain());
         assert_eq!(lines[1], "  m  `items` is a number, not a list");
         assert!(rendered(&[], Screen::plain()).is_empty());
@@ -307,17 +421,30 @@ mod tests {
     #[test]
     fn several_failed_steps_share_the_lines() {
         let failed = |path: &str, lines: usize| {
-            let text: String = (1..=lines).map(|number| format!("{path} {number}\n")).collect();
-            let attempts = vec![dagmar_fixtures::attempt(1, Some(ExitReason::Code(1)), &text)];
+            let text: String = (1..=lines)
+                .map(|number| format!("{path} {number}\n"))
+                .collect();
+            let attempts = vec![dagmar_fixtures::attempt(
+                1,
+                Some(ExitReason::Code(1)),
+                &text,
+            )];
             let node = dagmar_fixtures::node(path, NodeStatus::Failed);
             RunLogEntry::Node(NodeRecord { attempts, ..node })
         };
         let output = |entries: &[RunLogEntry]| -> Vec<String> {
             let lines = rendered(entries, Screen::plain());
-            lines.iter().filter_map(|line| line.strip_prefix("  | ")).map(str::to_owned).collect()
+            lines
+                .iter()
+                .filter_map(|line| line.strip_prefix("  | "))
+                .map(str::to_owned)
+                .collect()
         };
         let mut entries = vec![failed("a", 9), failed("b", 1), failed("c", 9)];
-        assert_eq!(output(&entries), ["a 7", "a 8", "a 9", "b 1", "c 7", "c 8", "c 9"]);
+        assert_eq!(
+            output(&entries),
+            ["a 7", "a 8", "a 9", "b 1", "c 7", "c 8", "c 9"]
+        );
         entries.extend([failed("d", 9), failed("e", 9)]);
         assert_eq!(output(&entries), ["a 9", "b 1", "c 9", "d 9", "e 9"]);
     }

@@ -43,13 +43,19 @@ pub fn end(out: &mut impl Write) -> io::Result<()> {
 
 /// Adds a diagram, which may be wider than the screen.
 pub fn diagram(out: &mut impl Write, title: &str, svg: &str) -> io::Result<()> {
-    write!(out, "<h2>{title}</h2>\n<div class=\"wide\" tabindex=\"0\">{svg}</div>\n")
+    write!(
+        out,
+        "<h2>{title}</h2>\n<div class=\"wide\" tabindex=\"0\">{svg}</div>\n"
+    )
 }
 
 /// Adds the summary of a run and its parameters.
 pub fn summary(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io::Result<()> {
     let mut rows = vec![
-        ("state".to_owned(), format!("{} {}", run_status_label(run.status), run.reason)),
+        (
+            "state".to_owned(),
+            format!("{} {}", run_status_label(run.status), run.reason),
+        ),
         ("pipeline".to_owned(), run.pipeline.clone()),
         ("tag".to_owned(), run.tag.clone()),
         ("started".to_owned(), format_time(run.submitted_at)),
@@ -58,11 +64,19 @@ pub fn summary(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io
         let duration = Span(u64::try_from(ended.0 - run.submitted_at.0).unwrap_or_default());
         rows.push(("duration".to_owned(), format_span_short(duration)));
     }
-    let parameters = record.initial_parameters.iter().filter(|(name, _)| !is_hidden(name));
-    rows.extend(parameters.map(|(name, value)| match Artifact::from_output(name, value) {
-        Some(artifact) => ("artifact".to_owned(), format_artifact(&artifact)),
-        None => (name.to_string(), describe_references(value).raw_json().to_owned()),
-    }));
+    let parameters = record
+        .initial_parameters
+        .iter()
+        .filter(|(name, _)| !is_hidden(name));
+    rows.extend(
+        parameters.map(|(name, value)| match Artifact::from_output(name, value) {
+            Some(artifact) => ("artifact".to_owned(), format_artifact(&artifact)),
+            None => (
+                name.to_string(),
+                describe_references(value).raw_json().to_owned(),
+            ),
+        }),
+    );
     out.write_all(b"<table>\n")?;
     for (name, value) in rows.iter().filter(|(_, value)| !value.trim().is_empty()) {
         let (name, value) = (escape_xml(name), escape_xml(value));
@@ -74,9 +88,18 @@ pub fn summary(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io
 /// Adds the explanation of the run's state.
 pub fn reasons(out: &mut impl Write, reasons: &[Explanation]) -> io::Result<()> {
     out.write_all(b"<h2>Explanation</h2>\n<ul>\n")?;
-    for Explanation { path, message, details, .. } in reasons {
-        let prefix =
-            if path.is_empty() { String::new() } else { format!("{}: ", format_step_path(path)) };
+    for Explanation {
+        path,
+        message,
+        details,
+        ..
+    } in reasons
+    {
+        let prefix = if path.is_empty() {
+            String::new()
+        } else {
+            format!("{}: ", format_step_path(path))
+        };
         let lines = std::iter::once(format!("{prefix}{message}")).chain(details.iter().cloned());
         let lines: Vec<String> = lines.map(|line| escape_xml(&line)).collect();
         writeln!(out, "<li>{}</li>", lines.join("<br>"))?;
@@ -98,8 +121,12 @@ pub fn without_colors(bytes: &[u8]) -> Vec<u8> {
     let (mut plain, mut rest) = (Vec::with_capacity(bytes.len()), bytes);
     while let [first, others @ ..] = rest {
         let after_sequence = rest.strip_prefix(b"\x1b[").and_then(|sequence| {
-            let last = sequence.iter().position(|byte| !(b' '..=b'?').contains(byte))?;
-            sequence[last].is_ascii_alphabetic().then(|| &sequence[last + 1..])
+            let last = sequence
+                .iter()
+                .position(|byte| !(b' '..=b'?').contains(byte))?;
+            sequence[last]
+                .is_ascii_alphabetic()
+                .then(|| &sequence[last + 1..])
         });
         plain.extend(after_sequence.is_none().then_some(*first));
         rest = after_sequence.unwrap_or(others);
@@ -139,6 +166,9 @@ mod tests {
     fn step_output_cannot_inject_html() {
         let mut text = HtmlText(Vec::new());
         text.write_all("a <b>&& é</b>".as_bytes()).unwrap();
-        assert_eq!(String::from_utf8(text.0).unwrap(), "a &lt;b>&amp;&amp; é&lt;/b>");
+        assert_eq!(
+            String::from_utf8(text.0).unwrap(),
+            "a &lt;b>&amp;&amp; é&lt;/b>"
+        );
     }
 }

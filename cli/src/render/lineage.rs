@@ -19,9 +19,19 @@ pub fn lines(name: &str, lineage: &v1::GetLineageResponse, is_forward: bool) -> 
     }];
     for step in &lineage.steps {
         lines.extend([String::new(), heading(step)]);
-        let verb = if step.step.is_empty() { "given" } else { "wrote" };
-        let outputs = step.outputs.iter().map(|item| format!("  {verb}  {}", describe(item)));
-        let inputs = step.inputs.iter().map(|item| format!("  read   {}", describe(item)));
+        let verb = if step.step.is_empty() {
+            "given"
+        } else {
+            "wrote"
+        };
+        let outputs = step
+            .outputs
+            .iter()
+            .map(|item| format!("  {verb}  {}", describe(item)));
+        let inputs = step
+            .inputs
+            .iter()
+            .map(|item| format!("  read   {}", describe(item)));
         if is_forward {
             lines.extend(inputs.chain(outputs));
         } else {
@@ -46,13 +56,21 @@ pub fn lines(name: &str, lineage: &v1::GetLineageResponse, is_forward: bool) -> 
     }
     if !lineage.untraced_runs.is_empty() {
         let runs = list(&lineage.untraced_runs);
-        lines.extend([String::new(), format!("steps without a trace may have read it in {runs}")]);
+        lines.extend([
+            String::new(),
+            format!("steps without a trace may have read it in {runs}"),
+        ]);
     }
     lines.iter().map(|line| escaped(line)).collect()
 }
 
 fn heading(step: &v1::LineageStep) -> String {
-    let v1::LineageStep { run_id, step: path, cached_from, .. } = step;
+    let v1::LineageStep {
+        run_id,
+        step: path,
+        cached_from,
+        ..
+    } = step;
     if path.is_empty() {
         format!("input of {run_id}")
     } else if !cached_from.is_empty() {
@@ -66,7 +84,11 @@ fn heading(step: &v1::LineageStep) -> String {
 
 /// `artifact raw.csv  7d48e0d6  from etl-7/load`
 fn describe(item: &v1::LineageItem) -> String {
-    let mut parts = vec![format!("{} {}", noun(item.kind()), item.name).trim_end().to_owned()];
+    let mut parts = vec![
+        format!("{} {}", noun(item.kind()), item.name)
+            .trim_end()
+            .to_owned(),
+    ];
     match &item.artifact {
         Some(artifact) if artifact.kind() == ArtifactKind::Directory => {
             parts[0] += if item.name.is_empty() { " ./" } else { "/" };
@@ -101,7 +123,11 @@ fn noun(kind: LineageItemKind) -> &'static str {
 
 fn code(step: &v1::LineageStep) -> Option<String> {
     let snapshot = (!step.snapshot.is_empty()).then(|| format!("snapshot {:.8}", step.snapshot));
-    let changes = if step.uncommitted_changes { " with uncommitted changes" } else { "" };
+    let changes = if step.uncommitted_changes {
+        " with uncommitted changes"
+    } else {
+        ""
+    };
     let commit = (!step.commit.is_empty()).then(|| format!("commit {:.8}{changes}", step.commit));
     let parts = Vec::from_iter(snapshot.into_iter().chain(commit));
     (!parts.is_empty() && !step.step.is_empty()).then(|| format!("  code   {}", parts.join(", ")))
@@ -116,9 +142,18 @@ fn list(names: &[String]) -> String {
 }
 
 pub fn to_json(lineage: &v1::GetLineageResponse) -> Json {
-    let text = |text: &str| if text.is_empty() { Json::Null } else { json!(text) };
+    let text = |text: &str| {
+        if text.is_empty() {
+            Json::Null
+        } else {
+            json!(text)
+        }
+    };
     let item = |item: &v1::LineageItem| {
-        let kind = item.kind().as_str_name().trim_start_matches("LINEAGE_ITEM_KIND_");
+        let kind = item
+            .kind()
+            .as_str_name()
+            .trim_start_matches("LINEAGE_ITEM_KIND_");
         json!({
             "kind": kind.to_lowercase(),
             "name": item.name,

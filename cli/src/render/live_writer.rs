@@ -33,7 +33,9 @@ impl RedrawMode {
 /// The first lines that fit into a third of a screen, without wrapping.
 pub fn fitted(lines: impl IntoIterator<Item = String>, screen: &Screen) -> Vec<String> {
     let lines = lines.into_iter().take(screen.height.div_ceil(3));
-    lines.map(|line| truncate(&line, screen.width - 1)).collect()
+    lines
+        .map(|line| truncate(&line, screen.width - 1))
+        .collect()
 }
 
 /// A writer that erases the live lines before anything else is written or flushed.
@@ -47,7 +49,12 @@ pub struct LiveWriter<W> {
 
 impl<W: Write> LiveWriter<W> {
     pub fn new(out: W, mode: RedrawMode) -> Self {
-        LiveWriter { out, mode, drawn: Vec::new(), is_within_line: false }
+        LiveWriter {
+            out,
+            mode,
+            drawn: Vec::new(),
+            is_within_line: false,
+        }
     }
 
     /// Replaces the live lines, and shows everything that has been written.
@@ -56,7 +63,9 @@ impl<W: Write> LiveWriter<W> {
         match self.mode {
             RedrawMode::Terminal(screen) if !self.is_within_line => {
                 self.drawn = fitted(lines, &screen);
-                self.drawn.iter().try_for_each(|line| writeln!(self.out, "{line}"))?;
+                self.drawn
+                    .iter()
+                    .try_for_each(|line| writeln!(self.out, "{line}"))?;
             }
             RedrawMode::CarriageReturn if !self.is_within_line && !lines.is_empty() => {
                 let line = lines[..lines.len().min(JOINED_LINES_MAX)].join("  ");
@@ -72,9 +81,9 @@ impl<W: Write> LiveWriter<W> {
         let drawn = std::mem::take(&mut self.drawn);
         match (self.mode, drawn.first()) {
             (_, None) => Ok(()),
-            (RedrawMode::Terminal(screen), _) => {
-                self.out.write_all(progress::erase(&drawn, &screen).as_bytes())
-            }
+            (RedrawMode::Terminal(screen), _) => self
+                .out
+                .write_all(progress::erase(&drawn, &screen).as_bytes()),
             (_, Some(line)) => write!(self.out, "\r{}\r", " ".repeat(width(line))),
         }
     }
@@ -84,7 +93,9 @@ impl<W: Write> Write for LiveWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.erase()?;
         self.out.write_all(bytes)?;
-        self.is_within_line = bytes.last().map_or(self.is_within_line, |byte| *byte != b'\n');
+        self.is_within_line = bytes
+            .last()
+            .map_or(self.is_within_line, |byte| *byte != b'\n');
         Ok(bytes.len())
     }
 
@@ -100,7 +111,9 @@ mod tests {
     fn written(mode: RedrawMode) -> String {
         let mut writer = LiveWriter::new(Vec::new(), mode);
         for lines in [&["1%"][..], &["2%", "x"]] {
-            writer.draw(lines.iter().map(|line| (*line).to_owned()).collect()).unwrap();
+            writer
+                .draw(lines.iter().map(|line| (*line).to_owned()).collect())
+                .unwrap();
         }
         writer.write_all(b"done\nhalf").unwrap();
         writer.draw(vec!["3%".to_owned()]).unwrap();
@@ -110,7 +123,10 @@ mod tests {
     #[test]
     fn live_lines_are_replaced_where_the_reader_supports_it() {
         assert_eq!(written(RedrawMode::Never), "done\nhalf");
-        assert_eq!(written(RedrawMode::CarriageReturn), "1%\r  \r2%  x\r     \rdone\nhalf");
+        assert_eq!(
+            written(RedrawMode::CarriageReturn),
+            "1%\r  \r2%  x\r     \rdone\nhalf"
+        );
         let expected = "1%\n\r\x1b[1A\x1b[J2%\nx\n\r\x1b[2A\x1b[Jdone\nhalf";
         let redrawn = written(RedrawMode::Terminal(Screen::plain()));
         assert_eq!(crate::terminal::shown(&redrawn), expected);

@@ -28,14 +28,21 @@ impl Items {
 
     /// Formats the path of the current node.
     pub fn name(&self, path: &str) -> String {
-        let enclosing = self.frames.iter().filter(|(frame, _)| is_below(path, frame));
+        let enclosing = self
+            .frames
+            .iter()
+            .filter(|(frame, _)| is_below(path, frame));
         let texts = enclosing.filter(|(frame, label)| {
             // A label that equals the item's index adds nothing.
             !label.is_empty() && frame.rsplit('.').next() != Some(label)
         });
         let texts: Vec<String> = texts.map(|(_, label)| item_text(label)).collect();
         let name = escaped(&format_step_path(path));
-        if texts.is_empty() { name } else { format!("{name} ({})", texts.join(", ")) }
+        if texts.is_empty() {
+            name
+        } else {
+            format!("{name} ({})", texts.join(", "))
+        }
     }
 }
 
@@ -51,7 +58,9 @@ pub struct RowLimit {
 impl RowLimit {
     /// Counts a row for the step at `path`; false if the step has reached its limit.
     pub fn admits(&mut self, path: &str) -> bool {
-        let Some(step) = item_wildcard_name(path) else { return true };
+        let Some(step) = item_wildcard_name(path) else {
+            return true;
+        };
         let rows = self.rows.entry(step).or_default();
         *rows += 1;
         *rows <= ROWS_PER_STEP
@@ -70,7 +79,8 @@ pub fn item_text(label: &str) -> String {
 }
 
 pub fn is_below(path: &str, outer: &str) -> bool {
-    path.strip_prefix(outer).is_some_and(|rest| rest.starts_with('.'))
+    path.strip_prefix(outer)
+        .is_some_and(|rest| rest.starts_with('.'))
 }
 
 #[cfg(test)]
@@ -85,12 +95,19 @@ mod tests {
         let enter = |items: &mut Items, path: &str, label: &str| {
             let (path, label) = (path.into(), label.into());
             let status = NodeStatus::Failed;
-            items.push(&RunLogEntry::Frame(FrameRecord { path, label, status }));
+            items.push(&RunLogEntry::Frame(FrameRecord {
+                path,
+                label,
+                status,
+            }));
         };
         enter(&mut items, "a.0", "south");
         enter(&mut items, "a.1", "north");
         enter(&mut items, "a.1.b.11", "x\u{1b}.csv");
-        assert_eq!(items.name("a.1.b.11.w"), "a[1].b[11].w (north, x\\u{1b}.csv)");
+        assert_eq!(
+            items.name("a.1.b.11.w"),
+            "a[1].b[11].w (north, x\\u{1b}.csv)"
+        );
         assert_eq!(items.name("a.1.c"), "a[1].c (north)");
         assert_eq!(items.name("a"), "a");
         enter(&mut items, "n.3", "3");

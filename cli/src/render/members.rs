@@ -11,7 +11,10 @@ use super::table::{Cell, Table};
 use super::text::escaped;
 
 pub fn table(members: &[v1::MemberSummary], screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(&["MEMBER", "ID", "KIND", "CREATED BY", "ROLES"], &["CREATED BY"]);
+    let mut table = Table::new(
+        &["MEMBER", "ID", "KIND", "CREATED BY", "ROLES"],
+        &["CREATED BY"],
+    );
     for member in members {
         let access = match labels(member) {
             _ if member.revoked => "revoked".to_owned(),
@@ -19,7 +22,13 @@ pub fn table(members: &[v1::MemberSummary], screen: &Screen) -> Vec<String> {
             Some(labels) if labels.is_empty() => format!("{}; no labels", roles(&member.roles)),
             Some(labels) => format!("{}; {}", roles(&member.roles), labels.join(" ")),
         };
-        let cells = [&member.name, &member.id, &member.kind, &member.creator, &access];
+        let cells = [
+            &member.name,
+            &member.id,
+            &member.kind,
+            &member.creator,
+            &access,
+        ];
         table.row(cells.map(|text| Cell::plain(&escaped(text))).into());
     }
     table.lines(screen)
@@ -48,7 +57,11 @@ fn role_name(grant: &v1::RoleGrant) -> &'static str {
 
 fn labels(member: &v1::MemberSummary) -> Option<Vec<String>> {
     let labels = member.allowed_labels.as_ref()?.labels.iter();
-    Some(labels.map(|label| format!("{}={}", label.key, label.value)).collect())
+    Some(
+        labels
+            .map(|label| format!("{}={}", label.key, label.value))
+            .collect(),
+    )
 }
 
 pub fn json(member: &v1::MemberSummary) -> Json {
@@ -71,7 +84,9 @@ pub fn token_table(members: &[v1::MemberSummary], screen: &Screen) -> Vec<String
             0 => "-".to_owned(),
             max => format!("{}/{max}", token.use_count),
         };
-        let end = expiry(token).filter(|_| !token.revoked).unwrap_or_else(|| "revoked".to_owned());
+        let end = expiry(token)
+            .filter(|_| !token.revoked)
+            .unwrap_or_else(|| "revoked".to_owned());
         let cells = [&token.id, member, &token.kind, &uses, &token.creator, &end];
         table.row(cells.map(|text| Cell::plain(&escaped(text))).into());
     }
@@ -96,9 +111,13 @@ pub fn created_json(created: &v1::CreateTokenResponse) -> Json {
 }
 
 fn tokens(members: &[v1::MemberSummary]) -> impl Iterator<Item = (&String, &v1::TokenSummary)> {
-    members.iter().flat_map(|member| member.tokens.iter().map(|token| (&member.name, token)))
+    members
+        .iter()
+        .flat_map(|member| member.tokens.iter().map(|token| (&member.name, token)))
 }
 
 fn expiry(token: &v1::TokenSummary) -> Option<String> {
-    token.expire_time.map(|time| wall_time(&time).rfc3339_seconds())
+    token
+        .expire_time
+        .map(|time| wall_time(&time).rfc3339_seconds())
 }

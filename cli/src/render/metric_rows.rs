@@ -61,18 +61,28 @@ impl MetricRow {
             attempt: attempt.attempt,
             parameters: parameters.clone(),
             arguments: attempt.arguments_json.into_iter().collect(),
-            metrics: attempt.metrics.into_iter().map(|it| (it.name.clone(), it)).collect(),
+            metrics: attempt
+                .metrics
+                .into_iter()
+                .map(|it| (it.name.clone(), it))
+                .collect(),
             error: attempt.error,
         }
     }
 
     /// The last value of a metric, or else an input.
     pub fn value(&self, name: &str) -> Option<&str> {
-        self.metrics.get(name).map(|metric| metric.last_json.as_str()).or_else(|| self.input(name))
+        self.metrics
+            .get(name)
+            .map(|metric| metric.last_json.as_str())
+            .or_else(|| self.input(name))
     }
 
     fn input(&self, name: &str) -> Option<&str> {
-        self.arguments.get(name).or_else(|| self.parameters.get(name)).map(String::as_str)
+        self.arguments
+            .get(name)
+            .or_else(|| self.parameters.get(name))
+            .map(String::as_str)
     }
 
     fn is_item(&self) -> bool {
@@ -108,9 +118,15 @@ pub fn merge_steps(rows: Vec<MetricRow>) -> Vec<MetricRow> {
             !other.is_item()
                 && other.status == row.status
                 && row.arguments.iter().all(agrees)
-                && row.metrics.keys().all(|name| !other.metrics.contains_key(name))
+                && row
+                    .metrics
+                    .keys()
+                    .all(|name| !other.metrics.contains_key(name))
         };
-        let same_run = merged.iter_mut().rev().take_while(|it| !row.is_item() && it.run == row.run);
+        let same_run = merged
+            .iter_mut()
+            .rev()
+            .take_while(|it| !row.is_item() && it.run == row.run);
         match same_run.filter(fits).last() {
             Some(other) => {
                 other.step += &format!(", {}", row.step);
@@ -133,7 +149,9 @@ pub fn table(rows: &[MetricRow], layout: Layout, screen: &Screen) -> Vec<String>
     if layout.has_runs {
         columns.push(column("RUN", &|row| Some(row.run.clone())));
     }
-    columns.push(column("STEP", &|row| Some(escaped(&row.step_label(layout)))));
+    columns.push(column("STEP", &|row| {
+        Some(escaped(&row.step_label(layout)))
+    }));
     columns.push(column("STATUS", &|row| {
         let is_done = row.status == v1::AttemptStatus::Succeeded;
         Some(if is_done { "done" } else { row.status_name() }.to_owned())
@@ -142,7 +160,9 @@ pub fn table(rows: &[MetricRow], layout: Layout, screen: &Screen) -> Vec<String>
         columns.push(column(name, &|row| row.input(name).map(value)));
     }
     for name in metric_names(rows) {
-        columns.push(column(name, &|row| row.metrics.get(name).map(|it| value(&it.last_json))));
+        columns.push(column(name, &|row| {
+            row.metrics.get(name).map(|it| value(&it.last_json))
+        }));
         columns.push(column("", &|row| {
             let metric = row.metrics.get(name).filter(|metric| metric.count > 1)?;
             let curve = sparkline(metric).filter(|_| screen.has_symbols);
@@ -151,12 +171,17 @@ pub fn table(rows: &[MetricRow], layout: Layout, screen: &Screen) -> Vec<String>
     }
     let mut lines = vec![String::new(); rows.len() + 1];
     for cells in columns {
-        let Some(widest @ 1..) = cells.iter().map(|cell| width(cell)).max() else { continue };
+        let Some(widest @ 1..) = cells.iter().map(|cell| width(cell)).max() else {
+            continue;
+        };
         for (line, cell) in lines.iter_mut().zip(cells) {
             line.push_str(&padded(&cell, widest + 2));
         }
     }
-    lines.iter().map(|line| line.trim_end().to_owned()).collect()
+    lines
+        .iter()
+        .map(|line| line.trim_end().to_owned())
+        .collect()
 }
 
 /// The parameters that differ, and the arguments that vary or are small.
@@ -221,12 +246,19 @@ pub fn write_json(
             write_values(&mut json, "parameters", row.parameters.iter())?;
         }
         write_values(&mut json, "arguments", row.arguments.iter())?;
-        write_values(&mut json, "metrics", row.metrics.iter().map(|it| (it.0, &it.1.last_json)))?;
+        write_values(
+            &mut json,
+            "metrics",
+            row.metrics.iter().map(|it| (it.0, &it.1.last_json)),
+        )?;
         if has_series {
             json.object_field("series")?;
             for (name, metric) in &row.metrics {
                 json.array_field(name)?;
-                metric.points.iter().try_for_each(|point| json.raw(point_json(point)))?;
+                metric
+                    .points
+                    .iter()
+                    .try_for_each(|point| json.raw(point_json(point)))?;
                 json.end_array()?;
             }
             json.end_object()?;
@@ -249,30 +281,53 @@ fn write_values<'a>(
 
 /// One line, since there may be millions.
 fn point_json(point: &v1::MetricPoint) -> String {
-    let step = point.step.map_or_else(|| "null".to_owned(), |step| step.to_string());
-    let time = point.time.as_ref().map(wall_time).unwrap_or_default().rfc3339();
-    format!("{{\"step\": {step}, \"time\": \"{time}\", \"value\": {}}}", point.value_json)
+    let step = point
+        .step
+        .map_or_else(|| "null".to_owned(), |step| step.to_string());
+    let time = point
+        .time
+        .as_ref()
+        .map(wall_time)
+        .unwrap_or_default()
+        .rfc3339();
+    format!(
+        "{{\"step\": {step}, \"time\": \"{time}\", \"value\": {}}}",
+        point.value_json
+    )
 }
 
 /// A panel for each metric with numbers, and in it a curve for each row.
 pub fn panels(rows: &[MetricRow], layout: Layout) -> Vec<MetricPanel> {
     let mut rows_of_run = BTreeMap::<&str, usize>::new();
-    rows.iter().for_each(|row| *rows_of_run.entry(&row.run).or_default() += 1);
+    rows.iter()
+        .for_each(|row| *rows_of_run.entry(&row.run).or_default() += 1);
     let label = |row: &MetricRow| match (layout.has_runs, rows_of_run[row.run.as_str()]) {
         (true, 1) => row.run.clone(),
         (true, _) => format!("{}/{}", row.run, row.step_label(layout)),
         (false, _) => row.step_label(layout),
     };
     let point = |point: &v1::MetricPoint| {
-        Some((point.step.map_or(point.index as f64, |step| step as f64), finite(point)?))
+        Some((
+            point.step.map_or(point.index as f64, |step| step as f64),
+            finite(point)?,
+        ))
     };
     let panel = |name: &String| {
         let curves = rows.iter().filter_map(|row| {
-            let points: Vec<_> = row.metrics.get(name)?.points.iter().filter_map(point).collect();
+            let points: Vec<_> = row
+                .metrics
+                .get(name)?
+                .points
+                .iter()
+                .filter_map(point)
+                .collect();
             (!points.is_empty()).then(|| (label(row), points))
         });
         let curves: Vec<_> = curves.collect();
-        (!curves.is_empty()).then(|| MetricPanel { title: name.clone(), curves })
+        (!curves.is_empty()).then(|| MetricPanel {
+            title: name.clone(),
+            curves,
+        })
     };
     metric_names(rows).into_iter().filter_map(panel).collect()
 }
@@ -296,7 +351,10 @@ mod tests {
         let attempt = v1::AttemptMetrics {
             step: step.to_owned(),
             status: v1::AttemptStatus::Succeeded.into(),
-            arguments_json: arguments.iter().map(|it| (it.0.to_owned(), it.1.to_owned())).collect(),
+            arguments_json: arguments
+                .iter()
+                .map(|it| (it.0.to_owned(), it.1.to_owned()))
+                .collect(),
             metrics: vec![metric],
             ..v1::AttemptMetrics::default()
         };
@@ -307,10 +365,23 @@ mod tests {
     fn each_row_has_its_own_curve_and_the_arguments_that_matter() {
         let long = ("data", "\"a long text that is the same\"");
         let rows = [
-            row("f[0].f", &[("C", "1"), ("k", "3"), long], "loss", &["7", "3", "0.1234567891"]),
-            row("f[1].f", &[("C", "10"), ("k", "3"), long], "loss", &["1", "8", "\"NaN\""]),
+            row(
+                "f[0].f",
+                &[("C", "1"), ("k", "3"), long],
+                "loss",
+                &["7", "3", "0.1234567891"],
+            ),
+            row(
+                "f[1].f",
+                &[("C", "10"), ("k", "3"), long],
+                "loss",
+                &["1", "8", "\"NaN\""],
+            ),
         ];
-        let layout = Layout { has_runs: false, has_attempts: false };
+        let layout = Layout {
+            has_runs: false,
+            has_attempts: false,
+        };
         let expected = [
             "STEP    STATUS  C   k  loss",
             "f[0].f  done    1   3  0.123457  █▄▁",
@@ -321,9 +392,18 @@ mod tests {
 
     #[test]
     fn steps_share_a_row_unless_they_are_items_or_have_the_same_metric() {
-        let steps =
-            [("a", "loss"), ("m[0].b", "x"), ("m[1].b", "y"), ("c", "score"), ("d", "loss")];
-        let merged = merge_steps(steps.map(|(step, name)| row(step, &[], name, &["1"])).into());
+        let steps = [
+            ("a", "loss"),
+            ("m[0].b", "x"),
+            ("m[1].b", "y"),
+            ("c", "score"),
+            ("d", "loss"),
+        ];
+        let merged = merge_steps(
+            steps
+                .map(|(step, name)| row(step, &[], name, &["1"]))
+                .into(),
+        );
         let steps: Vec<&str> = merged.iter().map(|row| row.step.as_str()).collect();
         assert_eq!(steps, ["a, c", "m[0].b", "m[1].b", "d"]);
     }

@@ -31,19 +31,32 @@ pub struct Metrics {
 impl Metrics {
     pub fn push(&mut self, entry: &RunLogEntry) {
         self.items.push(entry);
-        let RunLogEntry::Node(node) = entry else { return };
-        let MetricSummary { metrics, is_partial } = MetricSummary::from_outputs(&node.outputs);
+        let RunLogEntry::Node(node) = entry else {
+            return;
+        };
+        let MetricSummary {
+            metrics,
+            is_partial,
+        } = MetricSummary::from_outputs(&node.outputs);
         if !metrics.is_empty() {
-            let values = metrics.iter().map(|(name, last)| describe(name, &last.json, last.count));
-            let text = values.chain(is_partial.then(|| "…".to_owned())).collect::<Vec<_>>();
+            let values = metrics
+                .iter()
+                .map(|(name, last)| describe(name, &last.json, last.count));
+            let text = values
+                .chain(is_partial.then(|| "…".to_owned()))
+                .collect::<Vec<_>>();
             return self.add(&node.path, self.items.name(&node.path), text.join("  "));
         }
         let has_no_outcome = node.attempts.last().is_some_and(|last| {
             last.log.is_some()
-                && !matches!(last.status, AttemptStatus::Succeeded | AttemptStatus::Failed)
+                && !matches!(
+                    last.status,
+                    AttemptStatus::Succeeded | AttemptStatus::Failed
+                )
         });
         if (has_no_outcome || is_partial) && self.unsummarized.len() < STEPS_MAX {
-            self.unsummarized.push((node.path.clone(), self.items.name(&node.path)));
+            self.unsummarized
+                .push((node.path.clone(), self.items.name(&node.path)));
         }
     }
 
@@ -55,9 +68,13 @@ impl Metrics {
     pub fn add_from_logs(&mut self, attempts: &[v1::AttemptMetrics]) {
         for (path, name) in std::mem::take(&mut self.unsummarized) {
             let step = format_step_path(&path);
-            let Some(attempt) = attempts.iter().find(|it| it.step == step) else { continue };
-            let values =
-                attempt.metrics.iter().map(|it| describe(&it.name, &it.last_json, it.count));
+            let Some(attempt) = attempts.iter().find(|it| it.step == step) else {
+                continue;
+            };
+            let values = attempt
+                .metrics
+                .iter()
+                .map(|it| describe(&it.name, &it.last_json, it.count));
             if !attempt.metrics.is_empty() {
                 self.add(&path, name, values.collect::<Vec<_>>().join("  "));
             }
@@ -76,18 +93,42 @@ impl Metrics {
         if self.rows.is_empty() {
             return Vec::new();
         }
-        let column = self.rows.iter().map(|(step, _)| width(step)).max().unwrap_or(0);
-        let rows = self.rows.iter().map(|(step, text)| format!("{}  {text}", padded(step, column)));
-        let rest = (self.omitted > 0)
-            .then(|| format!("… and {} more steps; `dagmar metrics` lists all", self.omitted));
-        [String::new(), "METRICS".to_owned()].into_iter().chain(rows).chain(rest).collect()
+        let column = self
+            .rows
+            .iter()
+            .map(|(step, _)| width(step))
+            .max()
+            .unwrap_or(0);
+        let rows = self
+            .rows
+            .iter()
+            .map(|(step, text)| format!("{}  {text}", padded(step, column)));
+        let rest = (self.omitted > 0).then(|| {
+            format!(
+                "… and {} more steps; `dagmar metrics` lists all",
+                self.omitted
+            )
+        });
+        [String::new(), "METRICS".to_owned()]
+            .into_iter()
+            .chain(rows)
+            .chain(rest)
+            .collect()
     }
 }
 
 /// `loss=0.25 (of 10)`: the last value, and the length of the series.
 fn describe(name: &str, json: &str, count: u64) -> String {
-    let series = if count > 1 { format!(" (of {count})") } else { String::new() };
-    format!("{}={}{series}", escaped(name), truncate(&format_value(json), VALUE_WIDTH_MAX))
+    let series = if count > 1 {
+        format!(" (of {count})")
+    } else {
+        String::new()
+    };
+    format!(
+        "{}={}{series}",
+        escaped(name),
+        truncate(&format_value(json), VALUE_WIDTH_MAX)
+    )
 }
 
 /// A value for a terminal: text without quotes, and a long fraction rounded.
@@ -107,7 +148,13 @@ mod tests {
 
     #[test]
     fn only_long_fractions_are_rounded() {
-        let values = ["0.90", "0.30000000000000004", "1.23456789e-7", "123456789012", "\"a.b\\n\""];
+        let values = [
+            "0.90",
+            "0.30000000000000004",
+            "1.23456789e-7",
+            "123456789012",
+            "\"a.b\\n\"",
+        ];
         assert_eq!(
             values.map(format_value),
             ["0.90", "0.3", "1.23457e-7", "123456789012", "a.b\\n"]

@@ -24,13 +24,17 @@ pub fn table(namespaces: &[v1::NamespaceSummary], screen: &Screen) -> Vec<String
         &["DESCRIPTION"],
     );
     for namespace in namespaces {
-        let (usage, quota) =
-            (namespace.usage.unwrap_or_default(), namespace.quota.unwrap_or_default());
+        let (usage, quota) = (
+            namespace.usage.unwrap_or_default(),
+            namespace.quota.unwrap_or_default(),
+        );
         let cells = [
             escaped(&namespace.name),
             escaped(&namespace.role),
             namespace.weight.to_string(),
-            used_of(usage.cpu_millis, quota.cpu_millis, |millis| cpus(millis).to_string()),
+            used_of(usage.cpu_millis, quota.cpu_millis, |millis| {
+                cpus(millis).to_string()
+            }),
             used_of(usage.gpus, quota.gpus, |count| count.to_string()),
             used_of(usage.memory_bytes, quota.memory_bytes, format_bytes),
             used_of(usage.runs, quota.runs, |count| count.to_string()),
@@ -44,15 +48,24 @@ pub fn table(namespaces: &[v1::NamespaceSummary], screen: &Screen) -> Vec<String
 
 /// `3/8`, or `3` without a limit.
 fn used_of(used: u64, limit: Option<u64>, format: fn(u64) -> String) -> String {
-    limit.map_or_else(|| format(used), |limit| format!("{}/{}", format(used), format(limit)))
+    limit.map_or_else(
+        || format(used),
+        |limit| format!("{}/{}", format(used), format(limit)),
+    )
 }
 
 /// `2 runs, 40 steps`
 fn waiting(usage: v1::NamespaceUsage) -> String {
     let counts = [(usage.queued_runs, "run"), (usage.waiting_steps, "step")];
     let present = counts.into_iter().filter(|(count, _)| *count > 0);
-    let parts: Vec<_> = present.map(|(count, noun)| format_count(count, noun)).collect();
-    if parts.is_empty() { "-".to_owned() } else { parts.join(", ") }
+    let parts: Vec<_> = present
+        .map(|(count, noun)| format_count(count, noun))
+        .collect();
+    if parts.is_empty() {
+        "-".to_owned()
+    } else {
+        parts.join(", ")
+    }
 }
 
 fn cpus(millis: u64) -> f64 {
@@ -60,7 +73,10 @@ fn cpus(millis: u64) -> f64 {
 }
 
 pub fn json(namespace: &v1::NamespaceSummary) -> Json {
-    let (usage, quota) = (namespace.usage.unwrap_or_default(), namespace.quota.unwrap_or_default());
+    let (usage, quota) = (
+        namespace.usage.unwrap_or_default(),
+        namespace.quota.unwrap_or_default(),
+    );
     json!({
         "name": namespace.name,
         "description": namespace.description,

@@ -21,24 +21,37 @@ pub fn lines(
     let mut lines: Vec<String> = graph.description.trim().lines().map(escaped).collect();
     lines.extend((!lines.is_empty()).then(String::new));
     lines.push(format!("Usage: dagmar run {file} [OPTIONS]"));
-    let parameters: Vec<&Parameter> =
-        graph.parameters.iter().filter(|parameter| !is_hidden(&parameter.name)).collect();
-    let rows: Vec<_> =
-        parameters.iter().map(|parameter| row(parameter, graph, signature)).collect();
+    let parameters: Vec<&Parameter> = graph
+        .parameters
+        .iter()
+        .filter(|parameter| !is_hidden(&parameter.name))
+        .collect();
+    let rows: Vec<_> = parameters
+        .iter()
+        .map(|parameter| row(parameter, graph, signature))
+        .collect();
     add_section(&mut lines, "Parameters:", &rows);
     add_section(&mut lines, "Options:", options);
 
-    let mut shown: Vec<_> =
-        parameters.iter().filter(|it| it.default.is_none() && !it.is_bound).collect();
+    let mut shown: Vec<_> = parameters
+        .iter()
+        .filter(|it| it.default.is_none() && !it.is_bound)
+        .collect();
     if shown.is_empty() {
         shown.extend(parameters.first());
     }
     let arguments = shown.into_iter().map(|parameter| {
         let choice = parameter.choices.first().map(Value::unquoted);
         let value = choice.as_deref().unwrap_or(example(parameter.kind));
-        format!(" -p {}", shell_quote(&format!("{}={value}", parameter.name)))
+        format!(
+            " -p {}",
+            shell_quote(&format!("{}={value}", parameter.name))
+        )
     });
-    let example = format!("  dagmar run {file}{}", escaped(&arguments.collect::<String>()));
+    let example = format!(
+        "  dagmar run {file}{}",
+        escaped(&arguments.collect::<String>())
+    );
     lines.extend([String::new(), "Example:".to_owned(), example, String::new()]);
     lines.push("All options: dagmar run --help".to_owned());
     lines
@@ -47,20 +60,50 @@ pub fn lines(
 /// `epochs: int` and `Passes over the data [default: 10]`
 fn row(parameter: &Parameter, graph: &Graph, signature: &PythonSignature) -> (String, String) {
     let python = signature.get(&parameter.name).cloned().unwrap_or_default();
-    let kind = python.annotation.unwrap_or_else(|| parameter.kind.as_str().to_owned());
-    let declared = || Some(describe_references(parameter.default.as_ref()?).raw_json().to_owned());
-    let partitioning = graph.settings.partition.as_ref().filter(|it| it.name == parameter.name);
-    let last = || Some(format!("the last complete {}", partitioning?.period.as_str()));
-    let absent = if parameter.is_bound { "[set automatically]" } else { "[required]" };
-    let default =
-        last().or(python.default).or_else(declared).map_or(absent.to_owned(), |default| {
+    let kind = python
+        .annotation
+        .unwrap_or_else(|| parameter.kind.as_str().to_owned());
+    let declared = || {
+        Some(
+            describe_references(parameter.default.as_ref()?)
+                .raw_json()
+                .to_owned(),
+        )
+    };
+    let partitioning = graph
+        .settings
+        .partition
+        .as_ref()
+        .filter(|it| it.name == parameter.name);
+    let last = || {
+        Some(format!(
+            "the last complete {}",
+            partitioning?.period.as_str()
+        ))
+    };
+    let absent = if parameter.is_bound {
+        "[set automatically]"
+    } else {
+        "[required]"
+    };
+    let default = last()
+        .or(python.default)
+        .or_else(declared)
+        .map_or(absent.to_owned(), |default| {
             format!("[default: {}]", truncate(&default, DEFAULT_WIDTH_MAX))
         });
     let choices: Vec<String> = parameter.choices.iter().map(Value::unquoted).collect();
     let choices = (!choices.is_empty()).then(|| format!("[choices: {}]", choices.join(", ")));
     let notes = choices.as_deref().into_iter().chain([&*default]);
-    let words: Vec<&str> = parameter.description.split_whitespace().chain(notes).collect();
-    (escaped(&format!("{}: {kind}", parameter.name)), escaped(&words.join(" ")))
+    let words: Vec<&str> = parameter
+        .description
+        .split_whitespace()
+        .chain(notes)
+        .collect();
+    (
+        escaped(&format!("{}: {kind}", parameter.name)),
+        escaped(&words.join(" ")),
+    )
 }
 
 fn example(kind: ParameterKind) -> &'static str {
@@ -79,7 +122,12 @@ fn example(kind: ParameterKind) -> &'static str {
 }
 
 fn add_section(lines: &mut Vec<String>, heading: &str, rows: &[(String, String)]) {
-    let Some(columns) = rows.iter().map(|(name, _)| width(name)).max() else { return };
+    let Some(columns) = rows.iter().map(|(name, _)| width(name)).max() else {
+        return;
+    };
     lines.extend([String::new(), heading.to_owned()]);
-    lines.extend(rows.iter().map(|(name, text)| format!("  {}  {text}", padded(name, columns))));
+    lines.extend(
+        rows.iter()
+            .map(|(name, text)| format!("  {}  {text}", padded(name, columns))),
+    );
 }

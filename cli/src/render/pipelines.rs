@@ -20,7 +20,9 @@ const VALUE_WIDTH_MAX: usize = 80;
 const LABEL_WIDTH: usize = 13;
 
 pub fn table(pipelines: &[v1::PipelineSummary], screen: &Screen) -> Vec<String> {
-    let headers = ["PIPELINE", "VERSION", "LAST", "RUN", "ACTIVE", "NEXT", "TRIGGERS"];
+    let headers = [
+        "PIPELINE", "VERSION", "LAST", "RUN", "ACTIVE", "NEXT", "TRIGGERS",
+    ];
     let mut table = Table::new(&headers, &["RUN", "ACTIVE"]);
     for pipeline in pipelines {
         let last = pipeline.last_run.as_ref();
@@ -31,20 +33,34 @@ pub fn table(pipelines: &[v1::PipelineSummary], screen: &Screen) -> Vec<String> 
             last.map_or_else(|| plain("-"), run_cell),
             plain(last.map_or("", |run| &run.run_id)),
             plain(&activity(pipeline)),
-            plain(&if is_paused { "paused".to_owned() } else { next_run(pipeline) }),
+            plain(&if is_paused {
+                "paused".to_owned()
+            } else {
+                next_run(pipeline)
+            }),
             plain(&triggers(pipeline).join("; ")),
         ]);
     }
     let errors = pipelines.iter().flat_map(|pipeline| {
-        pipeline.errors.iter().map(|error| escaped(&format!("{}: {error}", pipeline.name)))
+        pipeline
+            .errors
+            .iter()
+            .map(|error| escaped(&format!("{}: {error}", pipeline.name)))
     });
     table.lines(screen).into_iter().chain(errors).collect()
 }
 
 pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> {
     let pipeline = &found.pipeline.clone().unwrap_or_default();
-    let (name, version) = (escaped(&pipeline.name), pipeline.version.clone().unwrap_or_default());
-    let mut lines = vec![format!("{}  version {}", screen.bold(&name), version.number)];
+    let (name, version) = (
+        escaped(&pipeline.name),
+        pipeline.version.clone().unwrap_or_default(),
+    );
+    let mut lines = vec![format!(
+        "{}  version {}",
+        screen.bold(&name),
+        version.number
+    )];
     let mut field = |label: &str, values: &[String]| {
         let values = values.iter().filter(|value| !value.is_empty()).enumerate();
         lines.extend(values.map(|(index, value)| {
@@ -52,11 +68,26 @@ pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> 
             format!("  {label}{}", escaped(value))
         }));
     };
-    field("description", &pipeline.description.lines().map(str::to_owned).collect::<Vec<_>>());
-    field("source", &[format!("{} in {}", version.file, version.project)]);
+    field(
+        "description",
+        &pipeline
+            .description
+            .lines()
+            .map(str::to_owned)
+            .collect::<Vec<_>>(),
+    );
+    field(
+        "source",
+        &[format!("{} in {}", version.file, version.project)],
+    );
     if !pipeline.paused_by.is_empty() {
         let by = &pipeline.paused_by;
-        field("paused", &[format!("by {by}; to continue: dagmar pipeline resume {name}")]);
+        field(
+            "paused",
+            &[format!(
+                "by {by}; to continue: dagmar pipeline resume {name}"
+            )],
+        );
     }
     field("errors", &pipeline.errors);
     field("triggers", &triggers(pipeline));
@@ -73,9 +104,22 @@ pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> 
             )],
         );
     }
-    field("max runs", pipeline.max_runs.map(|limit| limit.to_string()).as_slice());
-    field("deadline", pipeline.deadline.as_ref().map(|it| format_span_short(span(it))).as_slice());
-    field("parameters", &found.parameters.iter().map(assignment).collect::<Vec<_>>());
+    field(
+        "max runs",
+        pipeline.max_runs.map(|limit| limit.to_string()).as_slice(),
+    );
+    field(
+        "deadline",
+        pipeline
+            .deadline
+            .as_ref()
+            .map(|it| format_span_short(span(it)))
+            .as_slice(),
+    );
+    field(
+        "parameters",
+        &found.parameters.iter().map(assignment).collect::<Vec<_>>(),
+    );
     field("runs", &[activity(pipeline), found.active_runs.join(", ")]);
     let last = pipeline.last_run.as_ref();
     let last = last.map(|run| format!("{}  {}", run.run_id, run_cell(run).text));
@@ -90,7 +134,10 @@ pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> 
     };
     section(version_table(pipeline, &found.versions, screen));
     section(partition_table(&found.partitions, screen));
-    section(backfills::table(&found.backfills[..found.backfills.len().min(HISTORY_MAX)], screen));
+    section(backfills::table(
+        &found.backfills[..found.backfills.len().min(HISTORY_MAX)],
+        screen,
+    ));
     lines
 }
 
@@ -110,7 +157,11 @@ fn version_table(
         let is_dirty = version.is_dirty && !version.commit.is_empty();
         let changes = if is_dirty { " with changes" } else { "" };
         table.row(vec![
-            plain(&format!("{}{}", version.number, if is_current { " (current)" } else { "" })),
+            plain(&format!(
+                "{}{}",
+                version.number,
+                if is_current { " (current)" } else { "" }
+            )),
             plain(&due_time(version.create_time.as_ref().map(wall_time), "")),
             plain(author(version)),
             plain(&format!("{:.10}{changes}", version.commit)),
@@ -121,7 +172,10 @@ fn version_table(
 }
 
 pub fn partition_table(partitions: &[v1::PartitionStatus], screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(&["PARTITION", "STATE", "RUN", "VERSION", "WAITING FOR"], &[]);
+    let mut table = Table::new(
+        &["PARTITION", "STATE", "RUN", "VERSION", "WAITING FOR"],
+        &[],
+    );
     for partition in partitions {
         let (state, run) = (partition.state(), partition.run.as_ref());
         let marked = |status| Cell::marked(mark_of_run(status));
@@ -152,7 +206,11 @@ pub fn deployment(response: &v1::DeployPipelineResponse, is_dry_run: bool) -> Ve
         (true, true) => format!("would deploy {name} version {version}"),
     };
     let kept = response.kept_parameters.iter().map(|parameter| {
-        format!("kept {} (to drop it: --unset {})", assignment(parameter), parameter.name)
+        format!(
+            "kept {} (to drop it: --unset {})",
+            assignment(parameter),
+            parameter.name
+        )
     });
     let changes: Vec<String> = response.changes.iter().cloned().chain(kept).collect();
     report(headline, &changes, pipeline)
@@ -160,18 +218,30 @@ pub fn deployment(response: &v1::DeployPipelineResponse, is_dry_run: bool) -> Ve
 
 /// A headline, followed by the changes and by when the pipeline runs next.
 pub fn report(headline: String, changes: &[String], pipeline: &v1::PipelineSummary) -> Vec<String> {
-    let v1::PipelineSummary { name, paused_by, .. } = pipeline;
+    let v1::PipelineSummary {
+        name, paused_by, ..
+    } = pipeline;
     let next = if paused_by.is_empty() {
-        pipeline.next_run_time.map(|_| format!("next run on {}", next_run(pipeline)))
+        pipeline
+            .next_run_time
+            .map(|_| format!("next run on {}", next_run(pipeline)))
     } else {
-        Some(format!("paused by {paused_by}; to continue: dagmar pipeline resume {name}"))
+        Some(format!(
+            "paused by {paused_by}; to continue: dagmar pipeline resume {name}"
+        ))
     };
-    let details = changes.iter().chain(&next).map(|line| format!("  {}", escaped(line)));
+    let details = changes
+        .iter()
+        .chain(&next)
+        .map(|line| format!("  {}", escaped(line)));
     std::iter::once(headline).chain(details).collect()
 }
 
 pub fn version_number(pipeline: &v1::PipelineSummary) -> u32 {
-    pipeline.version.as_ref().map_or(0, |version| version.number)
+    pipeline
+        .version
+        .as_ref()
+        .map_or(0, |version| version.number)
 }
 
 fn author(version: &v1::PipelineVersion) -> &str {
@@ -179,11 +249,20 @@ fn author(version: &v1::PipelineVersion) -> &str {
 }
 
 fn next_run(pipeline: &v1::PipelineSummary) -> String {
-    due_time(pipeline.next_run_time.as_ref().map(wall_time), &pipeline.time_zone)
+    due_time(
+        pipeline.next_run_time.as_ref().map(wall_time),
+        &pipeline.time_zone,
+    )
 }
 
 fn triggers(pipeline: &v1::PipelineSummary) -> Vec<String> {
-    let v1::PipelineSummary { cron, time_zone, upstream, objects, .. } = pipeline;
+    let v1::PipelineSummary {
+        cron,
+        time_zone,
+        upstream,
+        objects,
+        ..
+    } = pipeline;
     let all = [
         (!cron.is_empty()).then(|| format!("schedule {cron} {time_zone}").trim_end().to_owned()),
         (!upstream.is_empty()).then(|| format!("success of {}", upstream.join(", "))),
@@ -194,8 +273,14 @@ fn triggers(pipeline: &v1::PipelineSummary) -> Vec<String> {
 
 /// `2 running, 5 queued`
 fn activity(pipeline: &v1::PipelineSummary) -> String {
-    let counts = [(pipeline.active_runs, "running"), (pipeline.queued_runs, "queued")].into_iter();
-    let parts = counts.filter(|(count, _)| *count > 0).map(|(n, word)| format!("{n} {word}"));
+    let counts = [
+        (pipeline.active_runs, "running"),
+        (pipeline.queued_runs, "queued"),
+    ]
+    .into_iter();
+    let parts = counts
+        .filter(|(count, _)| *count > 0)
+        .map(|(n, word)| format!("{n} {word}"));
     parts.collect::<Vec<_>>().join(", ")
 }
 
@@ -299,7 +384,10 @@ fn run_json(run: &v1::PipelineRun) -> Json {
 
 fn values_json(values: &[v1::NamedValue]) -> Json {
     let parse = |json: &str| serde_json::from_str::<Json>(json).unwrap_or_default();
-    values.iter().map(|value| (value.name.clone(), parse(&value.json))).collect()
+    values
+        .iter()
+        .map(|value| (value.name.clone(), parse(&value.json)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -311,13 +399,19 @@ mod tests {
         let response = v1::DeployPipelineResponse {
             pipeline: Some(v1::PipelineSummary {
                 name: "etl".into(),
-                version: Some(v1::PipelineVersion { number: 2, ..Default::default() }),
+                version: Some(v1::PipelineVersion {
+                    number: 2,
+                    ..Default::default()
+                }),
                 paused_by: "anna".into(),
                 ..Default::default()
             }),
             is_changed: true,
             changes: vec!["added a\nb".into()],
-            kept_parameters: vec![dagmar_proto::convert::named_value("to", &Value::text("prod"))],
+            kept_parameters: vec![dagmar_proto::convert::named_value(
+                "to",
+                &Value::text("prod"),
+            )],
             warnings: Vec::new(),
         };
         let expected = [

@@ -21,13 +21,21 @@ pub fn lines(plan: &RunPlan) -> Vec<String> {
         escaped(&format!("{change}: {}", file.subject))
     });
     let names: Vec<&str> = plan.steps.iter().map(|step| step.path.as_str()).collect();
-    let width = names.iter().map(|name| name.chars().count()).max().unwrap_or_default();
+    let width = names
+        .iter()
+        .map(|name| name.chars().count())
+        .max()
+        .unwrap_or_default();
     let steps = plan.steps.iter().zip(&names).map(|(step, name)| {
         let total = plan
             .worker_count
             .filter(|_| matches!(step.action(), StepAction::Run | StepAction::Unknown));
         let workers = total.map(|total| format!("  ({})", workers(step, total)));
-        escaped(&format!("{name:width$}  {}{}", action(step), workers.unwrap_or_default()))
+        escaped(&format!(
+            "{name:width$}  {}{}",
+            action(step),
+            workers.unwrap_or_default()
+        ))
     });
     let files = files.chain(more(plan.omitted_file_count, "more file"));
     let steps = steps.chain(more(plan.omitted_step_count, "more step"));
@@ -68,7 +76,11 @@ pub fn json(plan: &RunPlan) -> Json {
         }
         json
     };
-    let changed: Vec<_> = plan.changed_files.iter().map(|file| &file.subject).collect();
+    let changed: Vec<_> = plan
+        .changed_files
+        .iter()
+        .map(|file| &file.subject)
+        .collect();
     let steps: Vec<_> = plan.steps.iter().map(step).collect();
     json!({
         "changed_files": changed, "steps": steps, "omitted_steps": plan.omitted_step_count,
@@ -78,7 +90,11 @@ pub fn json(plan: &RunPlan) -> Json {
 
 /// `3 steps keep their results`
 pub fn reused_steps(count: u64) -> String {
-    let verb = if count == 1 { "keeps its result" } else { "keep their results" };
+    let verb = if count == 1 {
+        "keeps its result"
+    } else {
+        "keep their results"
+    };
     format!("{} {verb}", format_count(count, "step"))
 }
 
@@ -89,16 +105,25 @@ fn action(step: &PlannedStep) -> String {
         (StepAction::Reuse, reused) => format!("keeps its {reused} results"),
         (StepAction::Unknown, 0) => "unknown".to_owned(),
         (StepAction::Unknown, reused) => {
-            format!("keeps {}, unknown for the other items", format_count(reused, "result"))
+            format!(
+                "keeps {}, unknown for the other items",
+                format_count(reused, "result")
+            )
         }
         (_, 0) => "runs".to_owned(),
         (_, reused) => {
-            let (kept, rerun) =
-                (format_count(reused, "result"), format_count(step.rerun_count, "item"));
+            let (kept, rerun) = (
+                format_count(reused, "result"),
+                format_count(step.rerun_count, "item"),
+            );
             format!("keeps {kept}, runs for {rerun}")
         }
     };
-    if step.reasons.is_empty() { action } else { format!("{action}: {}", step.reasons.join(", ")) }
+    if step.reasons.is_empty() {
+        action
+    } else {
+        format!("{action}: {}", step.reasons.join(", "))
+    }
 }
 
 fn workers(step: &PlannedStep, total: u32) -> String {

@@ -12,9 +12,11 @@ pub fn table(pools: &[v1::Pool], screen: &Screen) -> Vec<String> {
     for pool in pools {
         let cells = [
             escaped(&pool.name),
-            pool.size.map_or_else(|| "undefined".to_owned(), |size| size.to_string()),
+            pool.size
+                .map_or_else(|| "undefined".to_owned(), |size| size.to_string()),
             pool.used_count.to_string(),
-            pool.waiting_count.map_or_else(|| "-".to_owned(), |count| count.to_string()),
+            pool.waiting_count
+                .map_or_else(|| "-".to_owned(), |count| count.to_string()),
             escaped(&pool.holders.join(", ")),
         ];
         table.row(cells.iter().map(|text| Cell::plain(text)).collect());

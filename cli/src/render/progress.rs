@@ -64,7 +64,10 @@ pub struct ProgressView {
 
 impl ProgressView {
     pub fn new(namespace: Option<Namespace>) -> ProgressView {
-        ProgressView { namespace, ..ProgressView::default() }
+        ProgressView {
+            namespace,
+            ..ProgressView::default()
+        }
     }
 
     /// Renders the display, neither wider nor taller than the screen. An ended run has no header:
@@ -110,14 +113,20 @@ impl ProgressView {
         };
         if summary.state() == RunState::Paused {
             let reason = escaped(&summary.reason);
-            lines.push(note(format!("  {reason}: dagmar resume {}", summary.run_id)));
+            lines.push(note(format!(
+                "  {reason}: dagmar resume {}",
+                summary.run_id
+            )));
         }
         if summary.state() == RunState::Queued {
             lines.push(note(format!("  queued: dagmar why {}", summary.run_id)));
         }
         if omitted > 0 {
             let steps = display::format_count(omitted, "more step");
-            lines.push(note(format!("  {steps} (total: {})", counts_text(&summary))));
+            lines.push(note(format!(
+                "  {steps} (total: {})",
+                counts_text(&summary)
+            )));
         }
         lines
     }
@@ -129,7 +138,9 @@ impl ProgressView {
         for step in rows {
             self.name_width = self.name_width.max(width(&step_name(&step.name)));
             // The maps in different items take turns, so only the outer map has a steady rate.
-            let is_in_map = rows.iter().any(|row| row.is_map && is_below(&step.name, &row.name));
+            let is_in_map = rows
+                .iter()
+                .any(|row| row.is_map && is_below(&step.name, &row.name));
             if is_active && step.is_map && !is_in_map && !step.status.has_ended() {
                 let mut throughput = earlier.remove(&step.name).unwrap_or_default();
                 throughput.observe(finished(step), summary.counts.active, now);
@@ -141,14 +152,24 @@ impl ProgressView {
 
 /// Selects at most `limit` rows, each step followed by its nested maps, and counts the omitted steps.
 fn select_rows(progress: RunProgress, limit: usize) -> (Vec<StepProgress>, u64) {
-    let RunProgress { steps, omitted_step_count, mut nested_maps, .. } = progress;
+    let RunProgress {
+        steps,
+        omitted_step_count,
+        mut nested_maps,
+        ..
+    } = progress;
     nested_maps.truncate(limit / 2);
     let (steps, omitted) = select_steps(steps.into_iter(), limit - nested_maps.len());
     let mut rows = Vec::new();
     for step in steps {
         let name = step.name.clone();
         rows.push(step);
-        rows.extend(nested_maps.iter().filter(|map| is_below(&map.name, &name)).cloned());
+        rows.extend(
+            nested_maps
+                .iter()
+                .filter(|map| is_below(&map.name, &name))
+                .cloned(),
+        );
     }
     (rows, omitted_step_count + omitted)
 }
@@ -160,12 +181,18 @@ pub(super) fn short_name(path: &str, max: usize) -> String {
         return truncate_middle(&name, max);
     }
     let mut suffixes = name.char_indices().map(|(start, _)| &name[start..]);
-    format!("…{}", suffixes.find(|suffix| width(suffix) < max).unwrap_or_default())
+    format!(
+        "…{}",
+        suffixes
+            .find(|suffix| width(suffix) < max)
+            .unwrap_or_default()
+    )
 }
 
 /// The frames that have succeeded or failed. Cancelled ones are not progress.
 fn finished(step: &StepProgress) -> u32 {
-    step.succeeded_frame_count.saturating_add(step.failed_frame_count)
+    step.succeeded_frame_count
+        .saturating_add(step.failed_frame_count)
 }
 
 /// `● sweep-4  12s elapsed, 20s to 31s left`
@@ -184,7 +211,10 @@ fn header(
     if width(name) + width(&times) > line.available {
         times = format!("  {elapsed}{estimate}");
     }
-    let name_width = line.available.saturating_sub(width(&times)).max(line.available / 3);
+    let name_width = line
+        .available
+        .saturating_sub(width(&times))
+        .max(line.available / 3);
     line.push(PLAIN.bold(), &truncate_middle(name, name_width));
     line.push(PLAIN, &times);
     line.finish()
@@ -192,7 +222,10 @@ fn header(
 
 /// Formats the estimate from earlier runs, unless it has expired or a map will outlast it.
 fn estimate(eta: Eta, slowest_map: Option<Span>, now: WallTime) -> Option<String> {
-    let Eta::Between { earliest, latest, .. } = eta else {
+    let Eta::Between {
+        earliest, latest, ..
+    } = eta
+    else {
         return Some("longer than usual".to_owned());
     };
     if latest.since(now) <= slowest_map.unwrap_or_default() {
@@ -227,12 +260,18 @@ fn format_time_left(span: Span) -> String {
 fn push_items(line: &mut Line<'_>, map: &StepProgress, time_left: Option<Span>) {
     let total = map.frame_count.to_string();
     let count = format!("{:>digits$}/{total}", finished(map), digits = total.len());
-    let labelled_bar = line.available.saturating_sub(count.len() + LABELS_WIDTH + 4);
+    let labelled_bar = line
+        .available
+        .saturating_sub(count.len() + LABELS_WIDTH + 4);
     let is_labelled = labelled_bar >= BAR_WIDTH_LABELLED_MIN;
     let (gap, bar_width) = if is_labelled {
         ("  ", labelled_bar)
     } else {
-        (" ", line.available.saturating_sub(count.len() + SHORT_LABELS_WIDTH + 2))
+        (
+            " ",
+            line.available
+                .saturating_sub(count.len() + SHORT_LABELS_WIDTH + 2),
+        )
     };
     if bar_width >= BAR_WIDTH_MIN {
         line.push(PLAIN, gap);
@@ -247,7 +286,10 @@ fn push_items(line: &mut Line<'_>, map: &StepProgress, time_left: Option<Span>) 
         failed => line.push(RED, &format!(" !{failed}")),
     }
     if let Some(time) = time_left.map(format_time_left) {
-        line.push(PLAIN, &format!("{gap}{time}{}", if is_labelled { " left" } else { "" }));
+        line.push(
+            PLAIN,
+            &format!("{gap}{time}{}", if is_labelled { " left" } else { "" }),
+        );
     }
 }
 
@@ -259,7 +301,11 @@ fn push_bar(line: &mut Line<'_>, map: &StepProgress, bar_width: usize) {
     };
     let failed = cells(map.failed_frame_count).max(usize::from(map.failed_frame_count > 0));
     let filled = cells(finished(map)).max(failed);
-    let (full, empty) = if line.screen.has_symbols { ("━", "─") } else { ("#", "-") };
+    let (full, empty) = if line.screen.has_symbols {
+        ("━", "─")
+    } else {
+        ("#", "-")
+    };
     line.push(GREEN, &full.repeat(filled - failed));
     line.push(RED, &full.repeat(failed));
     line.push(DIM, &empty.repeat(bar_width - filled));
@@ -269,10 +315,15 @@ fn push_bar(line: &mut Line<'_>, map: &StepProgress, bar_width: usize) {
 fn push_state(line: &mut Line<'_>, step: &StepProgress, now: WallTime) {
     let duration = step.duration.or_else(|| {
         let is_running = step.status == NodeStatus::Leased;
-        step.started_at.filter(|_| is_running).map(|started_at| now.since(started_at))
+        step.started_at
+            .filter(|_| is_running)
+            .map(|started_at| now.since(started_at))
     });
     if let Some(duration) = duration {
-        line.push(PLAIN, &format!("  {:>5}", display::format_span_short(duration)));
+        line.push(
+            PLAIN,
+            &format!("  {:>5}", display::format_span_short(duration)),
+        );
     }
     let mut details = Vec::new();
     if step.frame_count > 1 {
@@ -317,7 +368,11 @@ pub(super) struct Line<'a> {
 
 impl<'a> Line<'a> {
     pub fn new(screen: &'a Screen) -> Self {
-        Line { screen, text: String::new(), available: screen.width }
+        Line {
+            screen,
+            text: String::new(),
+            available: screen.width,
+        }
     }
 
     /// Starts a line with a status symbol. The ASCII symbols are padded to one width.
@@ -326,7 +381,11 @@ impl<'a> Line<'a> {
         let columns = if screen.has_symbols { 2 } else { "FAIL ".len() };
         let gap = " ".repeat(columns.saturating_sub(visible_width(&symbol)));
         let available = screen.width.saturating_sub(indent.len() + columns);
-        Line { screen, text: format!("{indent}{symbol}{gap}"), available }
+        Line {
+            screen,
+            text: format!("{indent}{symbol}{gap}"),
+            available,
+        }
     }
 
     pub fn push(&mut self, style: Style, text: &str) {
@@ -350,19 +409,33 @@ impl<'a> Line<'a> {
 fn visible_width(text: &str) -> usize {
     let mut parts = text.split('\u{1b}');
     let first = parts.next().map_or(0, width);
-    first + parts.map(|part| part.split_once('m').map_or(0, |(_, text)| width(text))).sum::<usize>()
+    first
+        + parts
+            .map(|part| part.split_once('m').map_or(0, |(_, text)| width(text)))
+            .sum::<usize>()
 }
 
 /// The control sequence that erases the lines above the cursor. A terminal that has become narrower
 /// since they were drawn has wrapped them.
 pub fn erase(lines: &[String], screen: &Screen) -> String {
-    let rows: usize = lines.iter().map(|line| visible_width(line).div_ceil(screen.width)).sum();
-    if rows == 0 { String::new() } else { terminal::trusted(&format!("\r\u{1b}[{rows}A\u{1b}[J")) }
+    let rows: usize = lines
+        .iter()
+        .map(|line| visible_width(line).div_ceil(screen.width))
+        .sum();
+    if rows == 0 {
+        String::new()
+    } else {
+        terminal::trusted(&format!("\r\u{1b}[{rows}A\u{1b}[J"))
+    }
 }
 
 /// `3 done, 1 failed, 2 running, 4 waiting`
 pub fn counts_text(summary: &RunSummary) -> String {
-    let active = if summary.state() == RunState::Interrupted { "interrupted" } else { "running" };
+    let active = if summary.state() == RunState::Interrupted {
+        "interrupted"
+    } else {
+        "running"
+    };
     let counts = &summary.counts;
     let parts = [
         (counts.succeeded, "done"),
@@ -373,15 +446,24 @@ pub fn counts_text(summary: &RunSummary) -> String {
         (counts.waiting, "waiting"),
     ];
     let nonzero = parts.iter().filter(|(count, _)| *count > 0);
-    let nonzero: Vec<String> = nonzero.map(|(count, label)| format!("{count} {label}")).collect();
-    if nonzero.is_empty() { "nothing yet".to_owned() } else { nonzero.join(", ") }
+    let nonzero: Vec<String> = nonzero
+        .map(|(count, label)| format!("{count} {label}"))
+        .collect();
+    if nonzero.is_empty() {
+        "nothing yet".to_owned()
+    } else {
+        nonzero.join(", ")
+    }
 }
 
 /// `✓ hello-1 done in 1.0s`
 pub fn end_line(summary: &RunSummary, screen: &Screen) -> String {
     let mark = mark_of_run(summary.status);
     let duration = summary.ended_at.map_or_else(String::new, |ended| {
-        format!(" in {}", display::format_span_short(ended.since(summary.submitted_at)))
+        format!(
+            " in {}",
+            display::format_span_short(ended.since(summary.submitted_at))
+        )
     });
     let reason = match summary.reason.as_str() {
         "" => String::new(),

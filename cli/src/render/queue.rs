@@ -35,8 +35,14 @@ fn workers(group: &v1::QueuedSteps) -> String {
         (group.unhealthy_worker_count, "unhealthy"),
     ];
     let present = all.iter().filter(|(count, _)| *count > 0);
-    let reasons: Vec<_> = present.map(|(count, label)| format!("{count} {label}")).collect();
-    if reasons.is_empty() { format_count(0, "worker") } else { reasons.join(", ") }
+    let reasons: Vec<_> = present
+        .map(|(count, label)| format!("{count} {label}"))
+        .collect();
+    if reasons.is_empty() {
+        format_count(0, "worker")
+    } else {
+        reasons.join(", ")
+    }
 }
 
 pub fn json(group: &v1::QueuedSteps) -> Json {
@@ -44,9 +50,14 @@ pub fn json(group: &v1::QueuedSteps) -> Json {
         .time_limit
         .as_ref()
         .map(|time| dagmar_proto::convert::span(time).0 as f64 / 1_000_000.0);
-    let resources =
-        group.resources.iter().map(|entry| (entry.name.clone(), Json::from(entry.amount)));
-    let labels = group.labels.iter().map(|entry| (entry.key.clone(), Json::from(&*entry.value)));
+    let resources = group
+        .resources
+        .iter()
+        .map(|entry| (entry.name.clone(), Json::from(entry.amount)));
+    let labels = group
+        .labels
+        .iter()
+        .map(|entry| (entry.key.clone(), Json::from(&*entry.value)));
     let mut json = json!({
         "steps": group.step_count,
         "cpus": f64::from(group.cpu_millis) / 1_000.0,
@@ -74,8 +85,14 @@ mod tests {
 
     #[test]
     fn each_kind_of_requirement_has_a_row_with_the_reasons() {
-        let gpu = v1::ResourceAmount { name: "gpus".to_owned(), amount: 2 };
-        let zone = v1::Label { key: "zone".to_owned(), value: "a".to_owned() };
+        let gpu = v1::ResourceAmount {
+            name: "gpus".to_owned(),
+            amount: 2,
+        };
+        let zone = v1::Label {
+            key: "zone".to_owned(),
+            value: "a".to_owned(),
+        };
         let demanding = v1::QueuedSteps {
             step_count: 12,
             cpu_millis: 4_000,
@@ -85,13 +102,24 @@ mod tests {
             undersized_worker_count: 1,
             ..v1::QueuedSteps::default()
         };
-        let simple = v1::QueuedSteps { step_count: 1, cpu_millis: 500, ..Default::default() };
+        let simple = v1::QueuedSteps {
+            step_count: 1,
+            cpu_millis: 500,
+            ..Default::default()
+        };
         let expected = "\
 STEPS  REQUIREMENTS               WORKERS
 12     4 CPUs, 2 GPUs and zone=a  2 busy, 1 too small
 1      0.5 CPUs                   0 workers";
         assert_eq!(
-            table(&[demanding, simple], &Screen { width: 100, ..Screen::plain() }).join("\n"),
+            table(
+                &[demanding, simple],
+                &Screen {
+                    width: 100,
+                    ..Screen::plain()
+                }
+            )
+            .join("\n"),
             expected
         );
     }

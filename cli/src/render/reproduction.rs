@@ -43,14 +43,30 @@ pub fn lines(report: &Report, has_changes: bool, is_verbose: bool) -> Vec<String
             ReproducedOutputResult::Varies => "not compared: expected to vary".to_owned(),
             _ => "identical".to_owned(),
         };
-        lines.push(format!("{}  {}  {result}", escaped(&output.step), escaped(&output.name)));
+        lines.push(format!(
+            "{}  {}  {result}",
+            escaped(&output.step),
+            escaped(&output.name)
+        ));
     }
     for caveat in &report.caveats {
-        let label = if caveat.prevents_verification { "not verified" } else { "note" };
-        let line = format!("{}  {label}: {}", escaped(&caveat.step), escaped(&caveat.message));
+        let label = if caveat.prevents_verification {
+            "not verified"
+        } else {
+            "note"
+        };
+        let line = format!(
+            "{}  {label}: {}",
+            escaped(&caveat.step),
+            escaped(&caveat.message)
+        );
         lines.push(line.trim_start().to_owned());
     }
-    let Report { original_run_id: original, run_id: run, .. } = report;
+    let Report {
+        original_run_id: original,
+        run_id: run,
+        ..
+    } = report;
     let mut conclusion = match (report.verdict(), differences(report).next()) {
         (ReproductionVerdict::Same, _) => format!("{original} and {run} have the same results"),
         (_, Some(first)) => format!(
@@ -66,7 +82,10 @@ pub fn lines(report: &Report, has_changes: bool, is_verbose: bool) -> Vec<String
         }
     };
     if report.varying_count > 0 {
-        conclusion += &format!("; {} not compared", format_count(report.varying_count, "output"));
+        conclusion += &format!(
+            "; {} not compared",
+            format_count(report.varying_count, "output")
+        );
     }
     if has_changes {
         conclusion += &format!("; {}", step_counts(report));
@@ -77,14 +96,23 @@ pub fn lines(report: &Report, has_changes: bool, is_verbose: bool) -> Vec<String
 
 /// `3 runs: 1 different, 2 same, 0 not verified`
 pub fn summary(reports: &[Report]) -> String {
-    let count = |verdict| reports.iter().filter(|report| report.verdict() == verdict).count();
+    let count = |verdict| {
+        reports
+            .iter()
+            .filter(|report| report.verdict() == verdict)
+            .count()
+    };
     let verdicts = [
         ReproductionVerdict::Different,
         ReproductionVerdict::Same,
         ReproductionVerdict::NotVerified,
     ];
     let counts = verdicts.map(|verdict| format!("{} {}", count(verdict), verdict_label(verdict)));
-    format!("{}: {}", format_count(reports.len() as u64, "run"), counts.join(", "))
+    format!(
+        "{}: {}",
+        format_count(reports.len() as u64, "run"),
+        counts.join(", ")
+    )
 }
 
 pub fn json(report: &Report) -> Json {
@@ -94,7 +122,13 @@ pub fn json(report: &Report) -> Json {
             ReproducedOutputResult::Varies => "varies",
             _ => "same",
         };
-        let ReproducedOutput { step, name, original, reproduced, .. } = output;
+        let ReproducedOutput {
+            step,
+            name,
+            original,
+            reproduced,
+            ..
+        } = output;
         json!({
             "step": step,
             "name": name,
@@ -104,7 +138,12 @@ pub fn json(report: &Report) -> Json {
         })
     });
     let caveats = report.caveats.iter().map(|caveat| {
-        let ReproductionCaveat { step, kind, message, prevents_verification } = caveat;
+        let ReproductionCaveat {
+            step,
+            kind,
+            message,
+            prevents_verification,
+        } = caveat;
         json!({
             "step": step,
             "kind": kind,
@@ -128,23 +167,44 @@ pub fn json(report: &Report) -> Json {
 }
 
 pub fn markdown(reports: &[Report]) -> Vec<String> {
-    let mut lines = vec![format!("### Results on {}", summary(reports)), String::new()];
+    let mut lines = vec![
+        format!("### Results on {}", summary(reports)),
+        String::new(),
+    ];
     lines.extend(
-        ["| Run | Verdict | Changed outputs | Steps |", "|---|---|---|---|"].map(str::to_owned),
+        [
+            "| Run | Verdict | Changed outputs | Steps |",
+            "|---|---|---|---|",
+        ]
+        .map(str::to_owned),
     );
     for report in reports {
-        let (run, verdict) = (code(&report.original_run_id), verdict_label(report.verdict()));
+        let (run, verdict) = (
+            code(&report.original_run_id),
+            verdict_label(report.verdict()),
+        );
         lines.push(format!(
             "| {run} | {verdict} | {} | {} |",
             report.different_count,
             step_counts(report)
         ));
     }
-    for report in reports.iter().filter(|report| report.verdict() != ReproductionVerdict::Same) {
-        lines.extend([String::new(), format!("#### {}", code(&report.original_run_id))]);
+    for report in reports
+        .iter()
+        .filter(|report| report.verdict() != ReproductionVerdict::Same)
+    {
+        lines.extend([
+            String::new(),
+            format!("#### {}", code(&report.original_run_id)),
+        ]);
         if report.different_count > 0 {
             lines.extend(
-                ["", "| Step | Output | Before | After |", "|---|---|---|---|"].map(str::to_owned),
+                [
+                    "",
+                    "| Step | Output | Before | After |",
+                    "|---|---|---|---|",
+                ]
+                .map(str::to_owned),
             );
             for output in differences(report).take(MARKDOWN_ROWS_MAX) {
                 let [before, after] = values(output).map(|value| code(&value));
@@ -154,17 +214,27 @@ pub fn markdown(reports: &[Report]) -> Vec<String> {
                     code(&output.name)
                 ));
             }
-            if let more @ 1.. = report.different_count.saturating_sub(MARKDOWN_ROWS_MAX as u64) {
+            if let more @ 1.. = report
+                .different_count
+                .saturating_sub(MARKDOWN_ROWS_MAX as u64)
+            {
                 lines.push(format!("| | and {more} more | | |"));
             }
         }
-        let caveats: Vec<_> = report.caveats.iter().filter(|it| it.prevents_verification).collect();
+        let caveats: Vec<_> = report
+            .caveats
+            .iter()
+            .filter(|it| it.prevents_verification)
+            .collect();
         if !caveats.is_empty() {
             lines.extend(["", "Not verified:", ""].map(str::to_owned));
         }
         for caveat in caveats.iter().take(MARKDOWN_ROWS_MAX) {
-            let step =
-                if caveat.step.is_empty() { String::new() } else { code(&caveat.step) + " " };
+            let step = if caveat.step.is_empty() {
+                String::new()
+            } else {
+                code(&caveat.step) + " "
+            };
             lines.push(format!("- {step}{}", plain(&caveat.message)));
         }
         if let more @ 1.. = caveats.len().saturating_sub(MARKDOWN_ROWS_MAX) {
@@ -175,7 +245,10 @@ pub fn markdown(reports: &[Report]) -> Vec<String> {
 }
 
 fn differences(report: &Report) -> impl Iterator<Item = &ReproducedOutput> {
-    report.outputs.iter().filter(|output| output.result() == ReproducedOutputResult::Different)
+    report
+        .outputs
+        .iter()
+        .filter(|output| output.result() == ReproducedOutputResult::Different)
 }
 
 fn values(output: &ReproducedOutput) -> [String; 2] {
@@ -186,7 +259,11 @@ fn values(output: &ReproducedOutput) -> [String; 2] {
 }
 
 fn step_counts(report: &Report) -> String {
-    format!("{} ran, {} kept", format_count(report.executed_count, "step"), report.replayed_count)
+    format!(
+        "{} ran, {} kept",
+        format_count(report.executed_count, "step"),
+        report.replayed_count
+    )
 }
 
 fn verdict_label(verdict: ReproductionVerdict) -> &'static str {
@@ -209,9 +286,17 @@ fn code(text: &str) -> String {
 /// Text in which no character is markup.
 fn plain(text: &str) -> String {
     let escape = |character: char| {
-        "\\`*_[]<>#@~&".contains(character).then_some('\\').into_iter().chain([character])
+        "\\`*_[]<>#@~&"
+            .contains(character)
+            .then_some('\\')
+            .into_iter()
+            .chain([character])
     };
-    escaped(text).replace('\n', " ").chars().flat_map(escape).collect()
+    escaped(text)
+        .replace('\n', " ")
+        .chars()
+        .flat_map(escape)
+        .collect()
 }
 
 #[cfg(test)]

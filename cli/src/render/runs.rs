@@ -52,11 +52,28 @@ fn mark_of(run: &RunSummary) -> StatusMark {
 
 /// Renders the list of runs in the given order.
 pub fn table(runs: &[RunSummary], now: WallTime, screen: &Screen) -> Vec<String> {
-    let headers =
-        ["RUN", "STATE", "STEPS", "AGE", "DURATION", "PIPELINE", "PARTITION", "TRIGGER", "REASON"];
+    let headers = [
+        "RUN",
+        "STATE",
+        "STEPS",
+        "AGE",
+        "DURATION",
+        "PIPELINE",
+        "PARTITION",
+        "TRIGGER",
+        "REASON",
+    ];
     let mut table = Table::new(
         &headers,
-        &["TRIGGER", "DURATION", "PARTITION", "STEPS", "AGE", "REASON", "PIPELINE"],
+        &[
+            "TRIGGER",
+            "DURATION",
+            "PARTITION",
+            "STEPS",
+            "AGE",
+            "REASON",
+            "PIPELINE",
+        ],
     );
     for summary in runs {
         let counts = &summary.counts;
@@ -80,13 +97,20 @@ pub fn table(runs: &[RunSummary], now: WallTime, screen: &Screen) -> Vec<String>
             Cell::plain(&truncate(summary.run_id.as_str(), RUN_WIDTH_MAX)),
             Cell::marked(mark_of(summary)),
             Cell::plain(&steps),
-            Cell::plain(
-                &age(now.since(summary.first_submitted_at.unwrap_or(summary.submitted_at))),
-            ),
+            Cell::plain(&age(
+                now.since(summary.first_submitted_at.unwrap_or(summary.submitted_at))
+            )),
             Cell::plain(&duration),
-            Cell::plain(&truncate_middle(&escaped(&summary.pipeline), PIPELINE_WIDTH_MAX)),
+            Cell::plain(&truncate_middle(
+                &escaped(&summary.pipeline),
+                PIPELINE_WIDTH_MAX,
+            )),
             Cell::plain(&truncate(&escaped(&summary.partition), VALUE_WIDTH_MAX)),
-            Cell::plain(if summary.version > 0 { summary.trigger.as_str() } else { "" }),
+            Cell::plain(if summary.version > 0 {
+                summary.trigger.as_str()
+            } else {
+                ""
+            }),
             Cell::plain(&escaped(&cause)),
         ]);
     }
@@ -186,7 +210,13 @@ impl StepTable {
             return self.insert((priority, position), StepRow::new(node, path, mark, count));
         };
         let group = self.groups.entry((step.clone(), mark.label)).or_default();
-        if group.rows < if self.is_selection { STEPS_MAX } else { ROWS_PER_STEP } {
+        if group.rows
+            < if self.is_selection {
+                STEPS_MAX
+            } else {
+                ROWS_PER_STEP
+            }
+        {
             group.rows += 1;
             let rank = if priority == 3 { 4 } else { priority };
             return self.insert((rank, position), StepRow::new(node, path, mark, count));
@@ -198,7 +228,15 @@ impl StepTable {
         }
         let mut cells = vec![Cell::plain(&escaped(&step)), Cell::marked(mark)];
         cells.extend(["-", "-", ""].map(Cell::plain));
-        self.insert(key, StepRow { count, cells, frames: None, is_summary: true });
+        self.insert(
+            key,
+            StepRow {
+                count,
+                cells,
+                frames: None,
+                is_summary: true,
+            },
+        );
     }
 
     /// Adds a row; if the table is full, the row with the highest key is only counted.
@@ -218,11 +256,20 @@ impl StepTable {
         if self.rows.is_empty() {
             return Vec::new();
         }
-        let in_order = self.rows.into_iter().map(|((_, position), row)| (position, row));
+        let in_order = self
+            .rows
+            .into_iter()
+            .map(|((_, position), row)| (position, row));
         let in_order: BTreeMap<_, _> = in_order.collect();
         let headers = ["STEP", "STATE", "ATTEMPT", "DURATION", "REASON"];
         let mut table = Table::new(&headers, &["DURATION", "ATTEMPT", "REASON"]);
-        for StepRow { mut cells, frames, count, is_summary } in in_order.into_values() {
+        for StepRow {
+            mut cells,
+            frames,
+            count,
+            is_summary,
+        } in in_order.into_values()
+        {
             if is_summary {
                 cells[0].text += &format!(" ({count} more)");
             }
@@ -236,7 +283,10 @@ impl StepTable {
         }
         let mut lines = table.lines(screen);
         if self.omitted > 0 {
-            lines.push(format!("and {} more (use -o json to see all)", self.omitted));
+            lines.push(format!(
+                "and {} more (use -o json to see all)",
+                self.omitted
+            ));
         }
         lines.extend(self.files.lines(screen));
         lines
@@ -252,8 +302,11 @@ impl StepRow {
             }
             _ => escaped(&node.reason),
         };
-        let lost =
-            node.attempts.iter().filter(|attempt| attempt.status == AttemptStatus::Lost).count();
+        let lost = node
+            .attempts
+            .iter()
+            .filter(|attempt| attempt.status == AttemptStatus::Lost)
+            .count();
         let lost = match lost {
             0 => String::new(),
             1 => "lost once".to_owned(),
@@ -261,7 +314,10 @@ impl StepRow {
         };
         let missing = last.map(display::missing_output).unwrap_or_default();
         let not_stored = match CacheStatus::find(&node.outputs) {
-            Some(CacheStatus::Miss { not_stored: Some(reason), .. }) => {
+            Some(CacheStatus::Miss {
+                not_stored: Some(reason),
+                ..
+            }) => {
                 format!("not cached: {}", escaped(&reason))
             }
             _ => String::new(),
@@ -281,7 +337,12 @@ impl StepRow {
             Cell::plain(&cause),
         ];
         let frames = (node.frame_count > 0).then(|| (node.path.clone(), node.frame_count));
-        StepRow { count, cells, frames, is_summary: false }
+        StepRow {
+            count,
+            cells,
+            frames,
+            is_summary: false,
+        }
     }
 }
 
@@ -290,7 +351,9 @@ pub fn attempts(node: &NodeRecord, screen: &Screen) -> Vec<String> {
     if node.attempts.len() < 2 {
         return Vec::new();
     }
-    let headers = ["ATTEMPT", "RESULT", "DURATION", "WORKER", "CPU", "MEMORY", "REASON"];
+    let headers = [
+        "ATTEMPT", "RESULT", "DURATION", "WORKER", "CPU", "MEMORY", "REASON",
+    ];
     let mut table = Table::new(&headers, &["CPU", "WORKER", "MEMORY"]);
     for attempt in &node.attempts {
         let duration = display::format_attempt_duration(attempt.status, attempt.duration);
@@ -323,7 +386,9 @@ fn memory_cell(usage: &ResourceUsage) -> String {
 
 /// What an attempt used beside what it requested, as lines of the header.
 pub fn usage(attempt: &AttemptRecord) -> Vec<String> {
-    let Some(usage) = attempt.usage else { return Vec::new() };
+    let Some(usage) = attempt.usage else {
+        return Vec::new();
+    };
     let time = display::format_span_short(usage.cpu_time);
     let average = usage.cpu_time.0 as f64 / attempt.duration.0.max(1) as f64;
     let cpus = display::format_cpus(usage.requested_cpu_millis.into());
@@ -371,18 +436,31 @@ pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec
         }
     };
     field("reason", escaped(&summary.reason));
-    let version =
-        if summary.version > 0 { format!("  version {}", summary.version) } else { String::new() };
+    let version = if summary.version > 0 {
+        format!("  version {}", summary.version)
+    } else {
+        String::new()
+    };
     field(
         "pipeline",
-        format!("{}{version}  graph {:.12}", escaped(&summary.pipeline), summary.graph),
+        format!(
+            "{}{version}  graph {:.12}",
+            escaped(&summary.pipeline),
+            summary.graph
+        ),
     );
     field("partition", escaped(&summary.partition));
     field("trigger", escaped(&origin.trigger.join("; ")));
     field("parameters", origin.parameters());
     field("code", origin.code());
     field("tag", escaped(&summary.tag));
-    field("submitter", origin.submitter.map(|it| escaped(&it.to_string())).unwrap_or_default());
+    field(
+        "submitter",
+        origin
+            .submitter
+            .map(|it| escaped(&it.to_string()))
+            .unwrap_or_default(),
+    );
     field("started", summary.submitted_at.rfc3339());
     if let Some(ended) = summary.ended_at {
         let duration = display::format_span_short(ended.since(summary.submitted_at));
@@ -394,7 +472,9 @@ pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec
 
 /// What a successful run has returned, if that is short and plain. `graph` is its encoded graph.
 pub fn result(record: &RunRecord, graph: &[u8]) -> Option<String> {
-    let result = decode_result(graph).ok()?.filter(|_| record.status == RunStatus::Succeeded)?;
+    let result = decode_result(graph)
+        .ok()?
+        .filter(|_| record.status == RunStatus::Succeeded)?;
     let value = run_result::preview(&result, &record.final_parameters, RESULT_BYTES_MAX)?;
     (value.raw_json() != "null").then(|| escaped(&value.unquoted()))
 }
@@ -417,14 +497,23 @@ impl Origin<'_> {
             if let Some(artifact) = Artifact::from_output(name, value) {
                 return escaped(&display::format_artifact(&artifact));
             }
-            let width =
-                if DataRef::from_value(value).is_some() { DATA_WIDTH_MAX } else { VALUE_WIDTH_MAX };
+            let width = if DataRef::from_value(value).is_some() {
+                DATA_WIDTH_MAX
+            } else {
+                VALUE_WIDTH_MAX
+            };
             let preview = run_result::preview(value, &[], RESULT_BYTES_MAX);
-            let text =
-                escaped(&preview.unwrap_or_else(|| display::describe_references(value)).unquoted());
+            let text = escaped(
+                &preview
+                    .unwrap_or_else(|| display::describe_references(value))
+                    .unquoted(),
+            );
             format!("{}={}", escaped(name), truncate(&text, width))
         };
-        let visible = self.parameters.iter().filter(|(name, _)| !parameter::is_hidden(name));
+        let visible = self
+            .parameters
+            .iter()
+            .filter(|(name, _)| !parameter::is_hidden(name));
         visible.map(format_parameter).collect::<Vec<_>>().join("  ")
     }
 

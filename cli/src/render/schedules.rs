@@ -13,11 +13,23 @@ use super::text::escaped;
 pub fn table(schedules: &[ScheduleSummary], now: WallTime, screen: &Screen) -> Vec<String> {
     let headers = ["SCHEDULE", "LAST", "RUN", "NEXT", "CRON", "PIPELINE"];
     let mut table = Table::new(&headers, &["CRON", "RUN"]);
-    for ScheduleSummary { name, pipeline, schedule, last_run } in schedules {
-        let (run, zone) = (last_run.as_ref(), schedule.time_zone.as_deref().unwrap_or_default());
+    for ScheduleSummary {
+        name,
+        pipeline,
+        schedule,
+        last_run,
+    } in schedules
+    {
+        let (run, zone) = (
+            last_run.as_ref(),
+            schedule.time_zone.as_deref().unwrap_or_default(),
+        );
         table.row(vec![
             Cell::plain(&escaped(name)),
-            run.map_or_else(|| Cell::plain("-"), |run| Cell::marked(mark_of_run(run.status))),
+            run.map_or_else(
+                || Cell::plain("-"),
+                |run| Cell::marked(mark_of_run(run.status)),
+            ),
             Cell::plain(run.map_or("", |run| run.run_id.as_str())),
             Cell::plain(&next_time(schedule, now)),
             Cell::plain(format!("{} {zone}", schedule.cron.as_str()).trim_end()),
@@ -28,12 +40,20 @@ pub fn table(schedules: &[ScheduleSummary], now: WallTime, screen: &Screen) -> V
 }
 
 pub fn next_time(schedule: &Schedule, now: WallTime) -> String {
-    due_time(schedule.next_time(now), schedule.time_zone.as_deref().unwrap_or_default())
+    due_time(
+        schedule.next_time(now),
+        schedule.time_zone.as_deref().unwrap_or_default(),
+    )
 }
 
 /// `Mon 21 Dec 06:00 CET`, in the schedule's time zone, or if that is empty, in the local one.
 pub fn due_time(time: Option<WallTime>, time_zone: &str) -> String {
-    let Some(time) = time else { return String::new() };
+    let Some(time) = time else {
+        return String::new();
+    };
     let zone = TimeZone::get(time_zone).unwrap_or_else(|_| TimeZone::system());
-    time.to_timestamp().to_zoned(zone).strftime("%a %-d %b %H:%M %Z").to_string()
+    time.to_timestamp()
+        .to_zoned(zone)
+        .strftime("%a %-d %b %H:%M %Z")
+        .to_string()
 }

@@ -36,11 +36,15 @@ pub struct StatusMark {
 
 impl Screen {
     pub fn stderr(color: ColorChoice) -> Self {
-        Screen::of(&rustix::stdio::stderr(), color, &|name| std::env::var_os(name))
+        Screen::of(&rustix::stdio::stderr(), color, &|name| {
+            std::env::var_os(name)
+        })
     }
 
     pub fn stdout(color: ColorChoice) -> Self {
-        Screen::of(&rustix::stdio::stdout(), color, &|name| std::env::var_os(name))
+        Screen::of(&rustix::stdio::stdout(), color, &|name| {
+            std::env::var_os(name)
+        })
     }
 
     fn of(
@@ -48,7 +52,9 @@ impl Screen {
         color: ColorChoice,
         variable: &dyn Fn(&str) -> Option<OsString>,
     ) -> Self {
-        let size = rustix::termios::tcgetwinsize(stream).ok().filter(|size| size.ws_col > 0);
+        let size = rustix::termios::tcgetwinsize(stream)
+            .ok()
+            .filter(|size| size.ws_col > 0);
         let size = size.map(|size| (usize::from(size.ws_col), usize::from(size.ws_row)));
         Screen::detect(stream.is_terminal(), size, color, variable)
     }
@@ -102,7 +108,11 @@ impl Screen {
     }
 
     pub fn symbol(&self, mark: StatusMark) -> String {
-        let text = if self.has_symbols { mark.symbol } else { mark.plain };
+        let text = if self.has_symbols {
+            mark.symbol
+        } else {
+            mark.plain
+        };
         match mark.color {
             Some(color) => self.paint(Style::new().fg_color(Some(color.into())), text),
             None => text.to_owned(),
@@ -114,7 +124,10 @@ impl Screen {
     }
 
     pub fn red(&self, text: &str) -> String {
-        self.paint(Style::new().bold().fg_color(Some(AnsiColor::Red.into())), text)
+        self.paint(
+            Style::new().bold().fg_color(Some(AnsiColor::Red.into())),
+            text,
+        )
     }
 
     pub fn paint(&self, style: Style, text: &str) -> String {
@@ -133,7 +146,12 @@ const fn mark(
     label: &'static str,
     color: Option<AnsiColor>,
 ) -> StatusMark {
-    StatusMark { symbol, plain, label, color }
+    StatusMark {
+        symbol,
+        plain,
+        label,
+        color,
+    }
 }
 
 const DONE: StatusMark = mark("✓", "ok", "done", Some(AnsiColor::Green));
@@ -191,7 +209,11 @@ mod tests {
     fn colour_follows_the_terminal_the_environment_and_the_flag() {
         use ColorChoice::{Always, Auto, Never};
         let check = |is_terminal, choice, variables: &[(&str, &str)], expected| {
-            assert_eq!(screen(is_terminal, choice, variables).has_color, expected, "{variables:?}");
+            assert_eq!(
+                screen(is_terminal, choice, variables).has_color,
+                expected,
+                "{variables:?}"
+            );
         };
         check(true, Auto, &[], true);
         check(false, Auto, &[], false);
@@ -207,7 +229,10 @@ mod tests {
     #[test]
     fn a_dumb_terminal_or_another_encoding_gets_plain_words() {
         let plain = screen(true, ColorChoice::Auto, &[("LANG", "de_DE.ISO-8859-1")]);
-        assert_eq!(terminal::shown(&plain.symbol(DONE)), "\u{1b}[32mok\u{1b}[0m");
+        assert_eq!(
+            terminal::shown(&plain.symbol(DONE)),
+            "\u{1b}[32mok\u{1b}[0m"
+        );
         assert!(!screen(true, ColorChoice::Auto, &[("TERM", "dumb")]).is_live);
         let utf8 = [("LC_ALL", "C.UTF-8"), ("NO_COLOR", "1")];
         assert_eq!(screen(true, ColorChoice::Auto, &utf8).symbol(DONE), "✓");
@@ -218,6 +243,9 @@ mod tests {
         let narrow = screen(true, ColorChoice::Auto, &[("COLUMNS", "1")]);
         assert_eq!((narrow.width, narrow.height), (WIDTH_MIN, 40));
         let unknown = Screen::detect(true, Some((0, 0)), ColorChoice::Auto, &|_| None);
-        assert_eq!((unknown.width, unknown.height), (DEFAULT_WIDTH, DEFAULT_HEIGHT));
+        assert_eq!(
+            (unknown.width, unknown.height),
+            (DEFAULT_WIDTH, DEFAULT_HEIGHT)
+        );
     }
 }

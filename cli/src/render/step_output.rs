@@ -78,14 +78,21 @@ impl<W: Write> OutputPrinter<W> {
     pub fn print(&mut self, fragment: &LogFragment, warn: &mut dyn FnMut(&str)) -> io::Result<()> {
         let name = self.name(fragment);
         if !fragment.bytes.is_empty()
-            && let Some(from) = self.replayed.remove(&(fragment.path.clone(), fragment.attempt))
+            && let Some(from) = self
+                .replayed
+                .remove(&(fragment.path.clone(), fragment.attempt))
         {
             self.announce(fragment, "note", &replay_notice(&from), warn)?;
         }
         if fragment.omitted_bytes > 0 {
             self.end_line(&name, fragment.stream)?;
             let omitted = display::format_bytes(fragment.omitted_bytes);
-            self.announce(fragment, "warning", &format!("{omitted} of output omitted"), warn)?;
+            self.announce(
+                fragment,
+                "warning",
+                &format!("{omitted} of output omitted"),
+                warn,
+            )?;
         }
         if let Some(end) = &fragment.end {
             self.end_line(&name, LogStream::Stdout)?;
@@ -101,7 +108,9 @@ impl<W: Write> OutputPrinter<W> {
             LogStream::Stderr => LogStream::Stdout,
             LogStream::Metrics => return Ok(()),
         };
-        self.update(&name, other, None, |partial| partial.filter.settle(&mut partial.line))?;
+        self.update(&name, other, None, |partial| {
+            partial.filter.settle(&mut partial.line)
+        })?;
         let keeps_redraws = self.style.keeps_redraws;
         self.update(&name, fragment.stream, fragment.at, |partial| {
             if keeps_redraws {
@@ -117,7 +126,11 @@ impl<W: Write> OutputPrinter<W> {
         self.partial.iter().flat_map(|((name, _), partial)| {
             partial.filter.live_rows().map(move |row| {
                 let text = escaped(&String::from_utf8_lossy(row));
-                if name.is_empty() { text } else { format!("{name} {LINE} {text}") }
+                if name.is_empty() {
+                    text
+                } else {
+                    format!("{name} {LINE} {text}")
+                }
             })
         })
     }
@@ -176,16 +189,25 @@ impl<W: Write> OutputPrinter<W> {
     }
 
     fn print_line(&mut self, name: &str, partial: &mut PartialLine) -> io::Result<()> {
-        let separator = if partial.is_continued { CONTINUATION } else { LINE };
+        let separator = if partial.is_continued {
+            CONTINUATION
+        } else {
+            LINE
+        };
         self.print_prefix(name, partial.at, separator)?;
         if self.style.is_terminal {
-            self.out.write_all(escaped_for_terminal(&partial.line).0.as_bytes())?;
+            self.out
+                .write_all(escaped_for_terminal(&partial.line).0.as_bytes())?;
         } else {
             self.out.write_all(&partial.line)?;
         }
         partial.is_continued = !partial.line.ends_with(b"\n");
         partial.line.clear();
-        if partial.is_continued { self.out.write_all(b"\n") } else { Ok(()) }
+        if partial.is_continued {
+            self.out.write_all(b"\n")
+        } else {
+            Ok(())
+        }
     }
 
     fn print_prefix(
@@ -214,7 +236,10 @@ impl<W: Write> OutputPrinter<W> {
     ) -> io::Result<()> {
         if self.is_selected(fragment) {
             self.out.flush()?;
-            warn(&format!("{severity}: {}: {text}", step_and_attempt(fragment)));
+            warn(&format!(
+                "{severity}: {}: {text}",
+                step_and_attempt(fragment)
+            ));
             return Ok(());
         }
         self.print_prefix(&self.name(fragment), fragment.at, WARNING)?;
@@ -223,7 +248,11 @@ impl<W: Write> OutputPrinter<W> {
 
     /// The prefix of each line; empty for the selected step.
     fn name(&self, fragment: &LogFragment) -> String {
-        if self.is_selected(fragment) { String::new() } else { step_and_attempt(fragment) }
+        if self.is_selected(fragment) {
+            String::new()
+        } else {
+            step_and_attempt(fragment)
+        }
     }
 
     fn is_selected(&self, fragment: &LogFragment) -> bool {
@@ -232,7 +261,9 @@ impl<W: Write> OutputPrinter<W> {
 
     /// Prints the incomplete line of a stream.
     fn end_line(&mut self, name: &str, stream: LogStream) -> io::Result<()> {
-        self.update(name, stream, None, |partial| partial.filter.finish(&mut partial.line))?;
+        self.update(name, stream, None, |partial| {
+            partial.filter.finish(&mut partial.line)
+        })?;
         match self.partial.remove(&(name.to_owned(), stream)) {
             Some(mut partial) if !partial.line.is_empty() => self.print_line(name, &mut partial),
             _ => Ok(()),
@@ -247,18 +278,25 @@ pub fn replay_notice(from: &str) -> String {
 /// The step's name, with the number of the attempt unless it is the first.
 fn step_and_attempt(fragment: &LogFragment) -> String {
     let name = escaped(&format_step_path(&fragment.path));
-    if fragment.attempt == 1 { name } else { format!("{name}:{}", fragment.attempt) }
+    if fragment.attempt == 1 {
+        name
+    } else {
+        format!("{name}:{}", fragment.attempt)
+    }
 }
 
 /// Describes output that is missing; None if all of it is there.
 fn missing(end: &LogEnd) -> Option<String> {
     match end {
-        LogEnd { dropped_bytes: 1.., .. } => {
-            Some(format!("{} of output dropped", display::format_bytes(end.dropped_bytes)))
-        }
-        LogEnd { is_truncated: true, .. } => {
-            Some("log may be truncated: the worker or its supervisor was lost".to_owned())
-        }
+        LogEnd {
+            dropped_bytes: 1.., ..
+        } => Some(format!(
+            "{} of output dropped",
+            display::format_bytes(end.dropped_bytes)
+        )),
+        LogEnd {
+            is_truncated: true, ..
+        } => Some("log may be truncated: the worker or its supervisor was lost".to_owned()),
         _ => None,
     }
 }
@@ -276,10 +314,15 @@ mod tests {
         for (path, attempt, stream, text) in fragments {
             let bytes = text.as_bytes().to_vec();
             let (path, attempt, stream) = ((*path).into(), *attempt, *stream);
-            let end = text
-                .is_empty()
-                .then_some(LogEnd { dropped_bytes: 32_949_999, is_truncated: false });
-            let omitted = if text.starts_with("the end") { 70_000_000 } else { 0 };
+            let end = text.is_empty().then_some(LogEnd {
+                dropped_bytes: 32_949_999,
+                is_truncated: false,
+            });
+            let omitted = if text.starts_with("the end") {
+                70_000_000
+            } else {
+                0
+            };
             let fragment = LogFragment {
                 path,
                 attempt,
@@ -297,13 +340,21 @@ mod tests {
 
     fn printed(selected: Option<&str>, fragments: &[TestFragment<'_>]) -> String {
         let selected = selected.map(str::to_owned);
-        printed_as(OutputStyle { selected, ..OutputStyle::default() }, fragments)
+        printed_as(
+            OutputStyle {
+                selected,
+                ..OutputStyle::default()
+            },
+            fragments,
+        )
     }
 
     #[test]
     fn output_of_one_step_is_raw() {
-        let fragments =
-            [("a", 1, LogStream::Stdout, "one\ntw"), ("a", 1, LogStream::Stderr, "o\n")];
+        let fragments = [
+            ("a", 1, LogStream::Stdout, "one\ntw"),
+            ("a", 1, LogStream::Stderr, "o\n"),
+        ];
         assert_eq!(printed(Some("a"), &fragments), "one\ntwo\n");
     }
 
@@ -366,13 +417,18 @@ mod tests {
             ("a", 1, LogStream::Stdout, long.as_str()),
             ("a", 1, LogStream::Stdout, "end\nnext\n"),
         ];
-        assert_eq!(printed(None, &fragments), format!("a | {long}\na + end\na | next\n"));
+        assert_eq!(
+            printed(None, &fragments),
+            format!("a | {long}\na + end\na | next\n")
+        );
     }
 
     #[test]
     fn lines_can_have_timestamps() {
-        let fragments =
-            [("a", 1, LogStream::Stdout, "one\ntw"), ("a", 1, LogStream::Stdout, "o\n")];
+        let fragments = [
+            ("a", 1, LogStream::Stdout, "one\ntw"),
+            ("a", 1, LogStream::Stdout, "o\n"),
+        ];
         let style = |selected: Option<&str>| OutputStyle {
             selected: selected.map(str::to_owned),
             has_timestamps: true,
@@ -395,16 +451,26 @@ mod tests {
             (Some("a".to_owned()), "tab\t\\u{1b}[2Jé\n\\u{9b}2J\n"),
             (None, "a | tab\t\\u{1b}[2Jé\na | \\u{9b}2J\n"),
         ] {
-            let style = OutputStyle { selected, is_terminal: true, ..OutputStyle::default() };
+            let style = OutputStyle {
+                selected,
+                is_terminal: true,
+                ..OutputStyle::default()
+            };
             assert_eq!(printed_as(style, &fragments), expected);
         }
-        assert_eq!(printed(Some("a"), &fragments), "tab\t\u{1b}[2Jé\r\n\u{9b}2J\n");
+        assert_eq!(
+            printed(Some("a"), &fragments),
+            "tab\t\u{1b}[2Jé\r\n\u{9b}2J\n"
+        );
     }
 
     #[test]
     fn a_character_split_across_fragments_stays_intact() {
-        let style =
-            OutputStyle { selected: Some("a".to_owned()), is_terminal: true, ..Default::default() };
+        let style = OutputStyle {
+            selected: Some("a".to_owned()),
+            is_terminal: true,
+            ..Default::default()
+        };
         let mut printer = OutputPrinter::new(Vec::new(), style);
         for bytes in "aß".as_bytes().chunks(2) {
             let fragment = LogFragment {

@@ -31,12 +31,19 @@ const SCOPED_COMMANDS: &[&str] = &[
 
 /// Adds `--namespace` to the suggested commands, whose authors do not know how it was selected.
 pub fn in_namespace(text: &str, namespace: Option<&Namespace>) -> String {
-    let Some(namespace) = namespace else { return text.to_owned() };
+    let Some(namespace) = namespace else {
+        return text.to_owned();
+    };
     let mut parts = text.split(PROGRAM);
     let start = parts.next().unwrap_or_default().to_owned();
     parts.fold(start, |text, rest| {
-        let command = rest.split(|it: char| !it.is_ascii_lowercase()).next().unwrap_or_default();
-        let has_target = ["--namespace", "--local"].iter().any(|flag| rest.contains(flag));
+        let command = rest
+            .split(|it: char| !it.is_ascii_lowercase())
+            .next()
+            .unwrap_or_default();
+        let has_target = ["--namespace", "--local"]
+            .iter()
+            .any(|flag| rest.contains(flag));
         if SCOPED_COMMANDS.contains(&command) && !has_target {
             format!("{text}{PROGRAM}--namespace {namespace} {rest}")
         } else {
@@ -56,7 +63,11 @@ mod tests {
             in_namespace("`dagmar ls`, or dagmar why r", Some(&ml)),
             "`dagmar --namespace ml ls`, or dagmar --namespace ml why r"
         );
-        for text in ["dagmar worker ls", "dagmar ls --namespace etl", "dagmar runs pipelines"] {
+        for text in [
+            "dagmar worker ls",
+            "dagmar ls --namespace etl",
+            "dagmar runs pipelines",
+        ] {
             assert_eq!(in_namespace(text, Some(&ml)), text);
         }
     }

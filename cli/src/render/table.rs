@@ -11,17 +11,29 @@ pub struct Cell {
 
 impl Cell {
     pub fn plain(text: &str) -> Self {
-        Cell { text: text.to_owned(), mark: None }
+        Cell {
+            text: text.to_owned(),
+            mark: None,
+        }
     }
 
     pub fn marked(mark: StatusMark) -> Self {
-        Cell { text: mark.label.to_owned(), mark: Some(mark) }
+        Cell {
+            text: mark.label.to_owned(),
+            mark: Some(mark),
+        }
     }
 
     fn width(&self, screen: &Screen) -> usize {
-        let symbol = self
-            .mark
-            .map_or(0, |mark| 1 + width(&Screen { has_color: false, ..*screen }.symbol(mark)));
+        let symbol = self.mark.map_or(0, |mark| {
+            1 + width(
+                &Screen {
+                    has_color: false,
+                    ..*screen
+                }
+                .symbol(mark),
+            )
+        });
         symbol + width(&self.text)
     }
 }
@@ -35,7 +47,11 @@ pub struct Table {
 
 impl Table {
     pub fn new(headers: &[&'static str], optional: &[&'static str]) -> Self {
-        Table { headers: headers.to_vec(), optional: optional.to_vec(), rows: Vec::new() }
+        Table {
+            headers: headers.to_vec(),
+            optional: optional.to_vec(),
+            rows: Vec::new(),
+        }
     }
 
     pub fn row(&mut self, cells: Vec<Cell>) {
@@ -48,7 +64,10 @@ impl Table {
         let widths: Vec<usize> = (0..self.headers.len())
             .map(|column| {
                 let cells = self.rows.iter().map(|row| row[column].width(screen));
-                cells.chain([width(self.headers[column])]).max().unwrap_or(0)
+                cells
+                    .chain([width(self.headers[column])])
+                    .max()
+                    .unwrap_or(0)
             })
             .collect();
         let mut columns: Vec<usize> = (0..self.headers.len()).collect();
@@ -76,7 +95,9 @@ impl Table {
                 } else if position >= 2 {
                     line += &truncate(
                         &text,
-                        screen.width.saturating_sub(needed(&columns[..position]) + 2),
+                        screen
+                            .width
+                            .saturating_sub(needed(&columns[..position]) + 2),
                     );
                 } else {
                     line += &text;

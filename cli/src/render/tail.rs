@@ -20,12 +20,17 @@ impl Tail {
     pub fn push(&mut self, chunk: LogFragment) -> Vec<LogFragment> {
         let is_next =
             |last: &LogFragment| (&last.path, last.attempt) != (&chunk.path, chunk.attempt);
-        let ended =
-            if self.chunks.back().is_some_and(is_next) { self.finish() } else { Vec::new() };
+        let ended = if self.chunks.back().is_some_and(is_next) {
+            self.finish()
+        } else {
+            Vec::new()
+        };
         self.bytes += chunk.bytes.len();
         self.chunks.push_back(chunk);
         while self.bytes > BYTES_MAX && self.chunks.len() > 1 {
-            let Some(first) = self.chunks.pop_front() else { break };
+            let Some(first) = self.chunks.pop_front() else {
+                break;
+            };
             self.bytes -= first.bytes.len();
             self.omitted += first.omitted_bytes + first.bytes.len() as u64;
         }
@@ -34,7 +39,11 @@ impl Tail {
 
     /// Returns the tail. Its first chunk has the number of omitted bytes.
     pub fn finish(&mut self) -> Vec<LogFragment> {
-        let Tail { mut chunks, omitted, .. } = std::mem::take(self);
+        let Tail {
+            mut chunks,
+            omitted,
+            ..
+        } = std::mem::take(self);
         if let Some(first) = chunks.front_mut() {
             first.omitted_bytes += omitted;
         }
@@ -65,7 +74,10 @@ mod tests {
         }
         let ended = tail.push(chunk("b", 5));
         let sizes = |chunks: &[LogFragment]| {
-            chunks.iter().map(|chunk| (chunk.omitted_bytes, chunk.bytes.len())).collect::<Vec<_>>()
+            chunks
+                .iter()
+                .map(|chunk| (chunk.omitted_bytes, chunk.bytes.len()))
+                .collect::<Vec<_>>()
         };
         assert_eq!(sizes(&ended), [(BYTES_MAX as u64, 10), (0, 20)]);
         assert_eq!(sizes(&tail.finish()), [(0, 5)]);

@@ -90,7 +90,9 @@ pub fn wrapped(text: &str, prefix: &str, max: usize) -> Vec<String> {
         let fits = fits.map_or(rest.len(), |(at, _)| at);
         let indent = rest.len() - rest.trim_start().len();
         let blank = rest[..fits].rfind(' ').filter(|at| *at > indent);
-        let at = blank.filter(|_| !rest[fits..].starts_with(' ')).unwrap_or(fits);
+        let at = blank
+            .filter(|_| !rest[fits..].starts_with(' '))
+            .unwrap_or(fits);
         lines.push(format!("{prefix}{}", &rest[..at]));
         rest = rest[at..].trim_start();
     }
@@ -138,7 +140,10 @@ mod tests {
         assert_eq!(truncate("hello", 4), "hel…");
         assert_eq!(truncate("日本語", 4), "日…");
         assert_eq!(padded("日", 4), "日  ");
-        assert_eq!(wrapped("  one two three", "| ", 11), ["|   one two", "| three"]);
+        assert_eq!(
+            wrapped("  one two three", "| ", 11),
+            ["|   one two", "| three"]
+        );
         assert_eq!(wrapped("123456789", "", 3), ["123", "456", "789"]);
         assert_eq!(wrapped("1234 56 78 9", "", 3), ["123", "4", "56…"]);
         assert_eq!(truncate_middle("hello", 5), "hello");

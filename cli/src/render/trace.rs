@@ -60,12 +60,23 @@ fn accessed_paths(trace: &Trace) -> impl Iterator<Item = AccessedPath<'_>> {
             Observation::Module(_) => (Access::Read, None),
             Observation::Listing(_) => (Access::Listed, None),
         };
-        AccessedPath { path: &input.path, access, state }
+        AccessedPath {
+            path: &input.path,
+            access,
+            state,
+        }
     });
     let writes = trace.writes.iter().map(|write| {
-        let access =
-            if write.state == FileState::Absent { Access::Deleted } else { Access::Written };
-        AccessedPath { path: &write.path, access, state: Some(&write.state) }
+        let access = if write.state == FileState::Absent {
+            Access::Deleted
+        } else {
+            Access::Written
+        };
+        AccessedPath {
+            path: &write.path,
+            access,
+            state: Some(&write.state),
+        }
     });
     inputs.chain(writes)
 }
@@ -76,8 +87,13 @@ pub fn lines(trace: &Trace, is_verbose: bool) -> Vec<String> {
     let mut lines = Vec::new();
     let mut add = |label: &str, text: &str| lines.push(format!("{label:<8} {}", escaped(text)));
     let mut outside = Vec::new();
-    for access in Access::ALL.into_iter().filter(|it| is_verbose || *it != Access::Found) {
-        let paths = accessed_paths(trace).filter(|it| it.access == access).map(|it| it.path);
+    for access in Access::ALL
+        .into_iter()
+        .filter(|it| is_verbose || *it != Access::Found)
+    {
+        let paths = accessed_paths(trace)
+            .filter(|it| it.access == access)
+            .map(|it| it.path);
         let (mut listed, others): (Vec<_>, Vec<_>) = paths.partition(|path| path.is_in_project());
         if is_verbose {
             listed.extend(others);
@@ -85,38 +101,62 @@ pub fn lines(trace: &Trace, is_verbose: bool) -> Vec<String> {
             outside.push(format!("{} {}", others.len(), access.label()));
         }
         let limit = if is_verbose { listed.len() } else { PATHS_MAX };
-        listed.iter().take(limit).for_each(|path| add(access.label(), &path.to_string()));
+        listed
+            .iter()
+            .take(limit)
+            .for_each(|path| add(access.label(), &path.to_string()));
         if listed.len() > limit {
-            add(access.label(), &format!("and {} more (use -v to see all)", listed.len() - limit));
+            add(
+                access.label(),
+                &format!("and {} more (use -v to see all)", listed.len() - limit),
+            );
         }
     }
     if !outside.is_empty() {
-        add("outside", &format!("{} (use -v to see all)", outside.join(", ")));
+        add(
+            "outside",
+            &format!("{} (use -v to see all)", outside.join(", ")),
+        );
     }
-    trace.connections.iter().for_each(|address| add("network", address));
-    trace.doubts.iter().for_each(|doubt| add("doubt", &doubt.to_string()));
+    trace
+        .connections
+        .iter()
+        .for_each(|address| add("network", address));
+    trace
+        .doubts
+        .iter()
+        .for_each(|doubt| add("doubt", &doubt.to_string()));
     let is_counted = |part: &&KeyPart| !is_verbose && matches!(part, KeyPart::Variable(_));
     let (counted, named): (Vec<_>, Vec<_>) = trace.key.parts.keys().partition(is_counted);
     named.iter().for_each(|part| add("key", &part.to_string()));
     if !counted.is_empty() {
-        add("key", &format_count(counted.len() as u64, "environment variable"));
+        add(
+            "key",
+            &format_count(counted.len() as u64, "environment variable"),
+        );
     }
     lines
 }
 
 pub fn json(trace: &Trace) -> Json {
-    let files = accessed_paths(trace).map(|AccessedPath { path, access, state }| {
-        let mut file = json!({
-            "path": path.to_string(),
-            "access": access.label(),
-            "is_in_project": path.is_in_project(),
-        });
-        if let Some(FileState::File { hash, size, .. }) = state {
-            file["sha256"] = hash.to_string().into();
-            file["size"] = (*size).into();
-        }
-        file
-    });
+    let files = accessed_paths(trace).map(
+        |AccessedPath {
+             path,
+             access,
+             state,
+         }| {
+            let mut file = json!({
+                "path": path.to_string(),
+                "access": access.label(),
+                "is_in_project": path.is_in_project(),
+            });
+            if let Some(FileState::File { hash, size, .. }) = state {
+                file["sha256"] = hash.to_string().into();
+                file["size"] = (*size).into();
+            }
+            file
+        },
+    );
     json!({
         "files": Json::from_iter(files),
         "connections": trace.connections,
@@ -133,9 +173,20 @@ mod tests {
     use super::*;
 
     fn trace(secret: Digest) -> Trace {
-        let file = FileState::File { hash: Digest::of(b"a"), size: 1, is_executable: false };
-        let input = |path: &str, observed| Input { path: TracedPath::new(path), observed };
-        let write = |path: &str, state| Write { path: TracedPath::new(path), state, mode: 0o644 };
+        let file = FileState::File {
+            hash: Digest::of(b"a"),
+            size: 1,
+            is_executable: false,
+        };
+        let input = |path: &str, observed| Input {
+            path: TracedPath::new(path),
+            observed,
+        };
+        let write = |path: &str, state| Write {
+            path: TracedPath::new(path),
+            state,
+            mode: 0o644,
+        };
         let mut trace = Trace {
             inputs: vec![
                 input("/bin/sh", Observation::State(file.clone())),
@@ -147,8 +198,14 @@ mod tests {
             connections: vec!["10.0.0.7:5432".to_owned()],
             ..Trace::default()
         };
-        trace.key.parts.insert(KeyPart::Value("n".to_owned()), secret);
-        trace.key.parts.insert(KeyPart::Variable("TOKEN".to_owned()), secret);
+        trace
+            .key
+            .parts
+            .insert(KeyPart::Value("n".to_owned()), secret);
+        trace
+            .key
+            .parts
+            .insert(KeyPart::Variable("TOKEN".to_owned()), secret);
         trace
     }
 
@@ -171,8 +228,14 @@ mod tests {
     #[test]
     fn the_full_forms_have_all_names_and_no_salted_hashes() {
         let secret = Digest::of(b"secret");
-        for text in [lines(&trace(secret), true).join("\n"), json(&trace(secret)).to_string()] {
-            assert!(text.contains("/bin/sh") && text.contains("variable TOKEN"), "{text}");
+        for text in [
+            lines(&trace(secret), true).join("\n"),
+            json(&trace(secret)).to_string(),
+        ] {
+            assert!(
+                text.contains("/bin/sh") && text.contains("variable TOKEN"),
+                "{text}"
+            );
             assert!(!text.contains(&secret.to_string()), "{text}");
         }
     }

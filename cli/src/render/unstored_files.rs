@@ -19,13 +19,16 @@ pub struct UnstoredFiles {
 impl UnstoredFiles {
     pub fn push(&mut self, entry: &RunLogEntry) {
         self.items.push(entry);
-        let RunLogEntry::Node(node) = entry else { return };
+        let RunLogEntry::Node(node) = entry else {
+            return;
+        };
         let files = unstored_files(node);
         if files.is_empty() {
             return;
         }
         if self.steps.len() < STEPS_MAX {
-            self.steps.push(format!("{} wrote {files}", self.items.name(&node.path)))
+            self.steps
+                .push(format!("{} wrote {files}", self.items.name(&node.path)))
         } else {
             self.omitted += 1
         }
@@ -45,6 +48,9 @@ impl UnstoredFiles {
 
 /// The files that a step discarded; empty if there are none.
 pub fn unstored_files(node: &NodeRecord) -> String {
-    let files = node.outputs.iter().find(|(name, _)| OutputKind::UnstoredFiles.matches(name));
+    let files = node
+        .outputs
+        .iter()
+        .find(|(name, _)| OutputKind::UnstoredFiles.matches(name));
     files.map_or_else(String::new, |(_, files)| escaped(&files.unquoted()))
 }

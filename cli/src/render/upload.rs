@@ -10,9 +10,21 @@ const BAR_WIDTH: u64 = 20;
 
 /// `uploading data  ━━━━━───────────────  500 MB of 2.0 GB`, cut so that it does not wrap.
 pub fn progress_line(progress: &DataProgress, screen: &Screen) -> String {
-    let DataProgress { parameter, done_bytes, total_bytes, is_dry_run, .. } = progress;
-    let filled = (done_bytes.min(total_bytes) * BAR_WIDTH).checked_div(*total_bytes).unwrap_or(0);
-    let (full, empty) = if screen.has_symbols { ("━", "─") } else { ("#", "-") };
+    let DataProgress {
+        parameter,
+        done_bytes,
+        total_bytes,
+        is_dry_run,
+        ..
+    } = progress;
+    let filled = (done_bytes.min(total_bytes) * BAR_WIDTH)
+        .checked_div(*total_bytes)
+        .unwrap_or(0);
+    let (full, empty) = if screen.has_symbols {
+        ("━", "─")
+    } else {
+        ("#", "-")
+    };
     let line = format!(
         "{} {}  {}{}  {} of {}",
         if *is_dry_run { "hashing" } else { "uploading" },
@@ -32,8 +44,20 @@ mod tests {
     #[test]
     fn the_bar_shows_the_share_that_is_done_and_fits_the_screen() {
         let (parameter, done_bytes, total_bytes) = ("data".to_owned(), 100, 400);
-        let progress = DataProgress { parameter, done_bytes, total_bytes, ..Default::default() };
-        let screen = Screen { has_symbols: false, width: 38, ..Screen::plain() };
-        assert_eq!(progress_line(&progress, &screen), "uploading data  #####--------------- ");
+        let progress = DataProgress {
+            parameter,
+            done_bytes,
+            total_bytes,
+            ..Default::default()
+        };
+        let screen = Screen {
+            has_symbols: false,
+            width: 38,
+            ..Screen::plain()
+        };
+        assert_eq!(
+            progress_line(&progress, &screen),
+            "uploading data  #####--------------- "
+        );
     }
 }

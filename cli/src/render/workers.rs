@@ -15,7 +15,16 @@ use super::table::{Cell, Table};
 use super::text::escaped;
 
 pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
-    let headers = ["WORKER", "STATE", "STEPS", "CPUS", "RESOURCES", "LIMITS", "ID", "LABELS"];
+    let headers = [
+        "WORKER",
+        "STATE",
+        "STEPS",
+        "CPUS",
+        "RESOURCES",
+        "LIMITS",
+        "ID",
+        "LABELS",
+    ];
     let mut table = Table::new(&headers, &["ID", "LIMITS", "LABELS"]);
     for worker in workers {
         let cpus = |millis: u64| format!("{}", millis as f64 / 1_000.0);
@@ -25,8 +34,10 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
             .labels
             .iter()
             .partition(|label| SecretLocation::from_label(&label.key).is_some());
-        let labels =
-            plain.into_iter().chain(secrets).map(|label| format!("{}={}", label.key, label.value));
+        let labels = plain
+            .into_iter()
+            .chain(secrets)
+            .map(|label| format!("{}={}", label.key, label.value));
         table.row(vec![
             Cell::plain(&escaped(&worker.name)),
             Cell::marked(mark_of(worker)),
@@ -40,15 +51,31 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
     }
     let reasons = workers.iter().filter_map(|worker| {
         let reason = worker.unhealthy_reason.as_ref()?;
-        Some(format!("{} is unhealthy: {}", escaped(&worker.name), escaped(reason)))
+        Some(format!(
+            "{} is unhealthy: {}",
+            escaped(&worker.name),
+            escaped(reason)
+        ))
     });
     // A worker that cannot separate namespaces serves only `default`, which one team need not know.
-    let dedicated = workers
-        .iter()
-        .filter(|it| it.namespaces.iter().any(|name| name != Namespace::DEFAULT.as_str()));
-    let dedicated = dedicated
-        .map(|it| escaped(&format!("{} is dedicated to {}", it.name, it.namespaces.join(", "))));
-    table.lines(screen).into_iter().chain(dedicated).chain(reasons).collect()
+    let dedicated = workers.iter().filter(|it| {
+        it.namespaces
+            .iter()
+            .any(|name| name != Namespace::DEFAULT.as_str())
+    });
+    let dedicated = dedicated.map(|it| {
+        escaped(&format!(
+            "{} is dedicated to {}",
+            it.name,
+            it.namespaces.join(", ")
+        ))
+    });
+    table
+        .lines(screen)
+        .into_iter()
+        .chain(dedicated)
+        .chain(reasons)
+        .collect()
 }
 
 /// `gpus 1/2  memory 4.0 GB/16.0 GB`
@@ -58,7 +85,10 @@ fn resources(worker: &v1::WorkerSummary) -> String {
         _ => amount.to_string(),
     };
     let format_resource = |total: &v1::ResourceAmount| {
-        let mut used = worker.resources_used.iter().filter(|used| used.name == total.name);
+        let mut used = worker
+            .resources_used
+            .iter()
+            .filter(|used| used.name == total.name);
         let used = used.next().map_or(0, |used| used.amount);
         format!(
             "{} {}/{}",
@@ -67,7 +97,12 @@ fn resources(worker: &v1::WorkerSummary) -> String {
             amount(&total.name, total.amount)
         )
     };
-    worker.resources.iter().map(format_resource).collect::<Vec<_>>().join("  ")
+    worker
+        .resources
+        .iter()
+        .map(format_resource)
+        .collect::<Vec<_>>()
+        .join("  ")
 }
 
 fn mark_of(worker: &v1::WorkerSummary) -> StatusMark {
@@ -100,7 +135,9 @@ pub fn id_text(worker: &v1::WorkerSummary) -> String {
 
 pub fn json(worker: &v1::WorkerSummary) -> Json {
     let amounts = |all: &[v1::ResourceAmount]| -> Json {
-        all.iter().map(|entry| (entry.name.clone(), Json::from(entry.amount))).collect()
+        all.iter()
+            .map(|entry| (entry.name.clone(), Json::from(entry.amount)))
+            .collect()
     };
     let labels: Json = worker
         .labels

@@ -19,18 +19,31 @@ pub type ArtifactChunks = Box<dyn Iterator<Item = Result<v1::ReadArtifactRespons
 pub fn selector(run: &RunId, step: Option<&str>, path: &Path) -> v1::ArtifactSelector {
     let (path, raw_path) = path_to_wire(path);
     let step = format_step_path(step.unwrap_or_default());
-    v1::ArtifactSelector { run_id: run.to_string(), step, path, raw_path }
+    v1::ArtifactSelector {
+        run_id: run.to_string(),
+        step,
+        path,
+        raw_path,
+    }
 }
 
 /// The text of a path, and its bytes if the text is not exact.
 pub fn path_to_wire(path: &Path) -> (String, Vec<u8>) {
     let (text, bytes) = (display_path(path), path.as_os_str().as_bytes());
-    let raw = if text.as_bytes() == bytes { Vec::new() } else { bytes.to_vec() };
+    let raw = if text.as_bytes() == bytes {
+        Vec::new()
+    } else {
+        bytes.to_vec()
+    };
     (text, raw)
 }
 
 pub fn path_from_wire<'a>(text: &'a str, raw: &'a [u8]) -> &'a Path {
-    Path::new(OsStr::from_bytes(if raw.is_empty() { text.as_bytes() } else { raw }))
+    Path::new(OsStr::from_bytes(if raw.is_empty() {
+        text.as_bytes()
+    } else {
+        raw
+    }))
 }
 
 /// A directory, without its size.
@@ -72,7 +85,11 @@ pub(crate) fn describe_file(path: &Path, content: &FileContent) -> v1::Artifact 
     match &content.location {
         FileLocation::Packed { pack, offset } => {
             let (sha256, size) = (pack.blob.to_string(), pack.size);
-            artifact.pack = Some(v1::PackLocation { sha256, size, offset: *offset });
+            artifact.pack = Some(v1::PackLocation {
+                sha256,
+                size,
+                offset: *offset,
+            });
         }
         FileLocation::Bucket(object) => {
             // Its content has not been read.
@@ -86,7 +103,12 @@ pub(crate) fn describe_file(path: &Path, content: &FileContent) -> v1::Artifact 
 
 fn describe(path: &Path, kind: ArtifactKind) -> v1::Artifact {
     let (path, raw_path) = path_to_wire(path);
-    v1::Artifact { path, raw_path, kind: kind.into(), ..v1::Artifact::default() }
+    v1::Artifact {
+        path,
+        raw_path,
+        kind: kind.into(),
+        ..v1::Artifact::default()
+    }
 }
 
 /// The inverse of [`describe_entry`], except for the versions of objects in buckets. The path is
@@ -97,7 +119,10 @@ pub fn to_entry(artifact: &v1::Artifact) -> Result<Entry, Error> {
         ArtifactKind::Link => EntryKind::Link(path_from_wire("", &artifact.link_target).into()),
         _ => EntryKind::File(content_of(artifact)?),
     };
-    Ok(Entry { path: path_from_wire(&artifact.path, &artifact.raw_path).into(), kind })
+    Ok(Entry {
+        path: path_from_wire(&artifact.path, &artifact.raw_path).into(),
+        kind,
+    })
 }
 
 pub(crate) fn content_of(artifact: &v1::Artifact) -> Result<FileContent, Error> {
@@ -105,11 +130,26 @@ pub(crate) fn content_of(artifact: &v1::Artifact) -> Result<FileContent, Error> 
         let malformed = || Error::new(Code::Damaged, format!("{} has no hash", artifact.path));
         Digest::from_hex(text).ok_or_else(malformed)
     };
-    let location = if let Some(v1::PackLocation { sha256, size, offset }) = &artifact.pack {
-        let pack = Arc::new(Pack { blob: digest(sha256)?, size: *size });
-        FileLocation::Packed { pack, offset: *offset }
+    let location = if let Some(v1::PackLocation {
+        sha256,
+        size,
+        offset,
+    }) = &artifact.pack
+    {
+        let pack = Arc::new(Pack {
+            blob: digest(sha256)?,
+            size: *size,
+        });
+        FileLocation::Packed {
+            pack,
+            offset: *offset,
+        }
     } else if !artifact.url.is_empty() {
-        let object = BucketObject { url: artifact.url.clone(), e_tag: None, version: None };
+        let object = BucketObject {
+            url: artifact.url.clone(),
+            e_tag: None,
+            version: None,
+        };
         FileLocation::Bucket(Arc::new(object))
     } else if artifact.hash_only || artifact.size == 0 {
         FileLocation::Unstored
@@ -121,7 +161,12 @@ pub(crate) fn content_of(artifact: &v1::Artifact) -> Result<FileContent, Error> 
         FileLocation::Bucket(object) => object.identity(size),
         _ => digest(&artifact.sha256)?,
     };
-    Ok(FileContent { hash, size, is_executable, location })
+    Ok(FileContent {
+        hash,
+        size,
+        is_executable,
+        location,
+    })
 }
 
 /// The content of a file that the catalog holds. For anything else, the error says what to do.

@@ -11,7 +11,13 @@ use dagmar_proto::v1::{self, ArtifactKind};
 use crate::artifacts;
 
 pub fn to_wire(run: &RunId, explanation: Explanation) -> v1::Explanation {
-    let Explanation { path, message, details, awaiting_approval, approval } = explanation;
+    let Explanation {
+        path,
+        message,
+        details,
+        awaiting_approval,
+        approval,
+    } = explanation;
     let shown = |file: &ShownFile| v1::ShownArtifact {
         selector: Some(artifacts::selector(run, Some(&*path), &file.path)),
         artifact: Some(describe_shown_file(file)),
@@ -21,17 +27,39 @@ pub fn to_wire(run: &RunId, explanation: Explanation) -> v1::Explanation {
         truncated: prompt.is_truncated,
         message: prompt.message,
         missing: prompt.missing,
-        role: prompt.approvers.role.map(|role| role.to_string()).unwrap_or_default(),
+        role: prompt
+            .approvers
+            .role
+            .map(|role| role.to_string())
+            .unwrap_or_default(),
         second_person: prompt.approvers.second_person,
     });
-    v1::Explanation { path: format_step_path(&path), message, details, awaiting_approval, approval }
+    v1::Explanation {
+        path: format_step_path(&path),
+        message,
+        details,
+        awaiting_approval,
+        approval,
+    }
 }
 
 pub fn from_wire(explanation: v1::Explanation) -> Result<Explanation, Error> {
-    let v1::Explanation { path, message, details, awaiting_approval, approval } = explanation;
+    let v1::Explanation {
+        path,
+        message,
+        details,
+        awaiting_approval,
+        approval,
+    } = explanation;
     let approval = approval.map(prompt_from_wire).transpose()?.map(Box::new);
     let path = to_dot_path(&path).into();
-    Ok(Explanation { path, message, details, awaiting_approval, approval })
+    Ok(Explanation {
+        path,
+        message,
+        details,
+        awaiting_approval,
+        approval,
+    })
 }
 
 pub fn describe_shown_file(file: &ShownFile) -> v1::Artifact {
@@ -43,9 +71,18 @@ pub fn describe_shown_file(file: &ShownFile) -> v1::Artifact {
 }
 
 fn prompt_from_wire(prompt: v1::ApprovalPrompt) -> Result<ApprovalPrompt, Error> {
-    let v1::ApprovalPrompt { message, artifacts: shown, missing, truncated, role, second_person } =
-        prompt;
-    let approvers = Approvers { role: Approvers::parse_role(&role), second_person };
+    let v1::ApprovalPrompt {
+        message,
+        artifacts: shown,
+        missing,
+        truncated,
+        role,
+        second_person,
+    } = prompt;
+    let approvers = Approvers {
+        role: Approvers::parse_role(&role),
+        second_person,
+    };
     let mut files = Vec::new();
     for artifact in shown.into_iter().filter_map(|shown| shown.artifact) {
         files.push(ShownFile {

@@ -163,7 +163,12 @@ pub trait RunAccess: Send + Sync + 'static {
     /// Returns when the steps of a part of the run waited and ran.
     fn timeline(&self, run: &RunId, query: &TimelineQuery) -> Result<Timeline, Error> {
         let run_log = self.run_log(run)?;
-        timeline(&run_log.decode_graph()?, &run_log.record, run_log.entries, query)
+        timeline(
+            &run_log.decode_graph()?,
+            &run_log.record,
+            run_log.entries,
+            query,
+        )
     }
 
     /// Lays out the graph of a run, with the states of its steps.
@@ -249,11 +254,17 @@ pub struct Cancellation {
 
 impl Cancellation {
     pub fn by(user: &str, comment: &str) -> Cancellation {
-        Cancellation { user: Some(user.to_owned()), comment: comment.to_owned() }
+        Cancellation {
+            user: Some(user.to_owned()),
+            comment: comment.to_owned(),
+        }
     }
 
     pub fn automatic(reason: &str) -> Cancellation {
-        Cancellation { user: None, comment: reason.to_owned() }
+        Cancellation {
+            user: None,
+            comment: reason.to_owned(),
+        }
     }
 }
 
@@ -293,7 +304,11 @@ pub fn list_runs(
         query.limit = limit - runs.len();
         let page = service.list(&query)?;
         // A run that ends meanwhile can be on two pages.
-        runs.extend(page.runs.into_iter().filter(|run| seen.insert(run.run_id.clone())));
+        runs.extend(
+            page.runs
+                .into_iter()
+                .filter(|run| seen.insert(run.run_id.clone())),
+        );
         query.page_token = page.next_page_token;
         if query.page_token.is_empty() || runs.len() >= limit {
             runs.sort_by(|a, b| (b.submitted_at, &b.run_id).cmp(&(a.submitted_at, &a.run_id)));
@@ -304,8 +319,11 @@ pub fn list_runs(
 
 /// Determines why the change stream of a run in another process closed before the run ended.
 pub fn check_has_ended(service: &dyn RunService, run: &RunId) -> Result<(), Error> {
-    let lost = Error::new(Code::Unreachable, format!("lost the connection; {run} continues"))
-        .with_help(format!("dagmar show {run}"));
+    let lost = Error::new(
+        Code::Unreachable,
+        format!("lost the connection; {run} continues"),
+    )
+    .with_help(format!("dagmar show {run}"));
     match service.summary(run) {
         Ok(summary) if summary.status != RunStatus::Running => Ok(()),
         Ok(summary) if summary.state() == RunState::Interrupted => Err(interrupted_error(run)),
@@ -324,6 +342,11 @@ pub fn new_request_id() -> Result<RequestId, Error> {
 
 /// The error for a request that needs a process that executes the run.
 pub fn interrupted_error(run: &RunId) -> Error {
-    Error::new(Code::Interrupted, format!("{run} was interrupted and has not ended yet"))
-        .with_help(format!("dagmar resume {run}    continues from where the run stopped"))
+    Error::new(
+        Code::Interrupted,
+        format!("{run} was interrupted and has not ended yet"),
+    )
+    .with_help(format!(
+        "dagmar resume {run}    continues from where the run stopped"
+    ))
 }

@@ -35,12 +35,18 @@ pub struct Notices {
 
 impl Notices {
     pub fn new(handler: impl Fn(NoticeLevel, &str) + Send + Sync + 'static) -> Self {
-        Notices { on_message: Some(Arc::new(handler)), on_progress: None }
+        Notices {
+            on_message: Some(Arc::new(handler)),
+            on_progress: None,
+        }
     }
 
     /// Also receives the progress of uploads, a few times a second.
     pub fn with_progress(self, handler: impl Fn(&DataProgress) + Send + Sync + 'static) -> Self {
-        Notices { on_progress: Some(Arc::new(handler)), ..self }
+        Notices {
+            on_progress: Some(Arc::new(handler)),
+            ..self
+        }
     }
 
     /// The same receiver, for warnings only.

@@ -18,7 +18,10 @@ impl RunLog {
     pub fn decode_graph(&self) -> Result<Graph, Error> {
         graph::decode(&self.graph).map_err(|error| {
             let run = &self.record.run_id;
-            Error::new(Code::Damaged, format!("cannot read the graph of {run}: {error}"))
+            Error::new(
+                Code::Damaged,
+                format!("cannot read the graph of {run}: {error}"),
+            )
         })
     }
 }

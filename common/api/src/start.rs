@@ -18,7 +18,11 @@ pub struct SubmitRequest {
 
 impl From<Submission> for SubmitRequest {
     fn from(submission: Submission) -> Self {
-        SubmitRequest { submission, reuse: None, mode: StartMode::Detached }
+        SubmitRequest {
+            submission,
+            reuse: None,
+            mode: StartMode::Detached,
+        }
     }
 }
 
@@ -58,7 +62,12 @@ pub struct StartedRun {
 impl StartedRun {
     /// A run that executes in another process.
     pub fn detached(run: RunId) -> Self {
-        StartedRun { run, plan: None, warnings: Vec::new(), foreground: None }
+        StartedRun {
+            run,
+            plan: None,
+            warnings: Vec::new(),
+            foreground: None,
+        }
     }
 }
 

@@ -20,7 +20,13 @@ pub struct StepFilter {
 impl StepFilter {
     /// Without a path, every entry is kept.
     pub fn new(path: Option<String>, attempt: Option<u32>) -> Self {
-        StepFilter { path, attempt, found_step: false, found_attempt: false, namesake: None }
+        StepFilter {
+            path,
+            attempt,
+            found_step: false,
+            found_attempt: false,
+            namesake: None,
+        }
     }
 
     /// Passes the selected parts of the next entry to `emit`.
@@ -29,7 +35,9 @@ impl StepFilter {
         entry: RunLogEntry,
         emit: &mut dyn FnMut(RunLogEntry) -> Result<(), E>,
     ) -> Result<(), E> {
-        let Some(selected) = self.path.as_deref() else { return emit(entry) };
+        let Some(selected) = self.path.as_deref() else {
+            return emit(entry);
+        };
         unfold(entry, &mut |mut entry| {
             let path = match &mut entry {
                 RunLogEntry::Node(node) => {
@@ -59,7 +67,10 @@ impl StepFilter {
         match (&self.path, self.attempt) {
             (Some(path), _) if !self.found_step => {
                 let hint = |path: &String| {
-                    format!("did you mean `{}`?", escape_invisible(&format_step_path(path)))
+                    format!(
+                        "did you mean `{}`?",
+                        escape_invisible(&format_step_path(path))
+                    )
                 };
                 Err(self
                     .namesake
@@ -78,7 +89,10 @@ impl StepFilter {
 pub fn no_such_step(run: &RunId, path: &str) -> Error {
     Error::new(
         Code::NotFound,
-        format!("{run} has no step {}", escape_invisible(&format_step_path(path))),
+        format!(
+            "{run} has no step {}",
+            escape_invisible(&format_step_path(path))
+        ),
     )
     .with_help(format!("dagmar show {run}"))
 }

@@ -139,7 +139,10 @@ impl Client {
 
     fn new(runtime: Runtime, connection: Connection, server: Server) -> Self {
         let connection = Arc::new(Mutex::new(connection));
-        let target = CallTarget { server, timeout: QUERY_TIMEOUT };
+        let target = CallTarget {
+            server,
+            timeout: QUERY_TIMEOUT,
+        };
         Client {
             runtime: Arc::new(OwnedRuntime(Some(runtime))),
             connection,
@@ -159,7 +162,11 @@ impl Client {
 
     /// The connection for calls that this client has no method for.
     pub fn connection(&self) -> Connection {
-        let connection = self.connection.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let connection = self
+            .connection
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         connection.in_namespace(&self.namespace)
     }
 
@@ -174,9 +181,14 @@ impl Client {
 
     /// Reconnects this client and its clones to the leader. On failure, keeps the old connection.
     fn reconnect_to_leader(&self) {
-        let Server::Coordinator(addresses, credentials) = &self.target.server else { return };
+        let Server::Coordinator(addresses, credentials) = &self.target.server else {
+            return;
+        };
         if let Ok(connection) = self.runtime.block_on(open(addresses, credentials)) {
-            *self.connection.lock().unwrap_or_else(PoisonError::into_inner) = connection;
+            *self
+                .connection
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner) = connection;
         }
     }
 
@@ -198,8 +210,15 @@ impl Client {
         loop {
             match runtime.block_on(connect_socket(socket.to_owned())) {
                 Ok(channel) => {
-                    let server = Server::Owner { run: run.clone(), pid };
-                    return Ok(Client::new(runtime, connection::authorized(channel, None), server));
+                    let server = Server::Owner {
+                        run: run.clone(),
+                        pid,
+                    };
+                    return Ok(Client::new(
+                        runtime,
+                        connection::authorized(channel, None),
+                        server,
+                    ));
                 }
                 Err(error) if started_at.elapsed() > CONNECT_TIMEOUT => {
                     return Err(connect_error(run, pid, socket, &error));
@@ -246,7 +265,9 @@ impl Client {
         std::iter::from_fn(move || {
             let next = async { tokio::time::timeout(target.timeout, stream.message()).await };
             match runtime.block_on(next) {
-                Ok(message) => message.map_err(|status| target.to_error(&status)).transpose(),
+                Ok(message) => message
+                    .map_err(|status| target.to_error(&status))
+                    .transpose(),
                 Err(_) => Some(Err(target.timeout_error(target.timeout))),
             }
         })
@@ -260,9 +281,13 @@ impl Client {
         let service =
             RunServiceClient::new(self.connection()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let send = send(service);
-        let response = self.runtime.block_on(async { tokio::time::timeout(timeout, send).await });
+        let response = self
+            .runtime
+            .block_on(async { tokio::time::timeout(timeout, send).await });
         let response = response.map_err(|_| self.target.timeout_error(timeout))?;
-        response.map(tonic::Response::into_inner).map_err(|status| self.target.to_error(&status))
+        response
+            .map(tonic::Response::into_inner)
+            .map_err(|status| self.target.to_error(&status))
     }
 }
 
@@ -310,18 +335,30 @@ impl CallTarget {
                     .with_help("rerun the command if the machine is under heavy load");
             }
         };
-        Error::new(Code::Unreachable, format!("process {pid}, which runs {run}, is not responding"))
-            .with_detail(format!("the request timed out after {seconds}"))
-            .with_help(format!("dagmar show {run}    if the machine is under heavy load"))
-            .with_help(format!("kill {pid}    if the process hangs, then dagmar resume {run}"))
+        Error::new(
+            Code::Unreachable,
+            format!("process {pid}, which runs {run}, is not responding"),
+        )
+        .with_detail(format!("the request timed out after {seconds}"))
+        .with_help(format!(
+            "dagmar show {run}    if the machine is under heavy load"
+        ))
+        .with_help(format!(
+            "kill {pid}    if the process hangs, then dagmar resume {run}"
+        ))
     }
 }
 
 pub fn runtime() -> Result<Runtime, Error> {
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build();
     runtime.map_err(|error| {
-        Error::new(Code::Internal, format!("cannot start the async runtime: {error}"))
+        Error::new(
+            Code::Internal,
+            format!("cannot start the async runtime: {error}"),
+        )
     })
 }
 
@@ -329,7 +366,9 @@ pub fn runtime() -> Result<Runtime, Error> {
 /// without `/proc`.
 pub fn is_process_stopped(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
+    let state = stat
+        .rsplit_once(") ")
+        .and_then(|(_, rest)| rest.chars().next());
     matches!(state, Some('T' | 't'))
 }
 
@@ -344,7 +383,9 @@ fn connect_error(run: &RunId, pid: u32, socket: &Path, error: &str) -> Error {
         format!("cannot connect to process {pid}, which runs {run}: {error}"),
     )
     .at(socket.display().to_string())
-    .with_help(format!("kill {pid}    if the process hangs, then dagmar resume {run}"))
+    .with_help(format!(
+        "kill {pid}    if the process hangs, then dagmar resume {run}"
+    ))
 }
 
 async fn connect_socket(socket: PathBuf) -> Result<Channel, String> {
@@ -357,10 +398,13 @@ async fn connect_socket(socket: PathBuf) -> Result<Channel, String> {
     });
     // The URL only fills a header; the connector chooses the socket.
     let endpoint = Endpoint::from_static("http://run.dagmar");
-    endpoint.connect_with_connector(connector).await.map_err(|error| {
-        let cause = std::error::Error::source(&error);
-        cause.map_or_else(|| error.to_string(), ToString::to_string)
-    })
+    endpoint
+        .connect_with_connector(connector)
+        .await
+        .map_err(|error| {
+            let cause = std::error::Error::source(&error);
+            cause.map_or_else(|| error.to_string(), ToString::to_string)
+        })
 }
 
 impl Client {
@@ -389,7 +433,15 @@ impl Client {
         request: RetryRequest,
         dry_run: bool,
     ) -> Result<v1::RetryRunResponse, Error> {
-        let RetryRequest { request, run, selection, mark, source, keep_successful, .. } = request;
+        let RetryRequest {
+            request,
+            run,
+            selection,
+            mark,
+            source,
+            keep_successful,
+            ..
+        } = request;
         let request = v1::RetryRunRequest {
             request_id: request_id_bytes(request),
             run_id: run.to_string(),
@@ -411,7 +463,11 @@ impl Client {
             keep_successful,
             dry_run,
             mark_succeeded: mark.map(|mark| v1::MarkSucceeded {
-                steps: mark.steps.iter().map(|step| format_step_path(step)).collect(),
+                steps: mark
+                    .steps
+                    .iter()
+                    .map(|step| format_step_path(step))
+                    .collect(),
                 outputs: mark.outputs.into_iter().collect(),
                 reason: mark.reason,
             }),
@@ -431,11 +487,19 @@ impl RunService for Client {
         }
         let message = self.upload_if_large(message)?;
         // The coordinator recognizes the request id, so a retry creates no second run.
-        let v1::SubmitRunResponse { run_id, warnings, plan } =
-            self.call_idempotent(SUBMIT_TIMEOUT, message, async |mut rpc, request| {
-                rpc.submit_run(request).await
-            })?;
-        Ok(StartedRun { run: RunId::new(&run_id), plan, warnings, foreground: None })
+        let v1::SubmitRunResponse {
+            run_id,
+            warnings,
+            plan,
+        } = self.call_idempotent(SUBMIT_TIMEOUT, message, async |mut rpc, request| {
+            rpc.submit_run(request).await
+        })?;
+        Ok(StartedRun {
+            run: RunId::new(&run_id),
+            plan,
+            warnings,
+            foreground: None,
+        })
     }
 
     fn resume(
@@ -444,8 +508,10 @@ impl RunService for Client {
         request: RequestId,
         _mode: StartMode,
     ) -> Result<StartedRun, Error> {
-        let request =
-            v1::ResumeRunRequest { request_id: request_id_bytes(request), run_id: run.to_string() };
+        let request = v1::ResumeRunRequest {
+            request_id: request_id_bytes(request),
+            run_id: run.to_string(),
+        };
         self.call(async |mut rpc| rpc.resume_run(request).await)?;
         Ok(StartedRun::detached(run.clone()))
     }
@@ -453,17 +519,27 @@ impl RunService for Client {
     fn retry(&self, request: RetryRequest, _mode: StartMode) -> Result<StartedRun, Error> {
         let run = request.run.clone();
         let v1::RetryRunResponse { plan, warnings } = self.call_retry(request, false)?;
-        Ok(StartedRun { run, plan, warnings, foreground: None })
+        Ok(StartedRun {
+            run,
+            plan,
+            warnings,
+            foreground: None,
+        })
     }
 
     fn reproduce(&self, request: ReproduceRequest, _mode: StartMode) -> Result<StartedRun, Error> {
         let (run_non_idempotent, changes, recorded_inputs) = match request.code {
-            ReproducedCode::Recorded { runs_non_idempotent } => {
-                (runs_non_idempotent, None, Vec::new())
-            }
-            ReproducedCode::Changed { submission, recorded_inputs } => {
-                (false, Some(self.upload_if_large(submit_request(*submission))?), recorded_inputs)
-            }
+            ReproducedCode::Recorded {
+                runs_non_idempotent,
+            } => (runs_non_idempotent, None, Vec::new()),
+            ReproducedCode::Changed {
+                submission,
+                recorded_inputs,
+            } => (
+                false,
+                Some(self.upload_if_large(submit_request(*submission))?),
+                recorded_inputs,
+            ),
         };
         let request = v1::ReproduceRunRequest {
             run_non_idempotent,
@@ -479,12 +555,19 @@ impl RunService for Client {
             self.call_idempotent(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
                 rpc.reproduce_run(request).await
             })?;
-        Ok(StartedRun { warnings, ..StartedRun::detached(RunId::new(&run_id)) })
+        Ok(StartedRun {
+            warnings,
+            ..StartedRun::detached(RunId::new(&run_id))
+        })
     }
 
     fn reproduction_report(&self, run: &RunId) -> Result<v1::GetReproductionReportResponse, Error> {
-        let request = v1::GetReproductionReportRequest { run_id: run.to_string() };
-        self.analyze(request, async |mut rpc, request| rpc.get_reproduction_report(request).await)
+        let request = v1::GetReproductionReportRequest {
+            run_id: run.to_string(),
+        };
+        self.analyze(request, async |mut rpc, request| {
+            rpc.get_reproduction_report(request).await
+        })
     }
 
     fn plan_run(
@@ -493,8 +576,13 @@ impl RunService for Client {
         use_cached: Option<RunId>,
     ) -> Result<v1::RunPlan, Error> {
         let use_cached_run_id = use_cached.map(|run| run.to_string()).unwrap_or_default();
-        let submission = v1::SubmitRunRequest { use_cached_run_id, ..submit_request(submission) };
-        let request = v1::PlanRunRequest { submission: Some(self.upload_if_large(submission)?) };
+        let submission = v1::SubmitRunRequest {
+            use_cached_run_id,
+            ..submit_request(submission)
+        };
+        let request = v1::PlanRunRequest {
+            submission: Some(self.upload_if_large(submission)?),
+        };
         let response =
             self.call_with_timeout(SUBMIT_TIMEOUT, async |mut rpc| rpc.plan_run(request).await)?;
         Ok(response.plan.unwrap_or_default())
@@ -507,48 +595,66 @@ impl RunService for Client {
     fn caller(&self) -> Result<Submitter, Error> {
         let request = v1::GetCallerRequest {};
         let caller = self.call(async |mut rpc| rpc.get_caller(request).await)?;
-        Ok(Submitter { name: caller.name, role: caller.role })
+        Ok(Submitter {
+            name: caller.name,
+            role: caller.role,
+        })
     }
 
     fn resolve(&self, reference: &str) -> Result<RunId, Error> {
         let response = self.call_with_retries(1, || {
-            let request = v1::ResolveRunRequest { reference: reference.to_owned() };
+            let request = v1::ResolveRunRequest {
+                reference: reference.to_owned(),
+            };
             self.call(async |mut rpc| rpc.resolve_run(request).await)
         })?;
         dagmar_common::ids::check_run_id(&response.run_id)
     }
 
     fn eta(&self, run: &RunId) -> Result<Option<Eta>, Error> {
-        let request = v1::EstimateEndTimeRequest { run_id: run.to_string() };
-        self.call(async |mut rpc| rpc.estimate_end_time(request).await).map(Into::into)
+        let request = v1::EstimateEndTimeRequest {
+            run_id: run.to_string(),
+        };
+        self.call(async |mut rpc| rpc.estimate_end_time(request).await)
+            .map(Into::into)
     }
 
     fn run_log_json(&self, request: v1::GetRunLogRequest) -> Result<JsonChunks, Error> {
-        let stream =
-            self.analyze(request, async |mut rpc, request| rpc.get_run_log(request).await)?;
+        let stream = self.analyze(request, async |mut rpc, request| {
+            rpc.get_run_log(request).await
+        })?;
         Ok(Box::new(self.messages(stream).map(|chunk| Ok(chunk?.json))))
     }
 
     fn diff(&self, request: v1::DiffRunsRequest) -> Result<v1::DiffRunsResponse, Error> {
-        self.analyze(request, async |mut rpc, request| rpc.diff_runs(request).await)
+        self.analyze(request, async |mut rpc, request| {
+            rpc.diff_runs(request).await
+        })
     }
 
     fn list_artifacts(&self, request: v1::ListArtifactsRequest) -> Result<ArtifactPages, Error> {
-        let stream =
-            self.analyze(request, async |mut rpc, request| rpc.list_artifacts(request).await)?;
+        let stream = self.analyze(request, async |mut rpc, request| {
+            rpc.list_artifacts(request).await
+        })?;
         Ok(Box::new(self.messages(stream)))
     }
 
     fn artifact(&self, selector: v1::ArtifactSelector) -> Result<v1::Artifact, Error> {
-        let request = v1::GetArtifactRequest { selector: Some(selector) };
-        let response =
-            self.analyze(request, async |mut rpc, request| rpc.get_artifact(request).await)?;
-        response.artifact.ok_or_else(|| malformed_error(MalformedMessage("artifact")))
+        let request = v1::GetArtifactRequest {
+            selector: Some(selector),
+        };
+        let response = self.analyze(request, async |mut rpc, request| {
+            rpc.get_artifact(request).await
+        })?;
+        response
+            .artifact
+            .ok_or_else(|| malformed_error(MalformedMessage("artifact")))
     }
 
     fn read_artifact(&self, request: v1::ReadArtifactRequest) -> Result<ArtifactChunks, Error> {
-        let stream =
-            self.analyze(request, async |mut rpc, request| rpc.read_artifact(request).await)?;
+        let stream = self.analyze(request, async |mut rpc, request| {
+            rpc.read_artifact(request).await
+        })?;
         Ok(Box::new(self.messages(stream)))
     }
 
@@ -559,12 +665,16 @@ impl RunService for Client {
     fn step(&self, request: v1::GetStepRequest) -> Result<v1::GetStepResponse, Error> {
         self.analyze(request, async |_, request| {
             let rpc = v1::step_service_client::StepServiceClient::new(self.connection());
-            rpc.max_decoding_message_size(RESPONSE_BYTES_MAX).get_step(request).await
+            rpc.max_decoding_message_size(RESPONSE_BYTES_MAX)
+                .get_step(request)
+                .await
         })
     }
 
     fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error> {
-        self.analyze(request, async |mut rpc, request| rpc.get_lineage(request).await)
+        self.analyze(request, async |mut rpc, request| {
+            rpc.get_lineage(request).await
+        })
     }
 
     fn download_blobs(
@@ -576,14 +686,18 @@ impl RunService for Client {
     }
 
     fn remove(&self, request: v1::RemoveRunsRequest) -> Result<v1::RemoveRunsResponse, Error> {
-        self.call_with_timeout(REMOVAL_TIMEOUT, async |mut rpc| rpc.remove_runs(request).await)
+        self.call_with_timeout(REMOVAL_TIMEOUT, async |mut rpc| {
+            rpc.remove_runs(request).await
+        })
     }
 
     fn collect_garbage(
         &self,
         request: v1::CollectGarbageRequest,
     ) -> Result<v1::CollectGarbageResponse, Error> {
-        self.call_with_timeout(REMOVAL_TIMEOUT, async |mut rpc| rpc.collect_garbage(request).await)
+        self.call_with_timeout(REMOVAL_TIMEOUT, async |mut rpc| {
+            rpc.collect_garbage(request).await
+        })
     }
 
     fn local_worker(&self) -> Option<&dyn LocalWorker> {
@@ -615,7 +729,10 @@ impl RunAccess for Client {
 
     fn progress(&self, run: &RunId, max_steps: usize) -> Result<RunProgress, Error> {
         let max_steps = u32::try_from(max_steps).unwrap_or(u32::MAX);
-        let request = v1::GetProgressRequest { run_id: run.as_str().to_owned(), max_steps };
+        let request = v1::GetProgressRequest {
+            run_id: run.as_str().to_owned(),
+            max_steps,
+        };
         let response = self.call(async |mut rpc| rpc.get_progress(request).await)?;
         response.try_into().map_err(malformed_error)
     }
@@ -650,8 +767,9 @@ impl RunAccess for Client {
     }
 
     fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {
-        let stream =
-            self.analyze(request.clone(), async |mut rpc, request| rpc.get_metrics(request).await)?;
+        let stream = self.analyze(request.clone(), async |mut rpc, request| {
+            rpc.get_metrics(request).await
+        })?;
         Ok(Box::new(self.messages(stream)))
     }
 
@@ -698,19 +816,34 @@ impl RunAccess for Client {
         selection: RetrySelection,
         _by: Option<&str>,
     ) -> Result<(), Error> {
-        self.call_retry(RetryRequest::recorded(run.clone(), request, selection), false).map(drop)
+        self.call_retry(
+            RetryRequest::recorded(run.clone(), request, selection),
+            false,
+        )
+        .map(drop)
     }
 
     fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error> {
         let path = format_step_path(path.unwrap_or_default());
-        let request = v1::ExplainRunRequest { run_id: run.as_str().to_owned(), path };
+        let request = v1::ExplainRunRequest {
+            run_id: run.as_str().to_owned(),
+            path,
+        };
         let response = self.call(async |mut rpc| rpc.explain_run(request).await)?;
-        response.explanations.into_iter().map(dagmar_api::explanations::from_wire).collect()
+        response
+            .explanations
+            .into_iter()
+            .map(dagmar_api::explanations::from_wire)
+            .collect()
     }
 }
 
 fn malformed_error(error: MalformedMessage) -> Error {
-    Error::new(Code::Newer, format!("invalid response from the server: {error}")).with_detail(
+    Error::new(
+        Code::Newer,
+        format!("invalid response from the server: {error}"),
+    )
+    .with_detail(
         "the server may run another version of dagmar; for a local run, see its owner.json",
     )
 }
@@ -738,13 +871,19 @@ mod tests {
                 error.message,
                 format!("process {pid}, which runs etl-7, is not responding")
             );
-            assert!(error.help[1].contains("dagmar resume etl-7"), "{:?}", error.help);
+            assert!(
+                error.help[1].contains("dagmar resume etl-7"),
+                "{:?}",
+                error.help
+            );
         }
     }
 
     #[test]
     fn the_runtime_of_a_client_can_be_dropped_in_a_task() {
         let owned = super::OwnedRuntime(Some(super::runtime().unwrap()));
-        super::runtime().unwrap().block_on(async move { drop(owned) });
+        super::runtime()
+            .unwrap()
+            .block_on(async move { drop(owned) });
     }
 }

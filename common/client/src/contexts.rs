@@ -36,13 +36,18 @@ pub struct SavedContext {
 
 impl SavedContext {
     pub(crate) fn has_any_of(&self, addresses: &AddressList) -> bool {
-        self.addresses.iter().flat_map(AddressList::all).any(|it| addresses.all().contains(&it))
+        self.addresses
+            .iter()
+            .flat_map(AddressList::all)
+            .any(|it| addresses.all().contains(&it))
     }
 }
 
 /// The cluster that `DAGMAR_ADDR` selects, as a context name or a list of addresses.
 pub fn from_environment() -> Option<String> {
-    std::env::var("DAGMAR_ADDR").ok().filter(|address| !address.is_empty())
+    std::env::var("DAGMAR_ADDR")
+        .ok()
+        .filter(|address| !address.is_empty())
 }
 
 /// Resolves a context name, coordinator addresses or a URL to a cluster and its credentials. Saved
@@ -70,11 +75,15 @@ fn find_context(name: &str) -> Result<Option<(AddressList, Credentials)>, Error>
         return Ok(None);
     }
     let directory = directory()?;
-    let Some(context) = read(&directory, name)? else { return Ok(None) };
+    let Some(context) = read(&directory, name)? else {
+        return Ok(None);
+    };
     let Some(addresses) = context.addresses else {
         let path = file(&directory, name, CERTIFICATE_EXTENSION);
-        return Err(Error::new(Code::Damaged, format!("{} has no address", path.display()))
-            .with_help("add `address: HOST:PORT` as the first line of the file"));
+        return Err(
+            Error::new(Code::Damaged, format!("{} has no address", path.display()))
+                .with_help("add `address: HOST:PORT` as the first line of the file"),
+        );
     };
     Ok(Some((addresses, context.credentials)))
 }
@@ -106,7 +115,10 @@ fn with_token(saved: Credentials, token: &GivenToken) -> Result<Credentials, Err
         Credentials::PinnedToken { authority, .. } => authority,
         Credentials::Certificate(path) => {
             let chain = MemberCertificate::read(&path)?.chain;
-            chain.last().map(|root| authority_hash(root)).unwrap_or_default()
+            chain
+                .last()
+                .map(|root| authority_hash(root))
+                .unwrap_or_default()
         }
         Credentials::ApiToken(_) | Credentials::Token(_) => {
             return Ok(Credentials::ApiToken(token));
@@ -131,9 +143,12 @@ fn default_credentials(addresses: &AddressList) -> Result<Credentials, Error> {
 /// The credentials of the first context that has one of these addresses.
 fn saved_credentials(addresses: &AddressList) -> Option<Credentials> {
     let directory = directory().ok()?;
-    let mut contexts =
-        names(&directory).into_iter().filter_map(|name| read(&directory, &name).ok()?);
-    contexts.find(|context| context.has_any_of(addresses)).map(|context| context.credentials)
+    let mut contexts = names(&directory)
+        .into_iter()
+        .filter_map(|name| read(&directory, &name).ok()?);
+    contexts
+        .find(|context| context.has_any_of(addresses))
+        .map(|context| context.credentials)
 }
 
 /// Saves a context with the certificate that `join` writes to the given path.
@@ -156,8 +171,11 @@ pub fn save_token(
     authority: Option<&str>,
 ) -> Result<(), Error> {
     let directory = prepare_directory(name)?;
-    let mut text =
-        format!("{ADDRESS_PREFIX}{}\n{}", addresses.to_comma_separated(), token.expose());
+    let mut text = format!(
+        "{ADDRESS_PREFIX}{}\n{}",
+        addresses.to_comma_separated(),
+        token.expose()
+    );
     text.extend(authority.map(|hash| format!("\n{AUTHORITY_PREFIX}{hash}")));
     write_private_file(&file(&directory, name, TOKEN_EXTENSION), &text)?;
     remove_file(&file(&directory, name, CERTIFICATE_EXTENSION)).map(drop)
@@ -165,7 +183,10 @@ pub fn save_token(
 
 /// The namespace for the cluster that `target` names: `DAGMAR_NAMESPACE`, or else the context's.
 pub fn selected_namespace(target: &str) -> Result<Namespace, Error> {
-    match std::env::var("DAGMAR_NAMESPACE").ok().filter(|name| !name.is_empty()) {
+    match std::env::var("DAGMAR_NAMESPACE")
+        .ok()
+        .filter(|name| !name.is_empty())
+    {
         Some(name) => {
             Namespace::parse(&name).map_err(|it| it.with_detail("set by DAGMAR_NAMESPACE"))
         }
@@ -231,13 +252,18 @@ fn not_found_error(name: &str) -> Error {
 /// All contexts, sorted by name.
 pub fn list() -> Result<Vec<SavedContext>, Error> {
     let directory = directory()?;
-    names(&directory).iter().filter_map(|name| read(&directory, name).transpose()).collect()
+    names(&directory)
+        .iter()
+        .filter_map(|name| read(&directory, name).transpose())
+        .collect()
 }
 
 fn read(directory: &Path, name: &str) -> Result<Option<SavedContext>, Error> {
     let path = file(directory, name, CERTIFICATE_EXTENSION);
     if path.exists() {
-        let MemberCertificate { addresses, claims, .. } = MemberCertificate::read(&path)?;
+        let MemberCertificate {
+            addresses, claims, ..
+        } = MemberCertificate::read(&path)?;
         return Ok(Some(SavedContext {
             name: name.to_owned(),
             addresses,
@@ -252,8 +278,13 @@ fn read(directory: &Path, name: &str) -> Result<Option<SavedContext>, Error> {
     }
     let text = std::fs::read_to_string(&path).map_err(|e| Error::storage("read", &path, &e))?;
     parse_token_file(name, &text).map(Some).ok_or_else(|| {
-        Error::new(Code::Damaged, format!("{} is not a valid context file", path.display()))
-            .with_help(format!("dagmar context add {name} https://HOST --token-file FILE"))
+        Error::new(
+            Code::Damaged,
+            format!("{} is not a valid context file", path.display()),
+        )
+        .with_help(format!(
+            "dagmar context add {name} https://HOST --token-file FILE"
+        ))
     })
 }
 
@@ -286,7 +317,10 @@ pub(crate) fn prepare_directory(name: &str) -> Result<PathBuf, Error> {
             .with_help("use letters, digits, `-`, `_`, `.` and `@`, such as production"));
     }
     let directory = directory()?;
-    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory);
+    let created = std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&directory);
     created.map_err(|error| Error::storage("create", &directory, &error))?;
     Ok(directory)
 }
@@ -306,14 +340,20 @@ fn directory() -> Result<PathBuf, Error> {
 
 /// The user's XDG configuration directory.
 pub fn configuration_home() -> Result<PathBuf, Error> {
-    let variable =
-        |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let variable = |name| {
+        std::env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+    };
     let home =
         variable("XDG_CONFIG_HOME").or_else(|| variable("HOME").map(|home| home.join(".config")));
     home.ok_or_else(|| {
-        Error::new(Code::Storage, "cannot locate the user configuration directory")
-            .with_detail("neither HOME nor XDG_CONFIG_HOME is set")
-            .with_help("export HOME=DIR")
+        Error::new(
+            Code::Storage,
+            "cannot locate the user configuration directory",
+        )
+        .with_detail("neither HOME nor XDG_CONFIG_HOME is set")
+        .with_help("export HOME=DIR")
     })
 }
 
@@ -326,7 +366,9 @@ fn names(directory: &Path) -> BTreeSet<String> {
     let names = entries.filter_map(|entry| {
         let file_name = entry.file_name().into_string().ok()?;
         let (name, extension) = file_name.rsplit_once('.')?;
-        [CERTIFICATE_EXTENSION, TOKEN_EXTENSION].contains(&extension).then(|| name.to_owned())
+        [CERTIFICATE_EXTENSION, TOKEN_EXTENSION]
+            .contains(&extension)
+            .then(|| name.to_owned())
     });
     names.collect()
 }

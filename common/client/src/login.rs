@@ -42,7 +42,9 @@ impl LoginTarget {
         let saved = contexts::list()?;
         let source = match (cluster.or(context), &saved[..]) {
             (None, [only]) => Some(only),
-            (name, _) => saved.iter().find(|it| it.name == name.unwrap_or(DEFAULT_CONTEXT)),
+            (name, _) => saved
+                .iter()
+                .find(|it| it.name == name.unwrap_or(DEFAULT_CONTEXT)),
         };
         let addresses = match source.and_then(|source| source.addresses.clone()) {
             Some(addresses) => addresses,
@@ -52,21 +54,32 @@ impl LoginTarget {
             it.has_any_of(&addresses) && !matches!(it.credentials, Credentials::Certificate(_))
         };
         let source = source.or_else(|| saved.iter().find(is_renewable));
-        let context = context.or(source.map(|it| &*it.name)).unwrap_or(DEFAULT_CONTEXT).to_owned();
+        let context = context
+            .or(source.map(|it| &*it.name))
+            .unwrap_or(DEFAULT_CONTEXT)
+            .to_owned();
         contexts::prepare_directory(&context)?;
-        if saved.iter().any(|it| it.name == context && !is_renewable(&it)) {
+        if saved
+            .iter()
+            .any(|it| it.name == context && !is_renewable(&it))
+        {
             let message = format!("the context {context} has a certificate, or another address");
             return Err(Error::new(Code::Usage, message)
                 .with_help("--context NAME    saves the session under another name")
                 .with_help(format!("dagmar context rm {context}")));
         }
-        let authority = match (addresses.first().scheme, ca_file, source.map(|it| &it.credentials))
-        {
+        let authority = match (
+            addresses.first().scheme,
+            ca_file,
+            source.map(|it| &it.credentials),
+        ) {
             (Scheme::Https, None, _) => None,
             (Scheme::Https, Some(_), _) => {
-                return Err(Error::new(Code::Usage, "--ca-file does not work with a URL")
-                    .with_help("omit https:// to trust the cluster's own certificate authority")
-                    .with_help("export SSL_CERT_FILE=FILE    to trust another private one"));
+                return Err(
+                    Error::new(Code::Usage, "--ca-file does not work with a URL")
+                        .with_help("omit https:// to trust the cluster's own certificate authority")
+                        .with_help("export SSL_CERT_FILE=FILE    to trust another private one"),
+                );
             }
             (Scheme::Direct, Some(path), _) => Some(connection::read_authority_hash(path)?),
             (Scheme::Direct, None, Some(Credentials::PinnedToken { authority, .. })) => {
@@ -74,7 +87,11 @@ impl LoginTarget {
             }
             (Scheme::Direct, None, _) => return Err(unknown_authority_error(&addresses)),
         };
-        Ok(LoginTarget { context, addresses, authority })
+        Ok(LoginTarget {
+            context,
+            addresses,
+            authority,
+        })
     }
 
     /// Signs in with the ID token of this CI job if there is one. Otherwise calls `prompt` with the
@@ -102,11 +119,19 @@ impl LoginTarget {
         let token = ApiToken::parse(&session.token).ok_or_else(malformed_error)?;
         if let Some(authority) = self.authority.clone() {
             // The context must outlive the coordinator that the user has named.
-            let credentials = Credentials::PinnedToken { token: token.clone(), authority };
+            let credentials = Credentials::PinnedToken {
+                token: token.clone(),
+                authority,
+            };
             let connection = connection::connect(&self.addresses, &credentials).await?;
             connection::discover_members(&self.addresses, &credentials, connection).await;
         }
-        contexts::save_token(&self.context, &self.addresses, &token, self.authority.as_deref())
+        contexts::save_token(
+            &self.context,
+            &self.addresses,
+            &token,
+            self.authority.as_deref(),
+        )
     }
 
     /// Selects `requested`, or else keeps the context's namespace if the session has a role there.
@@ -125,9 +150,14 @@ async fn device_flow(
     service: &mut LoginServiceClient<Connection>,
     prompt: impl FnOnce(&v1::StartDeviceLoginResponse),
 ) -> Result<v1::LoginSession, Error> {
-    let started = service.start_device_login(request(v1::StartDeviceLoginRequest {})).await;
+    let started = service
+        .start_device_login(request(v1::StartDeviceLoginRequest {}))
+        .await;
     let device = started.map_err(|status| to_error(&status))?.into_inner();
-    let (ttl, interval) = device.ttl.zip(device.poll_interval).ok_or_else(malformed_error)?;
+    let (ttl, interval) = device
+        .ttl
+        .zip(device.poll_interval)
+        .ok_or_else(malformed_error)?;
     let (ttl, mut interval) = (span(&ttl).as_std(), span(&interval).as_std());
     prompt(&device);
     let started_at = Instant::now();
@@ -152,8 +182,14 @@ async fn login(
     service: &mut LoginServiceClient<Connection>,
     proof: Proof,
 ) -> Result<Outcome, Error> {
-    let response = service.login(request(v1::LoginRequest { proof: Some(proof) })).await;
-    response.map_err(|status| to_error(&status))?.into_inner().outcome.ok_or_else(malformed_error)
+    let response = service
+        .login(request(v1::LoginRequest { proof: Some(proof) }))
+        .await;
+    response
+        .map_err(|status| to_error(&status))?
+        .into_inner()
+        .outcome
+        .ok_or_else(malformed_error)
 }
 
 fn request<T>(message: T) -> Request<T> {
@@ -182,9 +218,12 @@ fn no_cluster_error() -> Error {
 }
 
 fn unknown_authority_error(addresses: &AddressList) -> Error {
-    Error::new(Code::Usage, format!("cannot verify {addresses} without its certificate authority"))
-        .with_help(format!(
-            "dagmar login {addresses} --ca-file authority.pem    with the file from an admin"
-        ))
-        .with_help("dagmar login https://HOST    if the cluster has a public certificate")
+    Error::new(
+        Code::Usage,
+        format!("cannot verify {addresses} without its certificate authority"),
+    )
+    .with_help(format!(
+        "dagmar login {addresses} --ca-file authority.pem    with the file from an admin"
+    ))
+    .with_help("dagmar login https://HOST    if the cluster has a public certificate")
 }

@@ -21,11 +21,21 @@ impl SocketPath {
             (Some(parent), Some(name)) if socket.as_os_str().len() > ADDRESS_BYTES_MAX => {
                 (parent, name)
             }
-            _ => return Ok(SocketPath { path: socket.to_owned(), _directory: None }),
+            _ => {
+                return Ok(SocketPath {
+                    path: socket.to_owned(),
+                    _directory: None,
+                });
+            }
         };
         let directory = File::open(parent)?;
-        let path = Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name);
-        Ok(SocketPath { path, _directory: Some(directory) })
+        let path = Path::new("/proc/self/fd")
+            .join(directory.as_raw_fd().to_string())
+            .join(name);
+        Ok(SocketPath {
+            path,
+            _directory: Some(directory),
+        })
     }
 
     pub fn path(&self) -> &Path {

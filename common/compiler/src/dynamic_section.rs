@@ -26,11 +26,16 @@ pub fn compile_section(
     value_defaults: ValueDefaults,
 ) -> Result<Graph, String> {
     // JSON escapes some characters as surrogate pairs, which YAML does not accept.
-    let text = value.as_text().unwrap_or_else(|| value.to_json().to_string());
+    let text = value
+        .as_text()
+        .unwrap_or_else(|| value.to_json().to_string());
     let source = Source::new(SOURCE_NAME, &text);
     let mut report = Report::new(&source);
-    report.configuration =
-        Arc::new(Configuration::for_dynamic_section(secrets, data_folder, executor));
+    report.configuration = Arc::new(Configuration::for_dynamic_section(
+        secrets,
+        data_folder,
+        executor,
+    ));
     report.is_dynamic = true;
     report.cache_defaults = cache_defaults;
     report.value_defaults = value_defaults;
@@ -51,12 +56,20 @@ pub fn compile_section(
 }
 
 fn describe_first_error(diagnostics: &Diagnostics) -> String {
-    let Some(first) = diagnostics.iter().next() else { return String::new() };
-    let line = first.location.as_ref().map_or(String::new(), |at| match at.file.as_str() {
-        SOURCE_NAME => format!("line {}: ", at.line),
-        program => format!("{}:{}: ", escape_invisible(program), at.line),
-    });
-    let help = first.help.as_ref().map_or(String::new(), |help| format!(" ({help})"));
+    let Some(first) = diagnostics.iter().next() else {
+        return String::new();
+    };
+    let line = first
+        .location
+        .as_ref()
+        .map_or(String::new(), |at| match at.file.as_str() {
+            SOURCE_NAME => format!("line {}: ", at.line),
+            program => format!("{}:{}: ", escape_invisible(program), at.line),
+        });
+    let help = first
+        .help
+        .as_ref()
+        .map_or(String::new(), |help| format!(" ({help})"));
     let others = match diagnostics.count(Severity::Error) {
         ..=1 => String::new(),
         errors => format!(", and {} more", errors - 1),
@@ -107,22 +120,38 @@ mod tests {
     #[test]
     fn a_generated_section_has_no_settings() {
         let error = compile(r#"{"max_runs": 1, "steps": {"a": {"command": "x"}}}"#).unwrap_err();
-        assert!(error.contains("a generated section cannot have `max_runs`"), "{error}");
+        assert!(
+            error.contains("a generated section cannot have `max_runs`"),
+            "{error}"
+        );
     }
 
     #[test]
     fn references_in_literals_keep_their_text() {
-        let object = DataRef::Object { type_name: "m.M".into(), blob: Digest::of(b"x"), size: 1 };
-        let literal = format!(r#"{{"models": [{}], "rate": 1e-05}}"#, object.to_value().raw_json());
+        let object = DataRef::Object {
+            type_name: "m.M".into(),
+            blob: Digest::of(b"x"),
+            size: 1,
+        };
+        let literal = format!(
+            r#"{{"models": [{}], "rate": 1e-05}}"#,
+            object.to_value().raw_json()
+        );
         let step = format!(r#"{{"command": "x", "with": {{"v": {literal}}}}}"#);
         let graph = compile(&format!(r#"{{"steps": {{"a": {step}}}}}"#)).unwrap();
-        let value = graph.tasks[0].argument("v").unwrap().resolve(&|_| None).unwrap();
+        let value = graph.tasks[0]
+            .argument("v")
+            .unwrap()
+            .resolve(&|_| None)
+            .unwrap();
         assert_eq!(value.raw_json(), literal);
     }
 
     #[test]
     fn a_dynamic_section_inherits_the_secret_source() {
-        let source = SecretSource::Dotenv { file: "prod.env".to_owned() };
+        let source = SecretSource::Dotenv {
+            file: "prod.env".to_owned(),
+        };
         let compiled = |text: &str| {
             compile_section(
                 &Value::text(text),
@@ -136,7 +165,9 @@ mod tests {
         let graph = compiled("steps: {a: {command: x, secrets: [K]}, b: {type: section, from: y}}");
         let graph = graph.unwrap();
         assert_eq!(graph.tasks[0].secrets.source, source);
-        let CompositeMode::Dynamic { secrets, .. } = &graph.composites[0].mode else { panic!() };
+        let CompositeMode::Dynamic { secrets, .. } = &graph.composites[0].mode else {
+            panic!()
+        };
         assert_eq!(*secrets, source);
         let own = "secrets: {type: env}\nsteps: {a: {command: x, secrets: [K]}}";
         let expected = "line 1: a generated section cannot set its own secrets provider (remove \

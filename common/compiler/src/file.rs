@@ -18,7 +18,11 @@ pub fn read_file(path: &Path) -> Result<String, Diagnostics> {
             io::ErrorKind::IsADirectory => "is a directory".to_owned(),
             _ => error.to_string(),
         };
-        Diagnostics::file_error(DiagnosticCode::File, format!("cannot read {name}: {reason}"), None)
+        Diagnostics::file_error(
+            DiagnosticCode::File,
+            format!("cannot read {name}: {reason}"),
+            None,
+        )
     };
     // A device or a pipe has no known length, and may be endless.
     let max = PIPELINE_FILE_BYTES_MAX as u64 + 1;
@@ -31,7 +35,11 @@ pub fn read_file(path: &Path) -> Result<String, Diagnostics> {
     let is_utf16 = bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]);
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
-        let hint = if is_utf16 { "the file looks like UTF-16; " } else { "" };
+        let hint = if is_utf16 {
+            "the file looks like UTF-16; "
+        } else {
+            ""
+        };
         let message = format!("{name} is not valid UTF-8 at byte {at}");
         let help = format!("{hint}save it as UTF-8");
         Diagnostics::file_error(DiagnosticCode::File, message, Some(help))
@@ -39,7 +47,10 @@ pub fn read_file(path: &Path) -> Result<String, Diagnostics> {
 }
 
 pub(crate) fn too_large() -> Diagnostics {
-    let message = format!("the file is larger than {} MiB", PIPELINE_FILE_BYTES_MAX >> 20);
+    let message = format!(
+        "the file is larger than {} MiB",
+        PIPELINE_FILE_BYTES_MAX >> 20
+    );
     let help = "submit larger pipelines as a graph through the API".to_owned();
     Diagnostics::file_error(DiagnosticCode::TooLarge, message, Some(help))
 }
@@ -56,9 +67,9 @@ mod tests {
         let outcome = read_file(path);
         let text = match outcome {
             Ok(text) => text,
-            Err(diagnostics) => {
-                diagnostics.render(false).replace(&path.display().to_string(), "FILE")
-            }
+            Err(diagnostics) => diagnostics
+                .render(false)
+                .replace(&path.display().to_string(), "FILE"),
         };
         assert_eq!(text, expected);
     }
@@ -95,6 +106,9 @@ mod tests {
         let expected = "cannot read /nowhere/p.yaml: no such file";
         assert_eq!(message(&missing).as_deref(), Some(expected));
         let directory = read_file(Path::new("/")).expect_err("a directory");
-        assert_eq!(message(&directory).as_deref(), Some("cannot read /: is a directory"));
+        assert_eq!(
+            message(&directory).as_deref(),
+            Some("cannot read /: is a directory")
+        );
     }
 }

@@ -33,21 +33,31 @@ pub(crate) fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
     if bytes != envelope::MAGIC && bytes != envelope::PRERELEASE_MAGIC {
         return None;
     }
-    let read = file.read_to_end(&mut bytes).map_err(|error| error.to_string());
+    let read = file
+        .read_to_end(&mut bytes)
+        .map_err(|error| error.to_string());
     let graph = read.and_then(|_| open(&bytes)).map_err(|reason| {
         let name = path.display();
         let message = format!("cannot load the compiled graph {name}: {reason}");
         let help = "compile the pipeline again".to_owned();
         Diagnostics::file_error(DiagnosticCode::File, message, Some(help))
     });
-    Some(graph.map(|graph| GraphFile { graph, digest: Digest::of(&bytes) }))
+    Some(graph.map(|graph| GraphFile {
+        graph,
+        digest: Digest::of(&bytes),
+    }))
 }
 
 fn open(bytes: &[u8]) -> Result<Graph, String> {
     let opened = envelope::open(EnvelopeKind::Graph, VERSION, bytes);
     let (_, graph) = opened.map_err(|error| format!("the file {error}"))?;
     let graph = graph::decode(graph).map_err(|error| error.to_string())?;
-    check_conditions(graph.conditions.iter().filter_map(|condition| condition.when.as_deref()))?;
+    check_conditions(
+        graph
+            .conditions
+            .iter()
+            .filter_map(|condition| condition.when.as_deref()),
+    )?;
     graph.settings.validate().map_err(|error| error.message)?;
     Ok(graph)
 }

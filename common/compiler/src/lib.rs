@@ -81,7 +81,13 @@ pub fn compile_file(
     capacity: Option<LocalCapacity>,
     configuration: Arc<Configuration>,
 ) -> Compilation {
-    compile_file_with(path, text, capacity, configuration, CacheDefaults::default())
+    compile_file_with(
+        path,
+        text,
+        capacity,
+        configuration,
+        CacheDefaults::default(),
+    )
 }
 
 fn compile_file_with(
@@ -107,16 +113,27 @@ fn finish(source: &Source<'_>, mut report: Report<'_>) -> Compilation {
         None => (None, None),
         Some(CompiledFile { graph, locations }) => {
             let parameters = graph.parameters.clone();
-            let declarations =
-                ParameterDeclarations { parameters, locations, is_exhaustive: is_valid };
+            let declarations = ParameterDeclarations {
+                parameters,
+                locations,
+                is_exhaustive: is_valid,
+            };
             if is_valid {
-                report.configuration.clone().check_patches(&graph, &mut report);
+                report
+                    .configuration
+                    .clone()
+                    .check_patches(&graph, &mut report);
             }
             (is_valid.then_some(graph), Some(declarations))
         }
     };
     let nested_files = std::mem::take(&mut report.nested_files);
-    Compilation { graph, diagnostics: report.finish(), declarations, nested_files }
+    Compilation {
+        graph,
+        diagnostics: report.finish(),
+        declarations,
+        nested_files,
+    }
 }
 
 /// Returns the diagnostics of a pipeline without its graph.
@@ -142,7 +159,10 @@ fn compile_into(source: &Source<'_>, report: &mut Report<'_>) -> Option<Compiled
         return None;
     };
     let spec = spec::read(tree.root(), report)?;
-    let locations = spec.parameters.iter().map(|parameter| report.location_of(parameter.name.span));
+    let locations = spec
+        .parameters
+        .iter()
+        .map(|parameter| report.location_of(parameter.name.span));
     let locations = locations.collect();
     let graph = compile::compile(spec, report);
     Some(CompiledFile { graph, locations })

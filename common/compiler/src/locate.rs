@@ -37,7 +37,9 @@ impl PipelineElement {
             }
             PipelineElement::Setting(key) => {
                 let top = entry(tree.root(), "dag").map_or(tree.root(), |(_, dag)| dag);
-                let nested = key.split_once('.').and_then(|(group, key)| entry_in(top, group, key));
+                let nested = key
+                    .split_once('.')
+                    .and_then(|(group, key)| entry_in(top, group, key));
                 nested.or_else(|| entry(top, key)).map(|found| found.0)
             }
         };
@@ -49,7 +51,9 @@ impl PipelineElement {
 fn find<'t>(root: Yaml<'t>, section: Yaml<'t>, path: &str) -> Option<SourceSpan> {
     let mut parts = path.splitn(3, '.');
     let (span, step) = entry_in(section, "steps", parts.next()?)?;
-    let Some((frame, rest)) = parts.next().zip(parts.next()) else { return Some(span) };
+    let Some((frame, rest)) = parts.next().zip(parts.next()) else {
+        return Some(span);
+    };
     let branch = entry(step, "branches").and_then(|(_, branches)| entry(branches, frame));
     let used = || match entry(step, "use")?.1.view() {
         View::Scalar(name) => entry_in(root, "sections", name.text),
@@ -68,7 +72,9 @@ fn entry_in<'t>(yaml: Yaml<'t>, group: &str, name: &str) -> Option<(SourceSpan, 
 
 /// The span of a key in a mapping, and its value.
 fn entry<'t>(yaml: Yaml<'t>, name: &str) -> Option<(SourceSpan, Yaml<'t>)> {
-    yaml.as_map()?.get(name).map(|(key, value)| (key.span, value))
+    yaml.as_map()?
+        .get(name)
+        .map(|(key, value)| (key.span, value))
 }
 
 #[cfg(test)]
@@ -100,7 +106,11 @@ mod tests {
     one: {steps: {a: {command: x}}}
 ";
         let line = |path: &str| {
-            Some(PipelineElement::Step(path.to_owned()).location("p.yaml", text)?.line)
+            Some(
+                PipelineElement::Step(path.to_owned())
+                    .location("p.yaml", text)?
+                    .line,
+            )
         };
         let paths = ["p.x.a", "p.y.a", "a", "elsewhere.dag.a", "named.dag.a"];
         assert_eq!(paths.map(line), [5, 6, 7, 8, 11].map(Some));

@@ -26,9 +26,17 @@ impl FileStack {
 
     /// Resolves a path relative to the including file or, as in Magnus, to the current directory.
     fn find(&self, name: &str) -> PathBuf {
-        let dir = self.0.last().and_then(|file| file.parent()).unwrap_or(Path::new(""));
+        let dir = self
+            .0
+            .last()
+            .and_then(|file| file.parent())
+            .unwrap_or(Path::new(""));
         let sibling = dir.join(name);
-        if sibling.exists() { sibling } else { PathBuf::from(name) }
+        if sibling.exists() {
+            sibling
+        } else {
+            PathBuf::from(name)
+        }
     }
 
     fn contains(&self, path: &Path) -> bool {
@@ -46,7 +54,9 @@ pub(crate) fn compile(
     let Some(mut files) = report.files.clone() else {
         let message = "nested pipeline files are not supported here";
         let help = "submit the pipeline with `dagmar run`, which reads nested files";
-        report.error(DiagnosticCode::File, name.span, message).help(help);
+        report
+            .error(DiagnosticCode::File, name.span, message)
+            .help(help);
         return None;
     };
     let path = files.find(name.value);
@@ -70,7 +80,9 @@ pub(crate) fn compile(
     let file_name = path.display().to_string();
     files.0.push(path);
     let source = Source::new(&file_name, &text);
-    report.nested_files.insert(file_name.clone(), Digest::of(text.as_bytes()));
+    report
+        .nested_files
+        .insert(file_name.clone(), Digest::of(text.as_bytes()));
     let mut nested = Report::new(&source);
     nested.capacity = report.capacity.clone();
     nested.files = Some(files);

@@ -102,25 +102,43 @@ impl PipelineSource {
         capacity: Option<LocalCapacity>,
     ) -> Result<CompiledPipeline, Diagnostics> {
         let mut diagnostics = Diagnostics::default();
-        let precompiled = self.text.is_none().then(|| graph_file::read(&self.file)).flatten();
+        let precompiled = self
+            .text
+            .is_none()
+            .then(|| graph_file::read(&self.file))
+            .flatten();
         let precompiled = precompiled.transpose()?;
         let text = match (&self.text, &precompiled) {
             (None, None) => read_or_report(&self.file, &mut diagnostics),
-            (text, _) => Some((file_name(Some(&self.file)), text.clone().unwrap_or_default())),
+            (text, _) => Some((
+                file_name(Some(&self.file)),
+                text.clone().unwrap_or_default(),
+            )),
         };
-        let parameters_file =
-            self.parameters_file.as_deref().and_then(|path| read_or_report(path, &mut diagnostics));
+        let parameters_file = self
+            .parameters_file
+            .as_deref()
+            .and_then(|path| read_or_report(path, &mut diagnostics));
         let (configuration, found) = self.configuration.read();
         let (configuration, diagnostics) = (Arc::new(configuration), diagnostics.merge(found));
-        let Some((name, text)) = text else { return Err(diagnostics) };
+        let Some((name, text)) = text else {
+            return Err(diagnostics);
+        };
         let (digest, compiled) = match precompiled {
             Some(file) => {
                 let (digest, mut compiled) = (file.digest, file.into_compiled());
-                compiled.graph.iter_mut().filter(|_| self.is_traced).for_each(trace_all_tasks);
+                compiled
+                    .graph
+                    .iter_mut()
+                    .filter(|_| self.is_traced)
+                    .for_each(trace_all_tasks);
                 (digest, compiled)
             }
             None => {
-                let defaults = CacheDefaults { cache: None, trace: self.is_traced };
+                let defaults = CacheDefaults {
+                    cache: None,
+                    trace: self.is_traced,
+                };
                 let compiled =
                     compile_file_with(&name, &text, capacity, configuration.clone(), defaults);
                 (Digest::of(text.as_bytes()), compiled)
@@ -132,25 +150,42 @@ impl PipelineSource {
         let has_all_values = self.parameters_file.is_none() || parameters_file.is_some();
         let declarations = compiled.declarations.filter(|_| has_all_values);
         let initial = declarations.map(|declarations| initial_values(&declarations, &sources));
-        let (values, found) = initial.map(|it| (it.values, it.diagnostics)).unwrap_or_default();
-        let values = if self.is_graph_only { Some(Vec::new()) } else { values };
+        let (values, found) = initial
+            .map(|it| (it.values, it.diagnostics))
+            .unwrap_or_default();
+        let values = if self.is_graph_only {
+            Some(Vec::new())
+        } else {
+            values
+        };
         let diagnostics = diagnostics.merge(compiled.diagnostics).merge(found);
         let graph = compiled.graph.filter(|_| !diagnostics.has_errors());
-        let (Some(graph), Some(mut parameters)) = (graph, values) else { return Err(diagnostics) };
+        let (Some(graph), Some(mut parameters)) = (graph, values) else {
+            return Err(diagnostics);
+        };
 
         let given_data = GivenData::find_all(&graph.parameters, &parameters);
         let mut context = RunContext {
             pipeline_name: graph.name.clone(),
             pipeline_file: name,
             pipeline_digest: match &self.python {
-                Some(_) => std::fs::read(&self.file).ok().map(|program| Digest::of(&program)),
+                Some(_) => std::fs::read(&self.file)
+                    .ok()
+                    .map(|program| Digest::of(&program)),
                 None => self.text.is_none().then_some(digest),
             },
-            python_pipeline: self.python.as_ref().map(|it| with_imports(it, &self.file, &graph)),
+            python_pipeline: self
+                .python
+                .as_ref()
+                .map(|it| with_imports(it, &self.file, &graph)),
             nested_files: compiled.nested_files.into_iter().collect(),
             parameters_file: file_name(self.parameters_file.as_deref()),
             configuration_file: file_name(self.configuration.files.first().map(PathBuf::as_path)),
-            explicit_parameters: self.explicit_parameters().into_iter().map(Into::into).collect(),
+            explicit_parameters: self
+                .explicit_parameters()
+                .into_iter()
+                .map(Into::into)
+                .collect(),
             data_paths: self.data_paths.clone(),
             is_traced: self.is_traced,
             ..configuration.run_context()
@@ -190,12 +225,17 @@ impl PipelineSource {
         }
         let has_value = |name: &String| parameters.iter().any(|(other, _)| **other == **name);
         let is_argument = |name: &str| {
-            self.arguments.iter().any(|it| it.split_once('=').is_some_and(|(it, _)| it == name))
+            self.arguments
+                .iter()
+                .any(|it| it.split_once('=').is_some_and(|(it, _)| it == name))
         };
         let mut defaulted = None;
         if let Some(partitioning) = &graph.settings.partition {
             let (key, names) = (&partitioning.name, partitioning.parameter_names());
-            if let Some(name) = names.iter().find(|name| self.is_template && has_value(name)) {
+            if let Some(name) = names
+                .iter()
+                .find(|name| self.is_template && has_value(name))
+            {
                 let message = format!("{name} cannot be set here: each run has its own partition");
                 return Err(Error::new(Code::Usage, message).with_help(format!(
                     "remove the value, and pass `-p {key}=…` to `dagmar run`"
@@ -212,13 +252,19 @@ impl PipelineSource {
         if self.is_template {
             return Ok(None);
         }
-        context.scheduled_time =
-            self.scheduled_time.filter(|_| !is_argument(SCHEDULED_TIME_PARAMETER));
+        context.scheduled_time = self
+            .scheduled_time
+            .filter(|_| !is_argument(SCHEDULED_TIME_PARAMETER));
         logical_time::bind(graph, parameters, context, jiff::Timestamp::now().into())?;
-        Ok(defaulted.zip(context.partition.as_ref()).map(|(partitioning, partition)| {
-            let (name, period) = (&partitioning.name, partitioning.period.as_str());
-            format!("running for {name}={}, the last complete {period}", partition.key)
-        }))
+        Ok(defaulted
+            .zip(context.partition.as_ref())
+            .map(|(partitioning, partition)| {
+                let (name, period) = (&partitioning.name, partitioning.period.as_str());
+                format!(
+                    "running for {name}={}, the last complete {period}",
+                    partition.key
+                )
+            }))
     }
 
     /// The values from the parameters file, the environment and the arguments, for a program that
@@ -243,7 +289,10 @@ impl PipelineSource {
             return Err(diagnostics);
         }
         let text = |it: GivenValue| it.text.unwrap_or_else(|| it.inferred.unquoted());
-        Ok(given_values(&sources).into_iter().map(|(name, it)| (name, text(it))).collect())
+        Ok(given_values(&sources)
+            .into_iter()
+            .map(|(name, it)| (name, text(it)))
+            .collect())
     }
 
     fn parameter_sources<'a>(&'a self, file: Option<&'a (String, String)>) -> ParameterSources<'a> {
@@ -265,11 +314,17 @@ impl PipelineSource {
         let arguments = self.arguments.iter().filter_map(|it| it.split_once('='));
         let arguments = arguments.map(|(name, _)| name.trim_end_matches(':'));
         let variables = self.environment.iter().filter_map(|(variable, _)| {
-            parameter::PREFIXES.iter().find_map(|prefix| variable.strip_prefix(prefix))
+            parameter::PREFIXES
+                .iter()
+                .find_map(|prefix| variable.strip_prefix(prefix))
         });
         let inherited = self.inherited.iter().map(|(name, _)| &**name);
         let values = self.values.keys().map(String::as_str);
-        arguments.chain(variables).chain(inherited).chain(values).collect()
+        arguments
+            .chain(variables)
+            .chain(inherited)
+            .chain(values)
+            .collect()
     }
 }
 
@@ -277,7 +332,10 @@ impl ConfigurationSource {
     /// Reads the files. After an error, the configuration has only the valid services.
     pub fn read(&self) -> (Configuration, Diagnostics) {
         let mut diagnostics = Diagnostics::default();
-        let files = self.files.iter().filter_map(|path| read_or_report(path, &mut diagnostics));
+        let files = self
+            .files
+            .iter()
+            .filter_map(|path| read_or_report(path, &mut diagnostics));
         let (configuration, found) = read_configuration(&Vec::from_iter(files), &self.variables);
         (configuration, diagnostics.merge(found))
     }
@@ -292,13 +350,20 @@ fn with_imports(pipeline: &PythonPipeline, file: &Path, graph: &Graph) -> Python
         _ => None,
     });
     let module = modules.find(|module| stem.ends_with(module.replace('.', "/")));
-    let in_root = graph.tasks.iter().filter(|task| task.environment.working_dir.is_none());
+    let in_root = graph
+        .tasks
+        .iter()
+        .filter(|task| task.environment.working_dir.is_none());
     let mut variables = in_root.flat_map(|task| &task.environment.env);
     let search_path = variables.find(|(name, _)| name == PYTHON_PATH_VARIABLE);
     PythonPipeline {
         name: pipeline.name.clone(),
         module: module.unwrap_or_default().to_owned(),
-        search_path: Some(search_path.map(|(_, dirs)| dirs.clone()).unwrap_or_default()),
+        search_path: Some(
+            search_path
+                .map(|(_, dirs)| dirs.clone())
+                .unwrap_or_default(),
+        ),
     }
 }
 
@@ -320,5 +385,6 @@ fn read_or_report(path: &Path, diagnostics: &mut Diagnostics) -> Option<(String,
 }
 
 fn file_name(path: Option<&Path>) -> String {
-    path.map(|path| path.display().to_string()).unwrap_or_default()
+    path.map(|path| path.display().to_string())
+        .unwrap_or_default()
 }

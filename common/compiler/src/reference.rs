@@ -31,11 +31,15 @@ pub fn explain(topic: &str) -> Vec<Explanation> {
     let mut found = Vec::from_iter(explain_step_type(topic));
     found.extend(explain_key(topic));
     if !pipeline_tables().any(|table| table.has(topic)) {
-        found.extend(foreign_keys::lookup(topic).map(|entry| Explanation {
-            context: "key of other tools".to_owned(),
-            text: format!("In Dagmar: {}.", entry.located_advice()),
-            details: Vec::new(),
-            guide: entry.replacement().and_then(|name| guide_of(entry.tables.first()?, name)),
+        found.extend(foreign_keys::lookup(topic).map(|entry| {
+            Explanation {
+                context: "key of other tools".to_owned(),
+                text: format!("In Dagmar: {}.", entry.located_advice()),
+                details: Vec::new(),
+                guide: entry
+                    .replacement()
+                    .and_then(|name| guide_of(entry.tables.first()?, name)),
+            }
         }));
     }
     found
@@ -46,8 +50,14 @@ fn explain_code(number: u16) -> Option<Explanation> {
         (code.reason(), code.explanation(), code.fix())
     } else {
         let name = format!("E{number:04}");
-        let code = DiagnosticCode::ALL.iter().find(|code| code.as_str() == name)?;
-        let context = if code.is_warning() { "pipeline warning" } else { "pipeline error" };
+        let code = DiagnosticCode::ALL
+            .iter()
+            .find(|code| code.as_str() == name)?;
+        let context = if code.is_warning() {
+            "pipeline warning"
+        } else {
+            "pipeline error"
+        };
         (context, code.explanation(), code.fix())
     };
     Some(Explanation {
@@ -59,7 +69,9 @@ fn explain_code(number: u16) -> Option<Explanation> {
 }
 
 fn explain_step_type(name: &str) -> Option<Explanation> {
-    let table = STEP_TABLES.iter().find(|table| table.types.contains(&name))?;
+    let table = STEP_TABLES
+        .iter()
+        .find(|table| table.types.contains(&name))?;
     Some(Explanation {
         context: "step type".to_owned(),
         text: table.description.to_owned(),
@@ -72,15 +84,22 @@ fn explain_step_type(name: &str) -> Option<Explanation> {
 fn explain_key(name: &str) -> Vec<Explanation> {
     let mut found: Vec<Explanation> = Vec::new();
     for table in pipeline_tables().chain(CONFIGURATION_TABLES) {
-        let Some(key) = table.own.iter().find(|key| key.names().any(|it| it == name)) else {
+        let Some(key) = table
+            .own
+            .iter()
+            .find(|key| key.names().any(|it| it == name))
+        else {
             continue;
         };
         if let Some(same) = found.iter_mut().find(|other| other.text == key.description) {
             same.context += &format!(", {}", table.title);
             continue;
         }
-        let mut details =
-            vec![("Type", key.value.describe(&|nested| format!("{{{}}}", key_names(nested))))];
+        let mut details = vec![(
+            "Type",
+            key.value
+                .describe(&|nested| format!("{{{}}}", key_names(nested))),
+        )];
         match key.presence {
             Presence::Required => details.push(("Required", "yes".to_owned())),
             Presence::Default(default) => details.push(("Default", default.to_owned())),
@@ -101,7 +120,11 @@ fn guide_of(table: &Keys, name: &str) -> Option<&'static str> {
 }
 
 fn key_names(table: &Keys) -> String {
-    table.all().map(|key| key.name).collect::<Vec<_>>().join(", ")
+    table
+        .all()
+        .map(|key| key.name)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[cfg(test)]
@@ -109,7 +132,10 @@ mod tests {
     use super::*;
 
     fn contexts(topic: &str) -> Vec<String> {
-        explain(topic).into_iter().map(|explanation| explanation.context).collect()
+        explain(topic)
+            .into_iter()
+            .map(|explanation| explanation.context)
+            .collect()
     }
 
     #[test]
@@ -119,27 +145,42 @@ mod tests {
         assert_eq!(contexts("702"), ["NOT_FOUND"]);
         assert_eq!(explain("E9999"), []);
         for code in DiagnosticCode::ALL {
-            assert_eq!(explain(code.as_str())[0].text, code.explanation(), "{code} is ambiguous");
+            assert_eq!(
+                explain(code.as_str())[0].text,
+                code.explanation(),
+                "{code} is ambiguous"
+            );
         }
     }
 
     #[test]
     fn a_key_is_explained_once_for_each_meaning() {
         assert_eq!(contexts("max_time"), ["Pipeline", "Task", "Branch"]);
-        assert_eq!(contexts("with"), ["Task", "Section, Nested pipeline", "Wait", "Child run"]);
+        assert_eq!(
+            contexts("with"),
+            ["Task", "Section, Nested pipeline", "Wait", "Child run"]
+        );
         assert_eq!(contexts("needs"), ["Steps"]);
         assert_eq!(contexts("loop"), ["step type"]);
         assert_eq!(explain("no such key"), []);
         let backoff = &explain("backoff")[0];
-        let details =
-            [("Type", "duration or {first, most}".to_owned()), ("Default", "no delay".to_owned())];
-        assert_eq!((&*backoff.details, backoff.guide), (&details[..], Some("guides/retries")));
+        let details = [
+            ("Type", "duration or {first, most}".to_owned()),
+            ("Default", "no delay".to_owned()),
+        ];
+        assert_eq!(
+            (&*backoff.details, backoff.guide),
+            (&details[..], Some("guides/retries"))
+        );
     }
 
     #[test]
     fn keys_of_other_tools_are_explained() {
         let found = explain("depends_on");
-        assert_eq!(found[0].text, "In Dagmar: in a step, write `needs: [extract]`.");
+        assert_eq!(
+            found[0].text,
+            "In Dagmar: in a step, write `needs: [extract]`."
+        );
         assert_eq!(found[0].guide, Some("guides/control-flow"));
         assert_eq!(explain("dependsOn"), found);
     }

@@ -7,8 +7,9 @@ use crate::spec::key_tables::{self, Key, Keys, Presence, ValueType};
 /// Returns the schema in draft 7, which all editors support.
 pub fn schema() -> Json {
     let tables = key_tables::pipeline_tables();
-    let mut definitions: Map<_, _> =
-        tables.map(|keys| (keys.id.to_owned(), mapping_schema(keys))).collect();
+    let mut definitions: Map<_, _> = tables
+        .map(|keys| (keys.id.to_owned(), mapping_schema(keys)))
+        .collect();
     // The common keys are part of the definition of each type.
     definitions.insert(key_tables::STEP.id.to_owned(), step_schema());
     json!({
@@ -48,8 +49,9 @@ fn step_schema() -> Json {
 }
 
 fn mapping_schema(keys: &Keys) -> Json {
-    let properties =
-        keys.all().flat_map(|key| key.names().map(|name| (name.into(), property(key))));
+    let properties = keys
+        .all()
+        .flat_map(|key| key.names().map(|name| (name.into(), property(key))));
     let required = keys.all().filter(|key| key.presence == Presence::Required);
     json!({
         "type": "object",

@@ -15,7 +15,10 @@ pub struct SourceSpan {
 impl SourceSpan {
     pub fn new(range: Range<usize>) -> Self {
         let clamp = |offset| u32::try_from(offset).unwrap_or(u32::MAX);
-        SourceSpan { start: clamp(range.start), end: clamp(range.end) }
+        SourceSpan {
+            start: clamp(range.start),
+            end: clamp(range.end),
+        }
     }
 }
 
@@ -38,7 +41,12 @@ pub struct Source<'a> {
 
 impl<'a> Source<'a> {
     pub fn new(name: &'a str, text: &'a str) -> Self {
-        Source { name, text, line_starts: OnceCell::new(), last_lookup: Cell::new((0, 1)) }
+        Source {
+            name,
+            text,
+            line_starts: OnceCell::new(),
+            last_lookup: Cell::new((0, 1)),
+        }
     }
 
     /// Converts an offset to line and column, both from 1; columns count characters.
@@ -59,7 +67,11 @@ impl<'a> Source<'a> {
 
     pub fn location_of(&self, span: SourceSpan) -> SourceLocation {
         let (line, column) = self.line_and_column(span.start);
-        SourceLocation { file: self.name.to_owned(), line, column }
+        SourceLocation {
+            file: self.name.to_owned(),
+            line,
+            column,
+        }
     }
 
     pub fn line_of(&self, offset: u32) -> usize {
@@ -69,7 +81,9 @@ impl<'a> Source<'a> {
     /// The byte range of a line (from 1) without its line break.
     pub fn line_range(&self, line: usize) -> Range<usize> {
         let starts = self.line_starts();
-        let start = starts.get(line.saturating_sub(1)).map_or(self.text.len(), |at| *at as usize);
+        let start = starts
+            .get(line.saturating_sub(1))
+            .map_or(self.text.len(), |at| *at as usize);
         let end = starts.get(line).map_or(self.text.len(), |at| *at as usize);
         let line = self.text.get(start..end).unwrap_or_default();
         start..start + line.trim_end_matches(['\n', '\r']).len()
@@ -77,8 +91,14 @@ impl<'a> Source<'a> {
 
     fn line_starts(&self) -> &[u32] {
         self.line_starts.get_or_init(|| {
-            let ends = self.text.bytes().enumerate().filter(|(_, byte)| *byte == b'\n');
-            std::iter::once(0).chain(ends.map(|(at, _)| at as u32 + 1)).collect()
+            let ends = self
+                .text
+                .bytes()
+                .enumerate()
+                .filter(|(_, byte)| *byte == b'\n');
+            std::iter::once(0)
+                .chain(ends.map(|(at, _)| at as u32 + 1))
+                .collect()
         })
     }
 }

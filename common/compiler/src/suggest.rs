@@ -28,8 +28,11 @@ pub(crate) fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) 
 
 /// The edit distance. If one word is a prefix of the other, the distance is at most `max`.
 fn distance(word: &str, candidate: &str, max: usize) -> usize {
-    let (short, long) =
-        if word.len() < candidate.len() { (word, candidate) } else { (candidate, word) };
+    let (short, long) = if word.len() < candidate.len() {
+        (word, candidate)
+    } else {
+        (candidate, word)
+    };
     let edits = strsim::osa_distance(word, candidate);
     let is_prefix = short.len() >= 3 && long.starts_with(short);
     if is_prefix { edits.min(max) } else { edits }

@@ -16,10 +16,12 @@ pub fn boot() -> BootTime {
 /// For display and retention. Leases and timeouts never depend on it.
 pub fn wall() -> WallTime {
     let micros = |length: Duration| i64::try_from(length.as_micros()).unwrap_or(i64::MAX);
-    WallTime(match SystemTime::now().duration_since(SystemTime::UNIX_EPOCH) {
-        Ok(since) => micros(since),
-        Err(before) => -micros(before.duration()),
-    })
+    WallTime(
+        match SystemTime::now().duration_since(SystemTime::UNIX_EPOCH) {
+            Ok(since) => micros(since),
+            Err(before) => -micros(before.duration()),
+        },
+    )
 }
 
 /// Times before 1970 are clamped to 1970.
@@ -34,7 +36,10 @@ pub fn minus_max_skew(wall: WallTime) -> WallTime {
 
 /// Both clocks, as a member needs them.
 pub fn now() -> Now {
-    Now { boot: boot(), wall: wall() }
+    Now {
+        boot: boot(),
+        wall: wall(),
+    }
 }
 
 #[cfg(test)]

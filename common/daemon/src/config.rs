@@ -23,25 +23,35 @@ const FLAG: &str = "--config";
 /// file.
 pub fn parse<P: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<P, Error> {
     let mut args: Vec<OsString> = args.into_iter().collect();
-    let Some((daemon, path)) = find_config::<P>(&args) else { return P::try_parse_from(args) };
+    let Some((daemon, path)) = find_config::<P>(&args) else {
+        return P::try_parse_from(args);
+    };
     let settings = daemon.read(&path)?;
     // Flags go directly after the daemon's name, before a subcommand such as `join`.
     let after_name = (1..args.len()).find(|end| Daemon::find::<P>(&args[..*end]).is_some());
     let position = after_name.unwrap_or(args.len());
-    let added = settings.iter().flat_map(|setting| &setting.args).map(OsString::from);
+    let added = settings
+        .iter()
+        .flat_map(|setting| &setting.args)
+        .map(OsString::from);
     args.splice(position..position, added);
     P::try_parse_from(args).map_err(|error| attribute_to_file(error, &path, &settings))
 }
 
 /// Reads the value of a flag that is a number of bytes.
 pub fn parse_size(text: &str) -> Result<u64, &'static str> {
-    let bytes = if text == "0" { Some(0) } else { parse_bytes(text) };
+    let bytes = if text == "0" {
+        Some(0)
+    } else {
+        parse_bytes(text)
+    };
     bytes.ok_or("expected a size such as 500MB or 10GB, or 0")
 }
 
 fn find_config<P: Parser>(args: &[OsString]) -> Option<(Daemon, PathBuf)> {
     // Avoids parsing the arguments of all other commands twice.
-    args.iter().find(|arg| arg.as_encoded_bytes().starts_with(FLAG.as_bytes()))?;
+    args.iter()
+        .find(|arg| arg.as_encoded_bytes().starts_with(FLAG.as_bytes()))?;
     let daemon = Daemon::find::<P>(args)?;
     let path = daemon.matches.get_one::<PathBuf>(ARGUMENT)?.clone();
     Some((daemon, path))
@@ -63,28 +73,43 @@ impl Daemon {
     /// Finds the selected command or subcommand that accepts a configuration file.
     fn find<P: Parser>(args: &[OsString]) -> Option<Daemon> {
         // Required flags may still be missing.
-        let root_matches = P::command().ignore_errors(true).try_get_matches_from(args).ok()?;
+        let root_matches = P::command()
+            .ignore_errors(true)
+            .try_get_matches_from(args)
+            .ok()?;
         let root = P::command();
         let (mut command, mut matches) = (&root, &root_matches);
-        while !command.get_arguments().any(|argument| argument.get_id() == ARGUMENT) {
+        while !command
+            .get_arguments()
+            .any(|argument| argument.get_id() == ARGUMENT)
+        {
             let (name, inner) = matches.subcommand()?;
             (command, matches) = (command.find_subcommand(name)?, inner);
         }
-        Some(Daemon { command: command.clone(), matches: matches.clone() })
+        Some(Daemon {
+            command: command.clone(),
+            matches: matches.clone(),
+        })
     }
 
     fn read(&self, path: &Path) -> Result<Vec<Setting>, Error> {
         let text = fs::read_to_string(path).map_err(|error| invalid(path, error))?;
         let table = text.parse::<Table>().map_err(|error| {
             // The line itself may hold a password.
-            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            let before = error
+                .span()
+                .and_then(|span| text.get(..span.start))
+                .unwrap_or_default();
             let line = before.matches('\n').count() + 1;
             invalid(path, format_args!("line {line}: {}", error.message()))
         })?;
         let mut settings = Vec::new();
         for (key, value) in table {
             let long = key.replace('_', "-");
-            let mut flags = self.command.get_arguments().filter(|arg| arg.get_id() != ARGUMENT);
+            let mut flags = self
+                .command
+                .get_arguments()
+                .filter(|arg| arg.get_id() != ARGUMENT);
             let Some(argument) = flags.find(|arg| arg.get_long() == Some(&long)) else {
                 let name = self.command.get_name();
                 let reason =
@@ -93,7 +118,10 @@ impl Daemon {
             };
             let flag = format!("--{long}");
             let args = to_args(argument, &flag, &value).ok_or_else(|| {
-                invalid(path, format_args!("`{key}` must be {}", expected_type(argument)))
+                invalid(
+                    path,
+                    format_args!("`{key}` must be {}", expected_type(argument)),
+                )
             })?;
             let source = self.matches.value_source(argument.get_id().as_str());
             if source.is_none_or(|source| source == ValueSource::DefaultValue) {
@@ -111,9 +139,10 @@ fn to_args(argument: &Arg, flag: &str, value: &Value) -> Option<Vec<String>> {
         (ArgAction::Append, Value::Array(items)) => {
             items.iter().map(|item| arg("", item)).collect()
         }
-        (ArgAction::Append, Value::Table(items)) => {
-            items.iter().map(|(name, item)| arg(&format!("{name}="), item)).collect()
-        }
+        (ArgAction::Append, Value::Table(items)) => items
+            .iter()
+            .map(|(name, item)| arg(&format!("{name}="), item))
+            .collect(),
         (ArgAction::Append | ArgAction::Set, item) => Some(vec![arg("", item)?]),
         (_, Value::Boolean(is_set)) => Some(Vec::from_iter(is_set.then(|| flag.to_owned()))),
         _ => None,
@@ -140,10 +169,15 @@ fn expected_type(argument: &Arg) -> &'static str {
 
 /// Names the file and the key in an error about a flag that came from the file.
 fn attribute_to_file(error: Error, path: &Path, settings: &[Setting]) -> Error {
-    let usage = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    let usage = error
+        .get(ContextKind::InvalidArg)
+        .map(ToString::to_string)
+        .unwrap_or_default();
     let flag = usage.split([' ', '=', '[']).next().unwrap_or_default();
     let is_source = |setting: &&Setting| setting.flag == flag && !setting.args.is_empty();
-    let Some(setting) = settings.iter().find(is_source) else { return error };
+    let Some(setting) = settings.iter().find(is_source) else {
+        return error;
+    };
     let reason = match (error.source(), error.get(ContextKind::ValidValue)) {
         (Some(source), _) => source.to_string(),
         (None, Some(valid)) => format!("expected one of {valid}"),
@@ -153,5 +187,8 @@ fn attribute_to_file(error: Error, path: &Path, settings: &[Setting]) -> Error {
 }
 
 fn invalid(path: &Path, reason: impl Display) -> Error {
-    Error::raw(ErrorKind::InvalidValue, format!("{}: {reason}\n", path.display()))
+    Error::raw(
+        ErrorKind::InvalidValue,
+        format!("{}: {reason}\n", path.display()),
+    )
 }

@@ -21,7 +21,10 @@ pub fn raise_open_file_limit() {
     if allowed.current == allowed.maximum {
         return;
     }
-    let raised = Rlimit { current: allowed.maximum, maximum: allowed.maximum };
+    let raised = Rlimit {
+        current: allowed.maximum,
+        maximum: allowed.maximum,
+    };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
         let current = allowed.current.unwrap_or_default();
         tracing::warn!("cannot raise the limit of {current} open files: {error}");
@@ -29,12 +32,17 @@ pub fn raise_open_file_limit() {
 }
 
 pub fn host_name() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
+    rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned()
 }
 
 /// Starts a named thread that nobody joins.
 pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
-    let thread = std::thread::Builder::new().name(name.to_owned()).spawn(work);
+    let thread = std::thread::Builder::new()
+        .name(name.to_owned())
+        .spawn(work);
     thread.map(|_| ()).map_err(|error| {
         Error::new(Code::Busy, "cannot start a thread")
             .with_detail(error.to_string())

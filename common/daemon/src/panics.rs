@@ -43,7 +43,9 @@ pub fn isolate<T>(work: impl FnOnce() -> T) -> Result<T, Panicked> {
     let outer = IS_ISOLATED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(work));
     IS_ISOLATED.set(outer);
-    result.map_err(|payload| Panicked { message: message(&*payload).to_owned() })
+    result.map_err(|payload| Panicked {
+        message: message(&*payload).to_owned(),
+    })
 }
 
 /// Whether this thread is inside [`isolate`].
@@ -73,7 +75,8 @@ pub fn abort_unless_isolated() {
 /// The text of a panic.
 pub fn message(payload: &(dyn Any + Send)) -> &str {
     let text = payload.downcast_ref::<&str>().copied();
-    text.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
+    text.or_else(|| payload.downcast_ref::<String>().map(String::as_str))
+        .unwrap_or("no message")
 }
 
 /// Runs work that can fail, and turns its panic into a failure.
@@ -108,7 +111,9 @@ mod tests {
             return;
         }
         let mut child = Command::new(std::env::current_exe().unwrap());
-        child.args(["only_isolated_panics_are_survived", "--nocapture"]).env(IS_CHILD, "1");
+        child
+            .args(["only_isolated_panics_are_survived", "--nocapture"])
+            .env(IS_CHILD, "1");
         // A core dump must not land in the repository.
         let output = child.current_dir(std::env::temp_dir()).output().unwrap();
         let out = String::from_utf8_lossy(&output.stdout);
@@ -116,6 +121,9 @@ mod tests {
             out.contains("survived internal error: outer 1") && !out.contains("again"),
             "{out}"
         );
-        assert_eq!(output.status.signal(), Some(rustix::process::Signal::ABORT.as_raw()));
+        assert_eq!(
+            output.status.signal(),
+            Some(rustix::process::Signal::ABORT.as_raw())
+        );
     }
 }

@@ -47,7 +47,10 @@ pub fn run(
     input: &[u8],
     timeout: Duration,
 ) -> Result<Vec<u8>, SubprocessError> {
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let classify = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound => SubprocessError::NotFound,
         io::ErrorKind::TimedOut => SubprocessError::TimedOut(timeout),
@@ -65,14 +68,24 @@ pub fn run(
     if status.success() {
         Ok(stdout)
     } else {
-        Err(SubprocessError::Failed(Output { status, stdout, stderr }))
+        Err(SubprocessError::Failed(Output {
+            status,
+            stdout,
+            stderr,
+        }))
     }
 }
 
 /// The exit status, and the last line of stderr.
 fn describe_failure(output: &Output) -> String {
-    let status = output.status.code().map_or("a signal".to_owned(), |code| format!("exit {code}"));
-    match String::from_utf8_lossy(&output.stderr).lines().rfind(|line| !line.trim().is_empty()) {
+    let status = output
+        .status
+        .code()
+        .map_or("a signal".to_owned(), |code| format!("exit {code}"));
+    match String::from_utf8_lossy(&output.stderr)
+        .lines()
+        .rfind(|line| !line.trim().is_empty())
+    {
         Some(last) => format!("{status}: {last}"),
         None => status,
     }
@@ -86,7 +99,10 @@ fn communicate(
     deadline: Instant,
 ) -> io::Result<(ExitStatus, [Vec<u8>; 2])> {
     let mut stdin = nonblocking(child.stdin.take())?;
-    let mut pipes = [nonblocking(child.stdout.take())?, nonblocking(child.stderr.take())?];
+    let mut pipes = [
+        nonblocking(child.stdout.take())?,
+        nonblocking(child.stderr.take())?,
+    ];
     let mut outputs = [Vec::new(), Vec::new()];
     loop {
         stdin.take_if(|pipe| write(pipe, &mut input));
@@ -106,10 +122,16 @@ fn communicate(
         if remaining.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        let readable = pipes.iter().flatten().map(|pipe| PollFd::new(pipe, PollFlags::IN));
+        let readable = pipes
+            .iter()
+            .flatten()
+            .map(|pipe| PollFd::new(pipe, PollFlags::IN));
         let writable = stdin.iter().map(|pipe| PollFd::new(pipe, PollFlags::OUT));
         let mut awaited: Vec<_> = readable.chain(writable).collect();
-        match poll(&mut awaited, Some(&Timespec::try_from(remaining).map_err(io::Error::other)?)) {
+        match poll(
+            &mut awaited,
+            Some(&Timespec::try_from(remaining).map_err(io::Error::other)?),
+        ) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(errno) => return Err(errno.into()),
         }
@@ -137,7 +159,9 @@ fn write(pipe: &mut File, input: &mut &[u8]) -> bool {
 /// Reads what has arrived, up to one byte more than the limit, and returns whether the
 /// pipe can be closed.
 fn read(pipe: &mut File, text: &mut Vec<u8>) -> bool {
-    let read = pipe.take(OUTPUT_BYTES_MAX + 1 - text.len() as u64).read_to_end(text);
+    let read = pipe
+        .take(OUTPUT_BYTES_MAX + 1 - text.len() as u64)
+        .read_to_end(text);
     !read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 

@@ -34,8 +34,14 @@ pub struct Turn<'a> {
 
 impl Turns {
     pub const fn new(capacity: usize) -> Self {
-        let queue = Queue { holders: Vec::new(), waiting: VecDeque::new() };
-        Turns { capacity, queue: Mutex::new(queue) }
+        let queue = Queue {
+            holders: Vec::new(),
+            waiting: VecDeque::new(),
+        };
+        Turns {
+            capacity,
+            queue: Mutex::new(queue),
+        }
     }
 
     /// Waits for a turn. A thread that already has one here would wait for ever.
@@ -50,7 +56,10 @@ impl Turns {
         waiting_max: usize,
     ) -> Option<Turn<'_>> {
         let queue = self.lock();
-        let own = queue.waiting.iter().find(|waiters| waiters.namespace == *namespace);
+        let own = queue
+            .waiting
+            .iter()
+            .find(|waiters| waiters.namespace == *namespace);
         if own.is_some_and(|waiters| waiters.threads.len() >= waiting_max) {
             return None;
         }
@@ -63,8 +72,13 @@ impl Turns {
         queue.grant(self.capacity);
         drop(queue);
 
-        granted.recv().expect("a thread leaves the queue only with a turn");
-        Turn { turns: self, namespace: namespace.clone() }
+        granted
+            .recv()
+            .expect("a thread leaves the queue only with a turn");
+        Turn {
+            turns: self,
+            namespace: namespace.clone(),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Queue> {
@@ -82,18 +96,28 @@ impl Drop for Turn<'_> {
 
 impl Queue {
     fn push(&mut self, namespace: &Namespace, thread: SyncSender<()>) {
-        match self.waiting.iter_mut().find(|waiters| waiters.namespace == *namespace) {
+        match self
+            .waiting
+            .iter_mut()
+            .find(|waiters| waiters.namespace == *namespace)
+        {
             Some(waiters) => waiters.threads.push_back(thread),
             None => {
                 let namespace = namespace.clone();
-                self.waiting.push_back(Waiters { namespace, threads: [thread].into() });
+                self.waiting.push_back(Waiters {
+                    namespace,
+                    threads: [thread].into(),
+                });
             }
         }
     }
 
     fn release(&mut self, namespace: &Namespace) {
         self.holders.retain(|holder| holder != namespace);
-        let own = self.waiting.iter().position(|waiters| waiters.namespace == *namespace);
+        let own = self
+            .waiting
+            .iter()
+            .position(|waiters| waiters.namespace == *namespace);
         if let Some(waiters) = own.and_then(|index| self.waiting.remove(index)) {
             self.waiting.push_back(waiters);
         }
@@ -119,7 +143,10 @@ mod tests {
 
     /// The namespaces that have a turn, after all have arrived and after each end of the oldest turn.
     fn holders_over_time(capacity: usize, arrivals: &str) -> Vec<String> {
-        let mut queue = Queue { holders: Vec::new(), waiting: VecDeque::new() };
+        let mut queue = Queue {
+            holders: Vec::new(),
+            waiting: VecDeque::new(),
+        };
         let (sender, _granted) = sync_channel(arrivals.len());
         for name in arrivals.split(' ') {
             queue.push(&Namespace::parse(name).unwrap(), sender.clone());
@@ -136,8 +163,14 @@ mod tests {
 
     #[test]
     fn a_namespace_with_many_threads_delays_another_by_one_turn() {
-        assert_eq!(holders_over_time(1, "a a a a b c b"), ["a", "b", "c", "a", "b", "a", "a"]);
-        assert_eq!(holders_over_time(2, "a a a b c"), ["ab", "bc", "ca", "a", "a"]);
+        assert_eq!(
+            holders_over_time(1, "a a a a b c b"),
+            ["a", "b", "c", "a", "b", "a", "a"]
+        );
+        assert_eq!(
+            holders_over_time(2, "a a a b c"),
+            ["ab", "bc", "ca", "a", "a"]
+        );
     }
 
     #[test]

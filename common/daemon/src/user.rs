@@ -12,8 +12,12 @@ pub fn name() -> &'static str {
     static NAME: LazyLock<String> = LazyLock::new(|| {
         let uid = geteuid().as_raw().to_string();
         let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
-        let entry = passwd.lines().find(|line| line.split(':').nth(2) == Some(uid.as_str()));
-        let listed = entry.and_then(|line| line.split(':').next()).map(str::to_owned);
+        let entry = passwd
+            .lines()
+            .find(|line| line.split(':').nth(2) == Some(uid.as_str()));
+        let listed = entry
+            .and_then(|line| line.split(':').next())
+            .map(str::to_owned);
         listed.or_else(name_in_directory_service).unwrap_or(uid)
     });
     &NAME
@@ -21,11 +25,21 @@ pub fn name() -> &'static str {
 
 /// A static binary cannot load the modules for LDAP and the like, but the system's `id` can.
 fn name_in_directory_service() -> Option<String> {
-    let output = Command::new("/usr/bin/id").arg("-un").env_clear().output().ok()?;
-    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    let output = Command::new("/usr/bin/id")
+        .arg("-un")
+        .env_clear()
+        .output()
+        .ok()?;
+    output
+        .status
+        .success()
+        .then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// This user as the submitter of a run.
 pub fn submitter() -> Submitter {
-    Submitter { name: name().to_owned(), role: String::new() }
+    Submitter {
+        name: name().to_owned(),
+        role: String::new(),
+    }
 }

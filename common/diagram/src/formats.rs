@@ -51,13 +51,22 @@ const COLORS: [(&str, &str); 6] = [
 
 fn render(graph: &Graph, states: &StepStates, language: Language, head: &str) -> String {
     let (out, anchors) = (head.to_owned(), HashMap::new());
-    let mut writer = Writer { graph, states, out, depth: 1, language, anchors };
+    let mut writer = Writer {
+        graph,
+        states,
+        out,
+        depth: 1,
+        language,
+        anchors,
+    };
     writer.section(SectionNo(0));
     writer.out
 }
 
 fn steps(section: &Section) -> impl Iterator<Item = NodeNo> {
-    section.nodes().filter(|node| !section.kind(*node).is_terminal())
+    section
+        .nodes()
+        .filter(|node| !section.kind(*node).is_terminal())
 }
 
 impl Writer<'_> {
@@ -87,7 +96,10 @@ impl Writer<'_> {
             self.open(&id, &name);
             let composite = graph.composite(composite);
             for body in composite.sections() {
-                let branch = composite.branches().iter().find(|branch| branch.body == body);
+                let branch = composite
+                    .branches()
+                    .iter()
+                    .find(|branch| branch.body == body);
                 if let Some(branch) = branch {
                     self.open(&format!("{id}_{}", body.0), &quote(&branch.name));
                 }
@@ -122,12 +134,20 @@ impl Writer<'_> {
 
     fn close(&mut self) {
         self.depth -= 1;
-        self.line(if self.language == Language::Dot { "}" } else { "end" });
+        self.line(if self.language == Language::Dot {
+            "}"
+        } else {
+            "end"
+        });
     }
 
     fn edge(&mut self, section: SectionNo, from: NodeNo, kind: EdgeKind, to: NodeNo) {
         let is_plain = matches!(kind, EdgeKind::Next | EdgeKind::Needs);
-        let label = if kind == EdgeKind::OnFailure { "on failure" } else { "" };
+        let label = if kind == EdgeKind::OnFailure {
+            "on failure"
+        } else {
+            ""
+        };
         let (from_id, to_id) = (node_id(section, from), node_id(section, to));
         if self.language == Language::Mermaid {
             let arrow = match kind {
@@ -138,7 +158,9 @@ impl Writer<'_> {
             return self.line(&format!("{from_id} {arrow} {to_id}"));
         }
         let anchor = |node| self.anchors.get(&(section, node)).cloned();
-        let (Some(tail), Some(head)) = (anchor(from), anchor(to)) else { return };
+        let (Some(tail), Some(head)) = (anchor(from), anchor(to)) else {
+            return;
+        };
         let mut attributes = Vec::new();
         // A composite is a cluster, and lines end at its border.
         if tail != from_id {
@@ -165,7 +187,10 @@ fn node_id(section: SectionNo, node: NodeNo) -> String {
 
 /// A quoted string that is valid in both languages.
 fn quote(text: &str) -> String {
-    let plain = text.replace('&', "&amp;").replace('"', "&quot;").replace('\\', "&#92;");
+    let plain = text
+        .replace('&', "&amp;")
+        .replace('"', "&quot;")
+        .replace('\\', "&#92;");
     format!("\"{}\"", plain.replace(char::is_control, " "))
 }
 

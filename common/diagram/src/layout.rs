@@ -38,20 +38,29 @@ const SVG_SIZES: Sizes = Sizes {
     header_width: |group| width_of(&group.name) + width_of(&group.note) + 34.0,
     header_height: 30.0,
     padding: 12.0,
-    gaps: Gaps { neighbors: 14.0, layers: 26.0 },
+    gaps: Gaps {
+        neighbors: 14.0,
+        layers: 26.0,
+    },
 };
 
 /// A step has an icon and its name, above its note and its duration. A header has them in one line.
 const WEB_UI_SIZES: Sizes = Sizes {
     step_width: |step| {
-        let (name, note) = (8.0 * length(&step.name) + 72.0, 7.0 * length(&step.note) + 112.0);
+        let (name, note) = (
+            8.0 * length(&step.name) + 72.0,
+            7.0 * length(&step.note) + 112.0,
+        );
         name.max(note).max(168.0)
     },
     step_height: 56.0,
     header_width: |group| 8.0 * length(&group.name) + 7.0 * length(&group.note) + 144.0,
     header_height: 40.0,
     padding: 16.0,
-    gaps: Gaps { neighbors: 20.0, layers: 36.0 },
+    gaps: Gaps {
+        neighbors: 20.0,
+        layers: 36.0,
+    },
 };
 
 /// A laid-out graph, in pixels.
@@ -106,14 +115,24 @@ pub struct Line {
 impl Diagram {
     pub(crate) fn for_svg(graph: &Graph) -> Result<Diagram, Error> {
         let folded = &HashSet::new();
-        let layout = Layout { graph, sizes: &SVG_SIZES, folded, is_interactive: false };
+        let layout = Layout {
+            graph,
+            sizes: &SVG_SIZES,
+            folded,
+            is_interactive: false,
+        };
         layout.run("dagmar graph -o dot    to render the graph with another tool")
     }
 
     /// A layout in which each shape has a path of its own, without the contents of the composites
     /// and branches at the paths in `folded`.
     pub fn for_web_ui(graph: &Graph, folded: &HashSet<String>) -> Result<Diagram, Error> {
-        let layout = Layout { graph, sizes: &WEB_UI_SIZES, folded, is_interactive: true };
+        let layout = Layout {
+            graph,
+            sizes: &WEB_UI_SIZES,
+            folded,
+            is_interactive: true,
+        };
         layout.run("fold composite steps, or use the timeline")
     }
 }
@@ -142,7 +161,9 @@ impl Layout<'_> {
         let section = self.graph.section(number);
         let mut steps = section.step_count();
         for node in section.nodes() {
-            let NodeKind::Composite(composite) = section.kind(node) else { continue };
+            let NodeKind::Composite(composite) = section.kind(node) else {
+                continue;
+            };
             let path = self.graph.path(number, node, &[]);
             if self.folded.contains(&path) {
                 continue;
@@ -165,7 +186,9 @@ impl Layout<'_> {
             bodies.reverse();
             bodies.retain(|body| {
                 let section = self.graph.section(*body);
-                let steps = section.nodes().filter(|node| !section.kind(*node).is_terminal());
+                let steps = section
+                    .nodes()
+                    .filter(|node| !section.kind(*node).is_terminal());
                 let own: HashSet<&str> = steps.map(|node| section.name(node)).collect();
                 let is_new = own.is_disjoint(&names);
                 if is_new {
@@ -176,7 +199,10 @@ impl Layout<'_> {
             bodies.reverse();
         }
         let branch = |body: SectionNo| composite.branches().iter().find(|it| it.body == body);
-        bodies.into_iter().map(|body| (body, branch(body).map(|it| it.name.as_str()))).collect()
+        bodies
+            .into_iter()
+            .map(|body| (body, branch(body).map(|it| it.name.as_str())))
+            .collect()
     }
 
     /// Terminal nodes are omitted, since every pipeline has them.
@@ -192,13 +218,22 @@ impl Layout<'_> {
             for (kind, target) in section.edges(*node).iter() {
                 let Some(to) = index(target) else { continue };
                 // A condition that names a step that is needed anyway adds no second line.
-                if !links.iter().rev().any(|link: &Edge<_>| (link.from, link.to) == (from, to)) {
+                if !links
+                    .iter()
+                    .rev()
+                    .any(|link: &Edge<_>| (link.from, link.to) == (from, to))
+                {
                     links.push(Edge { from, to, kind });
                 }
             }
         }
-        let vertices: Vec<Vertex> =
-            inner.iter().map(|item| Vertex { width: item.width, height: item.height }).collect();
+        let vertices: Vec<Vertex> = inner
+            .iter()
+            .map(|item| Vertex {
+                width: item.width,
+                height: item.height,
+            })
+            .collect();
         // Invisible edges place the steps that run at the end of a section after all others.
         let (visible_edges, layers) = (links.len(), assign_layers(nodes.len(), &links));
         let condition = |index: &usize| graph.condition(number, nodes[*index]);
@@ -207,11 +242,18 @@ impl Layout<'_> {
         if let Some(from) = others.max_by_key(|index| layers[*index]) {
             let last = (0..nodes.len())
                 .filter(|item| condition(item).is_some_and(|item| item.ends_section));
-            links.extend(last.map(|to| Edge { from, to, kind: EdgeKind::State }));
+            links.extend(last.map(|to| Edge {
+                from,
+                to,
+                kind: EdgeKind::State,
+            }));
         }
         let arranged = arrange(&vertices, &links, self.sizes.gaps);
-        let mut layout =
-            Diagram { width: arranged.width, height: arranged.height, ..<_>::default() };
+        let mut layout = Diagram {
+            width: arranged.width,
+            height: arranged.height,
+            ..<_>::default()
+        };
         for (diagram, (x, y)) in inner.into_iter().zip(arranged.positions) {
             layout.insert(diagram, x, y);
         }
@@ -239,12 +281,18 @@ impl Layout<'_> {
             NodeKind::Composite(composite) => mode_label(graph.composite(composite)),
             _ => String::new(),
         };
-        let when = graph.condition(section, node).map(condition_label).unwrap_or_default();
+        let when = graph
+            .condition(section, node)
+            .map(condition_label)
+            .unwrap_or_default();
         let step = Shape {
             path: graph.path(section, node, &[]),
             name: graph.section(section).name(node).to_owned(),
             note: format!("{mode} {when}").trim().to_owned(),
-            description: graph.step_description(section, node).unwrap_or_default().to_owned(),
+            description: graph
+                .step_description(section, node)
+                .unwrap_or_default()
+                .to_owned(),
             step_kind: graph.step_kind(section, node),
             ..Shape::default()
         };
@@ -253,33 +301,66 @@ impl Layout<'_> {
         };
         let path = step.path.clone();
         let part = |(body, branch): (SectionNo, Option<&str>)| {
-            let Some(name) = branch else { return self.section(body) };
+            let Some(name) = branch else {
+                return self.section(body);
+            };
             let (path, name) = (format!("{path}.{name}"), name.to_owned());
             let (kind, step_kind) = (ShapeKind::Branch, StepKind::Frame);
-            let branch = Shape { path, name, kind, step_kind, ..Shape::default() };
+            let branch = Shape {
+                path,
+                name,
+                kind,
+                step_kind,
+                ..Shape::default()
+            };
             self.group(branch, || vec![self.section(body)])
         };
-        let parts = || self.bodies(graph.composite(composite)).into_iter().map(part).collect();
-        self.group(Shape { kind: ShapeKind::Box, ..step }, parts)
+        let parts = || {
+            self.bodies(graph.composite(composite))
+                .into_iter()
+                .map(part)
+                .collect()
+        };
+        self.group(
+            Shape {
+                kind: ShapeKind::Box,
+                ..step
+            },
+            parts,
+        )
     }
 
     fn leaf(&self, step: Shape) -> Diagram {
         let width = (self.sizes.step_width)(&step);
-        shape(Shape { width, height: self.sizes.step_height, ..step })
+        shape(Shape {
+            width,
+            height: self.sizes.step_height,
+            ..step
+        })
     }
 
     /// Stacks diagrams in a box with a heading.
     fn group(&self, group: Shape, parts: impl FnOnce() -> Vec<Diagram>) -> Diagram {
         if self.folded.contains(&group.path) {
-            return self.leaf(Shape { kind: ShapeKind::Folded, ..group });
+            return self.leaf(Shape {
+                kind: ShapeKind::Folded,
+                ..group
+            });
         }
         let (parts, padding) = (parts(), self.sizes.padding);
         if self.is_interactive && parts.iter().all(|part| part.shapes.is_empty()) {
-            return self.leaf(Shape { kind: ShapeKind::Step, ..group });
+            return self.leaf(Shape {
+                kind: ShapeKind::Step,
+                ..group
+            });
         }
         let inner = parts.iter().map(|part| part.width).fold(0.0, f64::max);
         let width = f64::max(inner, (self.sizes.header_width)(&group)) + 2.0 * padding;
-        let mut layout = shape(Shape { width, height: self.sizes.header_height, ..group });
+        let mut layout = shape(Shape {
+            width,
+            height: self.sizes.header_height,
+            ..group
+        });
         for part in parts {
             let (top, height) = (layout.height, part.height);
             layout.insert(part, padding, top);
@@ -292,16 +373,31 @@ impl Layout<'_> {
 
 fn shape(shape: Shape) -> Diagram {
     let (width, height) = (shape.width, shape.height);
-    Diagram { width, height, shapes: vec![shape], lines: Vec::new() }
+    Diagram {
+        width,
+        height,
+        shapes: vec![shape],
+        lines: Vec::new(),
+    }
 }
 
 impl Diagram {
     fn insert(&mut self, other: Diagram, x: f64, y: f64) {
-        let translate = |shape: Shape| Shape { x: shape.x + x, y: shape.y + y, ..shape };
+        let translate = |shape: Shape| Shape {
+            x: shape.x + x,
+            y: shape.y + y,
+            ..shape
+        };
         self.shapes.extend(other.shapes.into_iter().map(translate));
-        self.lines.extend(other.lines.into_iter().map(|line| Line {
-            points: line.points.into_iter().map(|(px, py)| (px + x, py + y)).collect(),
-            ..line
+        self.lines.extend(other.lines.into_iter().map(|line| {
+            Line {
+                points: line
+                    .points
+                    .into_iter()
+                    .map(|(px, py)| (px + x, py + y))
+                    .collect(),
+                ..line
+            }
         }));
     }
 }
@@ -324,13 +420,24 @@ fn condition_label(condition: &Condition) -> String {
 
 fn mode_label(composite: &Composite) -> String {
     match &composite.mode {
-        CompositeMode::Map { items, allowance: None, .. } => items.to_string(),
-        CompositeMode::Map { items, allowance: Some(allowance), .. } => {
+        CompositeMode::Map {
+            items,
+            allowance: None,
+            ..
+        } => items.to_string(),
+        CompositeMode::Map {
+            items,
+            allowance: Some(allowance),
+            ..
+        } => {
             format!("{items}; {allowance} may fail")
         }
         CompositeMode::Parallel { .. } => "in parallel".to_owned(),
         CompositeMode::Conditional { parameter, .. } => format!("branch on {parameter}"),
-        CompositeMode::Loop { break_on: Some(parameter), .. } => format!("until {parameter}"),
+        CompositeMode::Loop {
+            break_on: Some(parameter),
+            ..
+        } => format!("until {parameter}"),
         CompositeMode::Loop { max_iterations, .. } => format!("{max_iterations} times"),
         CompositeMode::Dynamic { parameter, .. } => format!("from {parameter}"),
         CompositeMode::Nested { .. } => String::new(),

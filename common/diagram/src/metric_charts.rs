@@ -12,8 +12,9 @@ const TITLE_HEIGHT: f64 = 28.0;
 const AXIS_HEIGHT: f64 = 30.0;
 
 /// A colorblind-safe palette that works on light and dark backgrounds.
-const COLORS: [&str; 7] =
-    ["#0072b2", "#e69f00", "#009e73", "#cc79a7", "#d55e00", "#56b4e9", "#8a8a8a"];
+const COLORS: [&str; 7] = [
+    "#0072b2", "#e69f00", "#009e73", "#cc79a7", "#d55e00", "#56b4e9", "#8a8a8a",
+];
 
 /// One metric of several runs or items.
 #[derive(Clone, Debug, PartialEq)]
@@ -31,19 +32,34 @@ pub fn metrics_svg(panels: &[MetricPanel]) -> String {
             runs.push(run);
         }
     }
-    let numbers = panels.iter().flat_map(|panel| &panel.curves).flat_map(|(_, points)| points);
-    let left =
-        numbers.map(|(_, value)| width_of(&format_number(*value))).fold(40.0, f64::max) + 10.0;
+    let numbers = panels
+        .iter()
+        .flat_map(|panel| &panel.curves)
+        .flat_map(|(_, points)| points);
+    let left = numbers
+        .map(|(_, value)| width_of(&format_number(*value)))
+        .fold(40.0, f64::max)
+        + 10.0;
     let legend_width = runs.iter().map(|run| width_of(run)).fold(0.0, f64::max) + 40.0;
     let panel_height = TITLE_HEIGHT + HEIGHT + AXIS_HEIGHT;
-    let height =
-        f64::max(panel_height * panels.len() as f64, TITLE_HEIGHT + 20.0 * runs.len() as f64);
+    let height = f64::max(
+        panel_height * panels.len() as f64,
+        TITLE_HEIGHT + 20.0 * runs.len() as f64,
+    );
     let mut out = open_svg(left + WIDTH + legend_width + 20.0, height + 20.0);
     for (panel, index) in panels.iter().zip(0_u32..) {
-        draw_panel(&mut out, panel, &runs, (left, panel_height * f64::from(index)));
+        draw_panel(
+            &mut out,
+            panel,
+            &runs,
+            (left, panel_height * f64::from(index)),
+        );
     }
     for (run, index) in runs.iter().zip(0_u32..) {
-        let (x, y) = (left + WIDTH + 16.0, TITLE_HEIGHT + 20.0 * f64::from(index) + 6.0);
+        let (x, y) = (
+            left + WIDTH + 16.0,
+            TITLE_HEIGHT + 20.0 * f64::from(index) + 6.0,
+        );
         let (color, run) = (color(index as usize), escape_xml(run));
         let _ = writeln!(
             out,
@@ -60,11 +76,17 @@ pub fn metrics_svg(panels: &[MetricPanel]) -> String {
 fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top): (f64, f64)) {
     // Runs with a single value are plotted side by side.
     let is_single = panel.curves.iter().all(|(_, points)| points.len() == 1);
-    let index_of = |run: &str| runs.iter().position(|candidate| *candidate == run).unwrap_or(0);
+    let index_of = |run: &str| {
+        runs.iter()
+            .position(|candidate| *candidate == run)
+            .unwrap_or(0)
+    };
     let at = |run: &str, at: f64| if is_single { index_of(run) as f64 } else { at };
     let points = || {
         panel.curves.iter().flat_map(|(run, points)| {
-            points.iter().map(move |(position, value)| (at(run, *position), *value))
+            points
+                .iter()
+                .map(move |(position, value)| (at(run, *position), *value))
         })
     };
     let (first, last) = range(points().map(|(x, _)| x));
@@ -81,7 +103,10 @@ fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top):
     );
     for (value, y) in [(high, top + TITLE_HEIGHT), (low, base)] {
         let (x, y, value) = (left - 6.0, y + 4.0, format_number(value));
-        let _ = write!(out, "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"end\">{value}</text>");
+        let _ = write!(
+            out,
+            "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"end\">{value}</text>"
+        );
     }
     if !is_single {
         for (x, anchor) in [(first, "start"), (last, "end")] {
@@ -96,17 +121,26 @@ fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top):
     for (run, points) in &panel.curves {
         let color = color(index_of(run));
         let coordinates = points.iter().map(|(x, y)| (x_of(at(run, *x)), y_of(*y)));
-        let line: Vec<String> =
-            coordinates.clone().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
+        let line: Vec<String> = coordinates
+            .clone()
+            .map(|(x, y)| format!("{x:.1},{y:.1}"))
+            .collect();
         let _ = write!(
             out,
             "<polyline points=\"{}\" fill=\"none\" stroke=\"{color}\" stroke-width=\"2\"/>",
             line.join(" ")
         );
         for ((x, y), (position, value)) in coordinates.zip(points) {
-            let (run, value, position) =
-                (escape_xml(run), format_number(*value), format_number(*position));
-            let tooltip = if is_single { String::new() } else { format!(" at {position}") };
+            let (run, value, position) = (
+                escape_xml(run),
+                format_number(*value),
+                format_number(*position),
+            );
+            let tooltip = if is_single {
+                String::new()
+            } else {
+                format!(" at {position}")
+            };
             let _ = write!(
                 out,
                 "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"3\" fill=\"{color}\">\
@@ -124,8 +158,14 @@ fn color(index: usize) -> &'static str {
 /// The minimum and maximum, widened if they are equal.
 fn range(numbers: impl Iterator<Item = f64>) -> (f64, f64) {
     let start = (f64::INFINITY, f64::NEG_INFINITY);
-    let (low, high) = numbers.fold(start, |(low, high), value| (low.min(value), high.max(value)));
-    if low < high { (low, high) } else { (low - 0.5, low + 0.5) }
+    let (low, high) = numbers.fold(start, |(low, high), value| {
+        (low.min(value), high.max(value))
+    });
+    if low < high {
+        (low, high)
+    } else {
+        (low - 0.5, low + 0.5)
+    }
 }
 
 /// A number with at most five significant digits.
@@ -149,13 +189,22 @@ mod tests {
     #[test]
     fn numbers_are_short() {
         let formatted = [0.25, 12.0, 1234.56, 0.000_012, 3e9, -0.5].map(format_number);
-        assert_eq!(formatted, ["0.25", "12", "1234.6", "1.20e-5", "3.00e9", "-0.5"]);
+        assert_eq!(
+            formatted,
+            ["0.25", "12", "1234.6", "1.20e-5", "3.00e9", "-0.5"]
+        );
     }
 
     #[test]
     fn single_values_are_plotted_side_by_side() {
-        let curves = vec![("a".to_owned(), vec![(0.0, 1.0)]), ("b&b".to_owned(), vec![(0.0, 2.0)])];
-        let svg = metrics_svg(&[MetricPanel { title: "loss".to_owned(), curves }]);
+        let curves = vec![
+            ("a".to_owned(), vec![(0.0, 1.0)]),
+            ("b&b".to_owned(), vec![(0.0, 2.0)]),
+        ];
+        let svg = metrics_svg(&[MetricPanel {
+            title: "loss".to_owned(),
+            curves,
+        }]);
         assert!(svg.contains("<title>b&amp;b: 2</title>"), "{svg}");
         let polylines: Vec<&str> = svg.split("<polyline points=\"").skip(1).collect();
         assert!(

@@ -87,7 +87,10 @@ impl StepStates {
         for entry in entries {
             states.add_entry(&entry?, Some(run));
         }
-        let own = states.shapes.iter().map(|(path, it)| (path.clone(), it.times, it.cached_count));
+        let own = states
+            .shapes
+            .iter()
+            .map(|(path, it)| (path.clone(), it.times, it.cached_count));
         for (path, times, cached_count) in own.collect::<Vec<_>>() {
             for (end, _) in path.match_indices('.') {
                 if let Some(outer) = states.shapes.get_mut(&path[..end]) {
@@ -106,7 +109,9 @@ impl StepStates {
     ) -> Result<StepStates, Error> {
         let sections = (0..).map(SectionNo).zip(&graph.sections);
         let paths = sections.flat_map(|(number, section)| {
-            section.nodes().map(move |node| graph.path(number, node, &[]))
+            section
+                .nodes()
+                .map(move |node| graph.path(number, node, &[]))
         });
         let mut states = StepStates::of_paths(paths);
         for entry in entries {
@@ -119,11 +124,17 @@ impl StepStates {
         let mut drawn_frames = HashSet::new();
         for path in paths {
             let path = path.as_ref();
-            let ends = path.match_indices('.').map(|(end, _)| end).chain([path.len()]);
+            let ends = path
+                .match_indices('.')
+                .map(|(end, _)| end)
+                .chain([path.len()]);
             // Path components alternate between step names and frame keys.
             drawn_frames.extend(ends.skip(1).step_by(2).map(|end| path[..end].to_owned()));
         }
-        StepStates { drawn_frames, ..StepStates::default() }
+        StepStates {
+            drawn_frames,
+            ..StepStates::default()
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -153,10 +164,14 @@ impl StepStates {
                 self.state(frame.composite()).frames.add(frame.status, 1);
             }
             RunLogEntry::Repeated(repeated) => {
-                self.state(&repeated.composite).frames.add(repeated.status, repeated.count);
+                self.state(&repeated.composite)
+                    .frames
+                    .add(repeated.status, repeated.count);
                 for node in &repeated.nodes {
-                    let path =
-                        format!("{}.{}.{}", repeated.composite, repeated.first_index, node.path);
+                    let path = format!(
+                        "{}.{}.{}",
+                        repeated.composite, repeated.first_index, node.path
+                    );
                     self.add_node(&path, node, repeated.count, run);
                 }
             }
@@ -205,7 +220,9 @@ impl StepStates {
 
     /// Why a step of this shape has failed; empty if none has.
     pub fn failure(&self, path: &str) -> &str {
-        self.get(path).and_then(|state| state.failure.as_deref()).unwrap_or_default()
+        self.get(path)
+            .and_then(|state| state.failure.as_deref())
+            .unwrap_or_default()
     }
 }
 
@@ -222,7 +239,10 @@ pub fn class(counts: &NodeCounts) -> (&'static str, &'static str) {
 }
 
 fn failure(node: &NodeRecord) -> Option<String> {
-    let last = node.attempts.last().filter(|_| node.status == NodeStatus::Failed)?;
+    let last = node
+        .attempts
+        .last()
+        .filter(|_| node.status == NodeStatus::Failed)?;
     let reason = last.reason.map(exit_reason).unwrap_or_default();
     let path = format_step_path(&node.path);
     Some(match last.error_line() {

@@ -95,7 +95,12 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>], gaps: Gaps) -> Arrange
         max_extent(|vertex| vertex.width, |position| position.0),
         max_extent(|vertex| vertex.height, |position| position.1),
     );
-    Arrangement { width, height, positions, lines }
+    Arrangement {
+        width,
+        height,
+        positions,
+        lines,
+    }
 }
 
 /// The layer of each vertex: the length of the longest path to it.
@@ -106,7 +111,9 @@ pub fn assign_layers<K>(count: usize, links: &[Edge<K>]) -> Vec<usize> {
         in_degree[link.to] += 1;
         targets[link.from].push(link.to);
     }
-    let mut next: Vec<usize> = (0..count).filter(|vertex| in_degree[*vertex] == 0).collect();
+    let mut next: Vec<usize> = (0..count)
+        .filter(|vertex| in_degree[*vertex] == 0)
+        .collect();
     while let Some(vertex) = next.pop() {
         for target in &targets[vertex] {
             layers[*target] = layers[*target].max(layers[vertex] + 1);
@@ -135,11 +142,18 @@ fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)], gaps: Gaps) -> Vec
         neighbors[*to as usize].push(*from as usize);
     }
     for (mut positions, ..) in components {
-        compact(&mut positions, &|vertex| sizes[vertex].1.0 + gaps.neighbors, &neighbors);
+        compact(
+            &mut positions,
+            &|vertex| sizes[vertex].1.0 + gaps.neighbors,
+            &neighbors,
+        );
         // The library lays out top to bottom, so the axes are swapped.
         let half = |vertex: usize| (sizes[vertex].1.1 / 2.0, sizes[vertex].1.0 / 2.0);
         let min_of = |coordinate: &dyn Fn(&Position) -> f64| {
-            positions.iter().map(coordinate).fold(f64::INFINITY, f64::min)
+            positions
+                .iter()
+                .map(coordinate)
+                .fold(f64::INFINITY, f64::min)
         };
         let left = min_of(&|(vertex, (_, y))| y - half(*vertex).0);
         let upper = min_of(&|(vertex, (x, _))| x - half(*vertex).1);
@@ -159,8 +173,12 @@ fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)], gaps: Gaps) -> Vec
 fn compact(positions: &mut [Position], extent: &dyn Fn(usize) -> f64, neighbors: &[Vec<usize>]) {
     positions.sort_by(|(_, a), (_, b)| a.1.total_cmp(&b.1).then(a.0.total_cmp(&b.0)));
     let layers = positions.chunk_by(|(_, a), (_, next)| next.1 - a.1 < 1.0);
-    let layers: Vec<Vec<usize>> = layers.map(|it| it.iter().map(|it| it.0).collect()).collect();
-    let filled = layers.iter().map(|layer| layer.iter().map(|it| extent(*it)).sum::<f64>());
+    let layers: Vec<Vec<usize>> = layers
+        .map(|it| it.iter().map(|it| it.0).collect())
+        .collect();
+    let filled = layers
+        .iter()
+        .map(|layer| layer.iter().map(|it| extent(*it)).sum::<f64>());
     let across = || positions.iter().map(|(_, (across, _))| *across);
     let spread = across().fold(f64::MIN, f64::max) - across().fold(f64::MAX, f64::min);
     if spread <= MAX_SPREAD * filled.fold(0.0, f64::max) {
@@ -183,7 +201,10 @@ fn compact(positions: &mut [Position], extent: &dyn Fn(usize) -> f64, neighbors:
             down[index] = down[index].max(down[index - 1] + min_distance(index));
             up[back - 1] = up[back - 1].min(up[back] - min_distance(back));
         }
-        let means = down.into_iter().zip(up).map(|(down, up)| f64::midpoint(down, up).round());
+        let means = down
+            .into_iter()
+            .zip(up)
+            .map(|(down, up)| f64::midpoint(down, up).round());
         offsets.extend(layer.iter().copied().zip(means));
     }
     for (vertex, (across, _)) in positions {

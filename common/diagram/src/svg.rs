@@ -41,14 +41,23 @@ pub fn open_svg(width: f64, height: f64) -> String {
 }
 
 fn draw_shape(out: &mut String, shape: &Shape, states: &StepStates) {
-    let Shape { x, y, width, height, .. } = *shape;
+    let Shape {
+        x,
+        y,
+        width,
+        height,
+        ..
+    } = *shape;
     let (state, symbol, tooltip) = state_style(states.get(&shape.path).map(|state| &state.counts));
     let failure = match states.failure(&shape.path) {
         "" => String::new(),
         failure => format!("\n{}", escape_xml(failure)),
     };
-    let description: String =
-        shape.description.lines().flat_map(|line| ["\n".to_owned(), escape_xml(line)]).collect();
+    let description: String = shape
+        .description
+        .lines()
+        .flat_map(|line| ["\n".to_owned(), escape_xml(line)])
+        .collect();
     let kind = match shape.kind {
         ShapeKind::Step | ShapeKind::Folded => "step",
         ShapeKind::Box => "box",
@@ -82,19 +91,29 @@ fn draw_line(out: &mut String, line: &Line) {
         EdgeKind::OnFailure => "line on-failure",
         EdgeKind::State => "line state",
     };
-    let Some((x, y)) = line.points.first() else { return };
-    let _ = write!(out, "<path class=\"{kind}\" marker-end=\"url(#end)\" d=\"M{x:.1} {y:.1}");
+    let Some((x, y)) = line.points.first() else {
+        return;
+    };
+    let _ = write!(
+        out,
+        "<path class=\"{kind}\" marker-end=\"url(#end)\" d=\"M{x:.1} {y:.1}"
+    );
     for pair in line.points.windows(2) {
         let ((x, y), (to_x, to_y)) = (pair[0], pair[1]);
         let middle = f64::midpoint(x, to_x);
-        let _ = write!(out, "C{middle:.1} {y:.1} {middle:.1} {to_y:.1} {to_x:.1} {to_y:.1}");
+        let _ = write!(
+            out,
+            "C{middle:.1} {y:.1} {middle:.1} {to_y:.1} {to_x:.1} {to_y:.1}"
+        );
     }
     out.push_str("\"/>\n");
 }
 
 /// The CSS class, the symbol and the tooltip suffix of a shape.
 fn state_style(counts: Option<&NodeCounts>) -> (&'static str, &'static str, String) {
-    let Some(counts) = counts else { return ("", "", String::new()) };
+    let Some(counts) = counts else {
+        return ("", "", String::new());
+    };
     let (class, symbol) = class(counts);
     let labels = [
         (counts.failed, "failed"),
@@ -112,7 +131,9 @@ fn state_style(counts: Option<&NodeCounts>) -> (&'static str, &'static str, Stri
             .collect(),
         _ => {
             let nonzero = labels.iter().filter(|(count, _)| *count > 0);
-            nonzero.map(|(count, label)| format!("{count} {label}")).collect()
+            nonzero
+                .map(|(count, label)| format!("{count} {label}"))
+                .collect()
         }
     };
     (class, symbol, format!(": {}", labels.join(", ")))

@@ -23,7 +23,12 @@ fn stubs(count: u32, edges: &[(u32, u32)]) -> SectionBuilder {
 }
 
 fn graph(sections: Vec<Section>, composites: Vec<Composite>) -> Graph {
-    Graph { sections, composites, ..Graph::default() }.finish()
+    Graph {
+        sections,
+        composites,
+        ..Graph::default()
+    }
+    .finish()
 }
 
 /// `step-0`, then `<both>` with the branches `a` and `b`, each a map over items, then `step-1`.
@@ -32,7 +37,10 @@ fn nested() -> Graph {
     let both = root.node("<both>", NodeKind::Composite(CompositeNo(0)), true);
     root.edge(NodeNo(0), EdgeKind::Needs, both);
     root.edge(both, EdgeKind::OnFailure, NodeNo(1));
-    let branch = |name: &str, body| Branch { name: name.to_owned(), body: SectionNo(body) };
+    let branch = |name: &str, body| Branch {
+        name: name.to_owned(),
+        body: SectionNo(body),
+    };
     let branches = vec![branch("a", 1), branch("b", 2)];
     let map = |body| CompositeMode::Map {
         body: SectionNo(body),
@@ -47,11 +55,18 @@ fn nested() -> Graph {
         section.node("each", NodeKind::Composite(CompositeNo(composite)), true);
         section.finish()
     };
-    let parallel = CompositeMode::Parallel { branches, max_parallel: None };
+    let parallel = CompositeMode::Parallel {
+        branches,
+        max_parallel: None,
+    };
     let inner = || stubs(3, &[(0, 2), (1, 2)]).finish();
     graph(
         vec![root.finish(), each(1), each(2), inner(), inner()],
-        vec![Composite::new(parallel), Composite::new(map(3)), Composite::new(map(4))],
+        vec![
+            Composite::new(parallel),
+            Composite::new(map(3)),
+            Composite::new(map(4)),
+        ],
     )
 }
 
@@ -75,13 +90,24 @@ fn check(graph: &Graph) -> Diagram {
 #[track_caller]
 fn check_shapes(diagram: Diagram) -> Diagram {
     for (index, shape) in diagram.shapes.iter().enumerate() {
-        let canvas =
-            Shape { x: 0.0, y: 0.0, width: diagram.width, height: diagram.height, ..shape.clone() };
-        assert!(is_inside(shape, &canvas), "{shape:?} is outside the diagram");
+        let canvas = Shape {
+            x: 0.0,
+            y: 0.0,
+            width: diagram.width,
+            height: diagram.height,
+            ..shape.clone()
+        };
+        assert!(
+            is_inside(shape, &canvas),
+            "{shape:?} is outside the diagram"
+        );
         for other in &diagram.shapes[..index] {
             let is_part = shape.path.starts_with(&format!("{}.", other.path));
             assert_eq!(is_part, is_inside(shape, other), "{shape:?} and {other:?}");
-            assert!(is_part || !overlap(shape, other), "{shape:?} overlaps {other:?}");
+            assert!(
+                is_part || !overlap(shape, other),
+                "{shape:?} overlaps {other:?}"
+            );
         }
     }
     diagram
@@ -91,12 +117,23 @@ fn check_shapes(diagram: Diagram) -> Diagram {
 fn steps_do_not_overlap_and_stay_in_their_boxes() {
     let diagram = check(&nested());
     assert_eq!(diagram.shapes.len(), 2 + 1 + 2 * (1 + 1 + 3));
-    assert!(diagram.shapes.iter().any(|shape| shape.path == "<both>.a.each.*.step-2"));
-    let layers: Vec<(u32, u32)> =
-        (20..200).flat_map(|to| [(to - 20, to), ((to - 20) / 20 * 20, to)]).collect();
+    assert!(
+        diagram
+            .shapes
+            .iter()
+            .any(|shape| shape.path == "<both>.a.each.*.step-2")
+    );
+    let layers: Vec<(u32, u32)> = (20..200)
+        .flat_map(|to| [(to - 20, to), ((to - 20) / 20 * 20, to)])
+        .collect();
     check(&graph(vec![stubs(200, &layers).finish()], Vec::new()));
     check(&graph(vec![stubs(5, &[]).finish()], Vec::new()));
-    assert_eq!(check(&graph(vec![Section::default()], Vec::new())).shapes.len(), 0);
+    assert_eq!(
+        check(&graph(vec![Section::default()], Vec::new()))
+            .shapes
+            .len(),
+        0
+    );
 }
 
 #[test]
@@ -108,9 +145,17 @@ fn folded_content_is_left_out_and_does_not_count_against_the_limit() {
     assert!(fold("<both>.b").is_err() && Diagram::for_svg(&graph).is_err());
     assert_eq!(check_shapes(fold("<both>.a").unwrap()).shapes.len(), 4 + 5);
     let diagram = fold("<both>").unwrap();
-    let [first, _, both] = &diagram.shapes[..] else { panic!("{diagram:?}") };
-    assert_eq!((both.kind, both.height, first.width), (ShapeKind::Folded, 56.0, 168.0));
-    assert!((50.0..62.0).contains(&(both.x - first.x - first.width)), "{diagram:?}");
+    let [first, _, both] = &diagram.shapes[..] else {
+        panic!("{diagram:?}")
+    };
+    assert_eq!(
+        (both.kind, both.height, first.width),
+        (ShapeKind::Folded, 56.0, 168.0)
+    );
+    assert!(
+        (50.0..62.0).contains(&(both.x - first.x - first.width)),
+        "{diagram:?}"
+    );
 }
 
 #[test]
@@ -124,8 +169,10 @@ fn a_dense_graph_is_compacted() {
 
 #[test]
 fn a_long_edge_is_routed_around_steps() {
-    let diagram =
-        check(&graph(vec![stubs(4, &[(0, 1), (1, 2), (2, 3), (0, 3)]).finish()], Vec::new()));
+    let diagram = check(&graph(
+        vec![stubs(4, &[(0, 1), (1, 2), (2, 3), (0, 3)]).finish()],
+        Vec::new(),
+    ));
     for line in &diagram.lines {
         for pair in line.points.windows(2) {
             // Curves are flat at their ends; only level parts lie beside steps.
@@ -139,7 +186,11 @@ fn a_long_edge_is_routed_around_steps() {
             assert!(!diagram.shapes.iter().any(hits), "{line:?}");
         }
     }
-    assert!(diagram.lines.iter().any(|line| line.points.len() == 6), "{:?}", diagram.lines);
+    assert!(
+        diagram.lines.iter().any(|line| line.points.len() == 6),
+        "{:?}",
+        diagram.lines
+    );
 }
 
 fn node(path: &str, status: NodeStatus) -> RunLogEntry {
@@ -162,7 +213,11 @@ fn all_items_of_a_map_share_one_step() {
     let (path, label) = ("<both>.a".into(), "".into());
     let entries = [
         node("step-0", NodeStatus::Succeeded),
-        RunLogEntry::Frame(FrameRecord { path, label, status: NodeStatus::Failed }),
+        RunLogEntry::Frame(FrameRecord {
+            path,
+            label,
+            status: NodeStatus::Failed,
+        }),
         node("<both>.a.each.0.step-1", NodeStatus::Succeeded),
         node("<both>.a.each.7.step-1", NodeStatus::Failed),
     ];
@@ -181,7 +236,10 @@ fn all_items_of_a_map_share_one_step() {
 #[test]
 fn text_formats_describe_the_same_graph() {
     let graph = nested();
-    let ends = [("step-0", NodeStatus::Succeeded), ("<both>.a.each.7.step-1", NodeStatus::Failed)];
+    let ends = [
+        ("step-0", NodeStatus::Succeeded),
+        ("<both>.a.each.7.step-1", NodeStatus::Failed),
+    ];
     let states = StepStates::read(&graph, ends.map(|(path, status)| Ok(node(path, status))));
     let states = states.expect("valid entries");
     let colored = mermaid(&graph, &states);
@@ -194,7 +252,10 @@ fn text_formats_describe_the_same_graph() {
     assert!(mermaid.contains("subgraph s0_2[\"<both>\"]"), "{mermaid}");
     assert!(mermaid.contains("s0_2 -. on failure .-> s0_1"), "{mermaid}");
     let dot = dot(&graph, &states);
-    assert!(dot.contains("s3_0 -> s0_1 [ltail=cluster_s0_2, style=dashed"), "{dot}");
+    assert!(
+        dot.contains("s3_0 -> s0_1 [ltail=cluster_s0_2, style=dashed"),
+        "{dot}"
+    );
     let json = json(&graph, &states);
     assert_eq!(
         json["edges"][1],

@@ -30,12 +30,19 @@ pub fn timeline_svg(rows: &[TimelineRow], start: WallTime, end: WallTime) -> Str
     let name = |row: &TimelineRow| {
         let path = format_step_path(&row.path);
         let name = path.rsplit('.').next().unwrap_or_default();
-        if row.label.is_empty() { name.to_owned() } else { format!("{name}: {}", row.label) }
+        if row.label.is_empty() {
+            name.to_owned()
+        } else {
+            format!("{name}: {}", row.label)
+        }
     };
     let names: Vec<String> = rows.iter().map(name).collect();
     let depth = |row: &TimelineRow| row.path.matches('.').count() as f64;
     let indent = |row: &TimelineRow| INDENT * (depth(row) - rows.first().map_or(0.0, depth));
-    let widths = rows.iter().zip(&names).map(|(row, name)| indent(row) + width_of(name));
+    let widths = rows
+        .iter()
+        .zip(&names)
+        .map(|(row, name)| indent(row) + width_of(name));
     let left = widths.fold(0.0, f64::max) + 30.0;
     let length = end.0.saturating_sub(start.0).max(1) as f64;
     let x_of = |at: WallTime| left + LANE_WIDTH * (at.0 - start.0) as f64 / length;
@@ -104,7 +111,12 @@ fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
     let mut add = |class, from: WallTime, to: WallTime, tooltip: String| {
         if let Some(last) = last.filter(|last| *last < from) {
             let tooltip = format!("waited {}", format_elapsed(last, from));
-            bars.push(Bar { class: "ready", from: last, to: from, tooltip });
+            bars.push(Bar {
+                class: "ready",
+                from: last,
+                to: from,
+                tooltip,
+            });
         }
         bars.push(Bar {
             class,
@@ -140,7 +152,12 @@ fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
     }
     if let (true, Some(started_at)) = (row.attempts.is_empty(), row.started_at) {
         let status_label = display::node_status_label(row.status).to_owned();
-        add(class(row.status), started_at, row.ended_at.unwrap_or(now), status_label);
+        add(
+            class(row.status),
+            started_at,
+            row.ended_at.unwrap_or(now),
+            status_label,
+        );
     }
     if let (NodeStatus::Waiting | NodeStatus::Ready, Some(from)) = (row.status, last) {
         bars.push(Bar {
@@ -152,7 +169,15 @@ fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
     }
     if !earlier_attempts.is_empty() {
         let tooltip = format!("before the retry: {}", earlier_attempts.join(", "));
-        bars.insert(0, Bar { class: "before", from: start, to: start, tooltip });
+        bars.insert(
+            0,
+            Bar {
+                class: "before",
+                from: start,
+                to: start,
+                tooltip,
+            },
+        );
     }
     bars
 }

@@ -74,23 +74,39 @@ pub trait Exporter {
     fn export(&self, request: ExportRequest<'_>) -> Result<String, Vec<Unsupported>> {
         let graph = request.graph;
         let mut unsupported = Vec::new();
-        let mut reject =
-            |element, limitation| unsupported.push(Unsupported { element, limitation });
+        let mut reject = |element, limitation| {
+            unsupported.push(Unsupported {
+                element,
+                limitation,
+            })
+        };
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
         for (key, limitation) in unsupported_settings(&graph.settings, self.manages_runs()) {
             reject(PipelineElement::Setting(key), limitation);
         }
         for parameter in &graph.parameters {
             if parameter.is_bound && graph.settings.partition.is_none() && !self.manages_runs() {
-                reject(PipelineElement::Parameter(parameter.name.clone()), LOGICAL_TIME);
+                reject(
+                    PipelineElement::Parameter(parameter.name.clone()),
+                    LOGICAL_TIME,
+                );
             }
             if self.is_input(parameter) && !parameter.name.chars().all(is_plain) {
-                reject(PipelineElement::Parameter(parameter.name.clone()), PARAMETER_NAME);
+                reject(
+                    PipelineElement::Parameter(parameter.name.clone()),
+                    PARAMETER_NAME,
+                );
             }
             if parameter.kind.is_data() {
-                reject(PipelineElement::Parameter(parameter.name.clone()), DATA_PARAMETER);
+                reject(
+                    PipelineElement::Parameter(parameter.name.clone()),
+                    DATA_PARAMETER,
+                );
             } else if parameter.default.as_ref().is_some_and(has_markers) {
-                reject(PipelineElement::Parameter(parameter.name.clone()), UPLOADED_VALUE);
+                reject(
+                    PipelineElement::Parameter(parameter.name.clone()),
+                    UPLOADED_VALUE,
+                );
             }
         }
         for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
@@ -111,12 +127,19 @@ pub trait Exporter {
                     _ => None,
                 };
                 if let Some(limitation) = limitation {
-                    reject(PipelineElement::Step(graph.path(number, node, &[])), limitation);
+                    reject(
+                        PipelineElement::Step(graph.path(number, node, &[])),
+                        limitation,
+                    );
                 }
             }
         }
         unsupported.extend(self.check_graph(graph));
-        if unsupported.is_empty() { Ok(self.render(request)) } else { Err(unsupported) }
+        if unsupported.is_empty() {
+            Ok(self.render(request))
+        } else {
+            Err(unsupported)
+        }
     }
 }
 
@@ -132,26 +155,46 @@ fn unsupported_settings(
     settings: &PipelineSettings,
     manages_runs: bool,
 ) -> impl Iterator<Item = (&'static str, Limitation)> {
-    let PipelineSettings { partition, triggers, max_runs, deadline, notify } = settings;
-    let catches_up = triggers.schedule.as_ref().is_some_and(|it| it.catch_up.is_some());
+    let PipelineSettings {
+        partition,
+        triggers,
+        max_runs,
+        deadline,
+        notify,
+    } = settings;
+    let catches_up = triggers
+        .schedule
+        .as_ref()
+        .is_some_and(|it| it.catch_up.is_some());
     let keys = [
-        ("partition", partition.is_some() && !manages_runs, LOGICAL_TIME),
+        (
+            "partition",
+            partition.is_some() && !manages_runs,
+            LOGICAL_TIME,
+        ),
         ("on.schedule", catches_up, CATCH_UP),
         ("on.success", !triggers.success.is_empty(), COORDINATOR),
         ("on.objects", triggers.objects.is_some(), COORDINATOR),
-        ("max_runs", max_runs.is_some_and(|count| count > 1 || !manages_runs), COORDINATOR),
+        (
+            "max_runs",
+            max_runs.is_some_and(|count| count > 1 || !manages_runs),
+            COORDINATOR,
+        ),
         ("deadline", deadline.is_some(), COORDINATOR),
         ("notify", !notify.is_empty(), COORDINATOR),
     ];
-    keys.into_iter().filter_map(|(key, is_used, limitation)| is_used.then_some((key, limitation)))
+    keys.into_iter()
+        .filter_map(|(key, is_used, limitation)| is_used.then_some((key, limitation)))
 }
 
 const COORDINATOR: Limitation = Limitation {
     reason: "needs a Dagmar coordinator",
     help: "remove the key, or run the pipeline on a cluster with `dagmar deploy`",
 };
-const CATCH_UP: Limitation =
-    Limitation { reason: "has `catch_up`, which needs a Dagmar coordinator", ..COORDINATOR };
+const CATCH_UP: Limitation = Limitation {
+    reason: "has `catch_up`, which needs a Dagmar coordinator",
+    ..COORDINATOR
+};
 const LOGICAL_TIME: Limitation = Limitation {
     reason: "needs the logical time of a run, which the engine does not provide",
     help: "parameters: {day: {type: date}}    to pass the date with each run",
@@ -175,9 +218,16 @@ fn check_wait(graph: &Graph, section: SectionNo, node: NodeNo, wait: &Wait) -> O
 
 /// The whole seconds for which the engine waits at a node; None for all other nodes.
 fn wait_seconds(graph: &Graph, section: SectionNo, node: NodeNo) -> Option<u64> {
-    let NodeKind::Wait(wait) = graph.section(section).kind(node) else { return None };
-    let Wait::Duration(span) = graph.wait(wait) else { return None };
-    graph.condition(section, node).is_none().then(|| span.0.div_ceil(1_000_000))
+    let NodeKind::Wait(wait) = graph.section(section).kind(node) else {
+        return None;
+    };
+    let Wait::Duration(span) = graph.wait(wait) else {
+        return None;
+    };
+    graph
+        .condition(section, node)
+        .is_none()
+        .then(|| span.0.div_ceil(1_000_000))
 }
 
 const POLL: Limitation = Limitation {
@@ -226,12 +276,19 @@ const GENERATED: Limitation = Limitation {
 };
 
 /// Characters in names that an engine would interpret.
-const ESCAPES: [(char, &str); 5] =
-    [('$', "%24"), ('{', "%7B"), ('}', "%7D"), ('\'', "%27"), ('\\', "%5C")];
+const ESCAPES: [(char, &str); 5] = [
+    ('$', "%24"),
+    ('{', "%7B"),
+    ('}', "%7D"),
+    ('\'', "%27"),
+    ('\\', "%5C"),
+];
 
 /// Escapes a part of a step path for an engine. Names never contain `%`.
 fn escape(part: String) -> String {
-    ESCAPES.iter().fold(part, |part, (from, to)| part.replace(*from, to))
+    ESCAPES
+        .iter()
+        .fold(part, |part, (from, to)| part.replace(*from, to))
 }
 
 /// The name of a step, as an engine puts it into a step path.
@@ -246,7 +303,9 @@ fn frame_suffix(key: &str) -> String {
 
 /// Decodes a step path that an engine has assembled from escaped parts.
 pub fn unescape_path(path: &str) -> String {
-    ESCAPES.iter().fold(path.to_owned(), |path, (to, from)| path.replace(from, &to.to_string()))
+    ESCAPES.iter().fold(path.to_owned(), |path, (to, from)| {
+        path.replace(from, &to.to_string())
+    })
 }
 
 /// The shortest text that parses back to this value.
@@ -258,5 +317,9 @@ fn as_text(kind: ParameterKind, value: &Value) -> String {
         // Argo would substitute the text between double braces.
         return value.raw_json().replace("{{", "{\\u007b");
     }
-    if round_trips { unquoted } else { value.raw_json().to_owned() }
+    if round_trips {
+        unquoted
+    } else {
+        value.raw_json().to_owned()
+    }
 }

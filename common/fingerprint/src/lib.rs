@@ -81,9 +81,16 @@ pub fn fingerprints(
     if let Some(known) = memo().steps.get(&key) {
         return known.clone();
     }
-    let outlines: Vec<_> = modules.iter().map(|it| outline_of(it.hash, || read(*it))).collect();
+    let outlines: Vec<_> = modules
+        .iter()
+        .map(|it| outline_of(it.hash, || read(*it)))
+        .collect();
     let parsed = outlines.iter().map(|outline| outline.as_ref()?.as_deref());
-    let program: Vec<_> = modules.iter().map(|module| module.path).zip(parsed).collect();
+    let program: Vec<_> = modules
+        .iter()
+        .map(|module| module.path)
+        .zip(parsed)
+        .collect();
     let fingerprints: Fingerprints = selection::fingerprints(&program, entry).into();
     // Another caller may be able to read what this one could not.
     if outlines.iter().all(Option::is_some) {

@@ -66,7 +66,10 @@ pub enum Role {
     /// Code that every importer may run.
     Common,
     /// Importing the definition has no effect besides binding its name.
-    Task { name: String, without_options: Digest },
+    Task {
+        name: String,
+        without_options: Digest,
+    },
     /// The same for a pipeline.
     Pipeline(String),
     /// A statement that runs this pipeline at the top level, or that follows such a statement.
@@ -80,7 +83,9 @@ impl Outline {
     pub fn of(source: &[u8]) -> Option<Outline> {
         syntax::with_statements(source, |statements| {
             let mut reader = Reader::default();
-            statements.iter().for_each(|statement| reader.add(statement));
+            statements
+                .iter()
+                .for_each(|statement| reader.add(statement));
             reader.outline
         })
     }
@@ -112,7 +117,11 @@ impl Reader {
                 let references = References::of_expression(expression);
                 self.forget(&references);
                 let digest = digest(&ComparableExpr::from(expression));
-                self.outline.parts.push(Part { role: Role::Common, digest, references });
+                self.outline.parts.push(Part {
+                    role: Role::Common,
+                    digest,
+                    references,
+                });
             }
         }
         let references = References::of_statement(statement);
@@ -132,7 +141,11 @@ impl Reader {
             _ => {}
         }
         let digest = digest(&ComparableStmt::from(statement));
-        self.outline.parts.push(Part { role, digest, references });
+        self.outline.parts.push(Part {
+            role,
+            digest,
+            references,
+        });
     }
 
     /// The role of a statement, and the expressions in it that an import evaluates nevertheless.
@@ -161,9 +174,10 @@ impl Reader {
         };
         let role = match &*own {
             PIPELINE_DECORATOR => Role::Pipeline(name.to_owned()),
-            own if TASK_DECORATORS.contains(&own) => {
-                Role::Task { name: name.to_owned(), without_options }
-            }
+            own if TASK_DECORATORS.contains(&own) => Role::Task {
+                name: name.to_owned(),
+                without_options,
+            },
             _ => return None,
         };
         match statement {
@@ -186,14 +200,19 @@ impl Reader {
                 evaluated_by(method)
             }
             Stmt::Assign(it) if it.targets.iter().all(Expr::is_name_expr) => vec![&*it.value],
-            Stmt::AnnAssign(it) if it.target.is_name_expr() => {
-                it.value.as_deref().into_iter().chain([&*it.annotation]).collect()
-            }
+            Stmt::AnnAssign(it) if it.target.is_name_expr() => it
+                .value
+                .as_deref()
+                .into_iter()
+                .chain([&*it.annotation])
+                .collect(),
             Stmt::Expr(it) => vec![&*it.value],
             Stmt::Pass(_) => Vec::new(),
             _ => return false,
         };
-        !evaluated.into_iter().any(|expression| self.has_effect(expression))
+        !evaluated
+            .into_iter()
+            .any(|expression| self.has_effect(expression))
     }
 
     /// Recognizes a statement that starts by running a pipeline: `print(train.run(lr=1).result)`.
@@ -232,7 +251,10 @@ impl Reader {
             _ => &mut [],
         };
         for decorator in decorators {
-            if self.decorator_name(decorator).is_some_and(|it| TASK_DECORATORS.contains(&&*it)) {
+            if self
+                .decorator_name(decorator)
+                .is_some_and(|it| TASK_DECORATORS.contains(&&*it))
+            {
                 decorator.expression = callee(decorator).clone();
             }
         }
@@ -241,15 +263,16 @@ impl Reader {
 
     fn has_effect(&self, expression: &Expr) -> bool {
         any_over_expr(expression, |part: &Expr| match part {
-            Expr::Call(call) => {
-                !self.qualified_name(&call.func).is_some_and(|it| INERT_FUNCTIONS.contains(&&*it))
-            }
+            Expr::Call(call) => !self
+                .qualified_name(&call.func)
+                .is_some_and(|it| INERT_FUNCTIONS.contains(&&*it)),
             _ => part.is_named_expr(),
         })
     }
 
     fn is_inert(&self, decorator: &Decorator) -> bool {
-        self.decorator_name(decorator).is_some_and(|name| INERT_DECORATORS.contains(&&*name))
+        self.decorator_name(decorator)
+            .is_some_and(|name| INERT_DECORATORS.contains(&&*name))
     }
 
     fn decorator_name(&self, decorator: &Decorator) -> Option<String> {
@@ -271,17 +294,27 @@ impl Reader {
         if references.has_star_import {
             (self.bindings, self.has_star_import) = (HashMap::new(), true);
         }
-        self.bindings.extend(references.bound.iter().map(|name| (name.clone(), Binding::Other)));
+        self.bindings.extend(
+            references
+                .bound
+                .iter()
+                .map(|name| (name.clone(), Binding::Other)),
+        );
     }
 
     fn learn_imports(&mut self, statement: &Stmt) {
         let mut learn = |alias: &str, name: String| {
-            self.bindings.insert(alias.to_owned(), Binding::Import(name));
+            self.bindings
+                .insert(alias.to_owned(), Binding::Import(name));
         };
         match statement {
             Stmt::Import(import) => {
                 for alias in &import.names {
-                    let name = if alias.asname.is_some() { &alias.name } else { bound_by(alias) };
+                    let name = if alias.asname.is_some() {
+                        &alias.name
+                    } else {
+                        bound_by(alias)
+                    };
                     learn(bound_by(alias), name.to_string());
                 }
             }
@@ -312,31 +345,54 @@ fn header(statement: &Stmt) -> Option<(&str, &[Decorator])> {
 
 /// The decorator without its arguments.
 fn callee(decorator: &Decorator) -> &Expr {
-    decorator.expression.as_call_expr().map_or(&decorator.expression, |call| &call.func)
+    decorator
+        .expression
+        .as_call_expr()
+        .map_or(&decorator.expression, |call| &call.func)
 }
 
 fn arguments(call: &ExprCall) -> impl Iterator<Item = &Expr> {
-    call.arguments.args.iter().chain(call.arguments.keywords.iter().map(|it| &it.value))
+    call.arguments
+        .args
+        .iter()
+        .chain(call.arguments.keywords.iter().map(|it| &it.value))
 }
 
 fn decorator_arguments(decorators: &[Decorator]) -> impl Iterator<Item = &Expr> {
-    decorators.iter().filter_map(|it| it.expression.as_call_expr()).flat_map(arguments)
+    decorators
+        .iter()
+        .filter_map(|it| it.expression.as_call_expr())
+        .flat_map(arguments)
 }
 
 /// The expressions that a `def` statement evaluates.
 fn evaluated_by(function: &StmtFunctionDef) -> Vec<&Expr> {
-    let parameters = function.parameters.iter().flat_map(|it| [it.default(), it.annotation()]);
+    let parameters = function
+        .parameters
+        .iter()
+        .flat_map(|it| [it.default(), it.annotation()]);
     let signature = parameters.chain([function.returns.as_deref()]).flatten();
-    decorator_arguments(&function.decorator_list).chain(signature).collect()
+    decorator_arguments(&function.decorator_list)
+        .chain(signature)
+        .collect()
 }
 
 fn is_main_block(statement: &Stmt) -> bool {
-    let Stmt::If(block) = statement else { return false };
-    let Expr::Compare(test) = &*block.test else { return false };
-    let is_test = |name: &Expr, text: &Expr| {
-        name.as_name_expr().is_some_and(|it| it.id.as_str() == "__name__")
-            && text.as_string_literal_expr().is_some_and(|it| it.value.to_str() == "__main__")
+    let Stmt::If(block) = statement else {
+        return false;
     };
-    let ([CmpOp::Eq], [right]) = (&*test.ops, &*test.comparators) else { return false };
+    let Expr::Compare(test) = &*block.test else {
+        return false;
+    };
+    let is_test = |name: &Expr, text: &Expr| {
+        name.as_name_expr()
+            .is_some_and(|it| it.id.as_str() == "__name__")
+            && text
+                .as_string_literal_expr()
+                .is_some_and(|it| it.value.to_str() == "__main__")
+    };
+    let ([CmpOp::Eq], [right]) = (&*test.ops, &*test.comparators) else {
+        return false;
+    };
     block.elif_else_clauses.is_empty() && (is_test(&test.left, right) || is_test(right, &test.left))
 }

@@ -6,8 +6,15 @@ use ruff_python_ast::visitor::{self, Visitor};
 use ruff_python_ast::{Alias, Comprehension, ExceptHandler, Expr, Parameters, Pattern, Stmt};
 
 /// Builtins and modules that reach definitions without naming them.
-const REFLECTIVE_GLOBALS: [&str; 7] =
-    ["eval", "exec", "globals", "builtins", "__builtins__", "pydoc", "runpy"];
+const REFLECTIVE_GLOBALS: [&str; 7] = [
+    "eval",
+    "exec",
+    "globals",
+    "builtins",
+    "__builtins__",
+    "pydoc",
+    "runpy",
+];
 /// Builtins that do so if they are called outside of functions, without an argument.
 const SCOPE_BUILTINS: [&str; 3] = ["dir", "locals", "vars"];
 /// Functions and attributes that do so, whatever they belong to.
@@ -122,7 +129,14 @@ impl<'a> Collector<'a> {
     fn in_scope(&mut self, is_class: bool, visit: impl FnOnce(&mut Self)) {
         self.scopes.push(Scope::default());
         visit(self);
-        let Some(Scope { bound, global, paths }) = self.scopes.pop() else { return };
+        let Some(Scope {
+            bound,
+            global,
+            paths,
+        }) = self.scopes.pop()
+        else {
+            return;
+        };
         for path in paths {
             let is_bound = bound.contains(path[0]);
             // Until a class has bound a name, it finds the global one.
@@ -136,17 +150,24 @@ impl<'a> Collector<'a> {
 
     fn in_function(&mut self, parameters: Option<&'a Parameters>, visit: impl FnOnce(&mut Self)) {
         self.in_scope(false, |this| {
-            parameters.into_iter().flatten().for_each(|it| this.bind(it.name().as_str()));
+            parameters
+                .into_iter()
+                .flatten()
+                .for_each(|it| this.bind(it.name().as_str()));
             visit(this);
         });
     }
 
     fn comprehension(&mut self, generators: &'a [Comprehension], results: [Option<&'a Expr>; 2]) {
-        let Some((first, others)) = generators.split_first() else { return };
+        let Some((first, others)) = generators.split_first() else {
+            return;
+        };
         self.visit_expr(&first.iter);
         self.in_scope(false, |this| {
             this.visit_expr(&first.target);
-            others.iter().for_each(|generator| this.visit_comprehension(generator));
+            others
+                .iter()
+                .for_each(|generator| this.visit_comprehension(generator));
             first
                 .ifs
                 .iter()
@@ -175,13 +196,19 @@ impl<'a> Collector<'a> {
             || path.windows(2).any(|pair| pair == ["sys", "modules"]);
         self.reflect_if(has_modules || REFLECTIVE_GLOBALS.contains(&path[0]));
         self.check_name(path[0]);
-        self.found.paths.insert(path.iter().map(|name| (*name).to_owned()).collect());
+        self.found
+            .paths
+            .insert(path.iter().map(|name| (*name).to_owned()).collect());
     }
 
     fn add_import(&mut self, from: Option<&str>, alias: &'a Alias) {
         let (bound, full_name) = (bound_by(alias), alias.name.as_str());
         let last = |name: &str| name.rsplit('.').next().unwrap_or(name).to_owned();
-        let name = if alias.asname.is_some() { last(full_name) } else { bound.to_owned() };
+        let name = if alias.asname.is_some() {
+            last(full_name)
+        } else {
+            bound.to_owned()
+        };
         self.found.has_star_import |= name == "*" && from != Some("dagmar");
         self.check_name(&name);
         self.reflect_if(match from {
@@ -194,7 +221,11 @@ impl<'a> Collector<'a> {
             None => self.bind(bound),
         }
         let is_from_namesake = from.is_some_and(|module| last(module) == name);
-        self.found.imports.push(Import { alias: bound.to_owned(), name, is_from_namesake });
+        self.found.imports.push(Import {
+            alias: bound.to_owned(),
+            name,
+            is_from_namesake,
+        });
     }
 
     fn add_string(&mut self, text: &str) {
@@ -224,8 +255,14 @@ impl<'a> Visitor<'a> for Collector<'a> {
         match statement {
             Stmt::FunctionDef(function) => {
                 self.bind(function.name.as_str());
-                function.decorator_list.iter().for_each(|it| self.visit_decorator(it));
-                function.type_params.iter().for_each(|it| self.visit_type_params(it));
+                function
+                    .decorator_list
+                    .iter()
+                    .for_each(|it| self.visit_decorator(it));
+                function
+                    .type_params
+                    .iter()
+                    .for_each(|it| self.visit_type_params(it));
                 self.visit_parameters(&function.parameters);
                 function.returns.iter().for_each(|it| self.visit_expr(it));
                 let body = |this: &mut Self| this.visit_body(&function.body);
@@ -233,16 +270,28 @@ impl<'a> Visitor<'a> for Collector<'a> {
             }
             Stmt::ClassDef(class) => {
                 self.bind(class.name.as_str());
-                class.decorator_list.iter().for_each(|it| self.visit_decorator(it));
-                class.type_params.iter().for_each(|it| self.visit_type_params(it));
-                class.arguments.iter().for_each(|it| self.visit_arguments(it));
+                class
+                    .decorator_list
+                    .iter()
+                    .for_each(|it| self.visit_decorator(it));
+                class
+                    .type_params
+                    .iter()
+                    .for_each(|it| self.visit_type_params(it));
+                class
+                    .arguments
+                    .iter()
+                    .for_each(|it| self.visit_arguments(it));
                 self.in_scope(true, |this| this.visit_body(&class.body));
             }
             Stmt::Import(import) => import.names.iter().for_each(|it| self.add_import(None, it)),
             Stmt::ImportFrom(import) => {
                 let module = import.module.as_ref().map_or("", |module| module.as_str());
                 let from = format!("{}{module}", if import.level > 0 { "." } else { "" });
-                import.names.iter().for_each(|alias| self.add_import(Some(&from), alias));
+                import
+                    .names
+                    .iter()
+                    .for_each(|alias| self.add_import(Some(&from), alias));
             }
             Stmt::Global(global) => {
                 let names = global.names.iter().map(|name| name.as_str());
@@ -257,7 +306,10 @@ impl<'a> Visitor<'a> for Collector<'a> {
 
     fn visit_expr(&mut self, expression: &'a Expr) {
         if let Some(path) = path_of(expression) {
-            if expression.as_name_expr().is_some_and(|name| !name.ctx.is_load()) {
+            if expression
+                .as_name_expr()
+                .is_some_and(|name| !name.ctx.is_load())
+            {
                 self.bind(path[0]);
             }
             path[1..].iter().for_each(|name| self.check_name(name));
@@ -266,7 +318,9 @@ impl<'a> Visitor<'a> for Collector<'a> {
         match expression {
             Expr::Lambda(lambda) => {
                 let parameters = lambda.parameters.as_deref();
-                parameters.into_iter().for_each(|it| self.visit_parameters(it));
+                parameters
+                    .into_iter()
+                    .for_each(|it| self.visit_parameters(it));
                 return self.in_function(parameters, |this| this.visit_expr(&lambda.body));
             }
             Expr::ListComp(it) => return self.comprehension(&it.generators, [None, Some(&it.elt)]),

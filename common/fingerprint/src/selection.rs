@@ -20,7 +20,9 @@ type Modules<'a> = [(&'a Path, Option<&'a Outline>)];
 pub fn fingerprints(modules: &Modules<'_>, entry: &EntryPoints) -> Vec<Option<Fingerprint>> {
     let selection = Selection::of(modules, entry);
     let outlines = modules.iter().map(|(_, outline)| *outline);
-    outlines.map(|outline| selection.fingerprint(outline?)).collect()
+    outlines
+        .map(|outline| selection.fingerprint(outline?))
+        .collect()
 }
 
 /// Why a definition counts.
@@ -51,18 +53,30 @@ impl<'a> Selection<'a> {
             deferred: HashMap::new(),
             selected: HashSet::new(),
             pending: Vec::from_iter(entry.function.as_deref().map(|name| (name, Reason::Entry))),
-            reflection: if is_known { Reflection::Nothing } else { Reflection::AllDefinitions },
+            reflection: if is_known {
+                Reflection::Nothing
+            } else {
+                Reflection::AllDefinitions
+            },
         };
-        let called = entry.called.iter().filter(|name| Some(*name) != entry.function.as_ref());
-        this.pending.extend(called.map(|name| (name.as_str(), Reason::Reference)));
+        let called = entry
+            .called
+            .iter()
+            .filter(|name| Some(*name) != entry.function.as_ref());
+        this.pending
+            .extend(called.map(|name| (name.as_str(), Reason::Reference)));
         for part in parts(modules) {
             match &part.role {
                 Role::Common => this.follow(part),
                 Role::Task { name, .. } => {
                     let (names, _) = this.imports.resolve(&part.references);
                     let strings = part.references.strings.iter().map(String::as_str);
-                    let others = names.into_iter().chain(strings).filter(|other| other != name);
-                    this.pending.extend(others.map(|other| (other, Reason::Mention)));
+                    let others = names
+                        .into_iter()
+                        .chain(strings)
+                        .filter(|other| other != name);
+                    this.pending
+                        .extend(others.map(|other| (other, Reason::Mention)));
                     this.deferred.entry(name).or_default().push(part);
                 }
                 Role::Pipeline(name) | Role::Launch(name) => {
@@ -86,7 +100,8 @@ impl<'a> Selection<'a> {
             return;
         }
         let originals = self.imports.originals.get(name).into_iter().flatten();
-        self.pending.extend(originals.map(|original| (*original, reason)));
+        self.pending
+            .extend(originals.map(|original| (*original, reason)));
         let parts = self.deferred.remove(name).unwrap_or_default();
         let (counted, waiting): (Vec<_>, Vec<_>) = parts.iter().partition(|it| self.counts(it));
         self.deferred.insert(name, waiting);
@@ -96,16 +111,20 @@ impl<'a> Selection<'a> {
     fn follow(&mut self, part: &'a Part) {
         let (names, reflection) = self.imports.resolve(&part.references);
         self.reflection = self.reflection.max(reflection);
-        self.pending.extend(names.into_iter().map(|name| (name, Reason::Reference)));
+        self.pending
+            .extend(names.into_iter().map(|name| (name, Reason::Reference)));
         // The strings of a task have been followed already.
         if !matches!(part.role, Role::Task { .. }) {
             let strings = part.references.strings.iter();
-            self.pending.extend(strings.map(|name| (name.as_str(), Reason::Mention)));
+            self.pending
+                .extend(strings.map(|name| (name.as_str(), Reason::Mention)));
         }
     }
 
     fn is_selected(&self, name: &str, reasons: [Reason; 2]) -> bool {
-        reasons.into_iter().any(|reason| self.selected.contains(&(name, reason)))
+        reasons
+            .into_iter()
+            .any(|reason| self.selected.contains(&(name, reason)))
     }
 
     /// Whether a task counts for more than being the function of the step.
@@ -133,9 +152,10 @@ impl<'a> Selection<'a> {
         for part in &outline.parts {
             let counts = self.counts(part);
             let (name, hash) = match &part.role {
-                Role::Task { name, without_options } if !self.is_named(name) => {
-                    (name, *without_options)
-                }
+                Role::Task {
+                    name,
+                    without_options,
+                } if !self.is_named(name) => (name, *without_options),
                 Role::Task { name, .. } | Role::Pipeline(name) => (name, part.digest),
                 _ => {
                     rest.extend(counts.then_some(Entry::Statement(part.digest.0)));
@@ -148,7 +168,10 @@ impl<'a> Selection<'a> {
             }
             definitions.extend(counts.then(|| (name.clone(), hash)));
         }
-        Some(Fingerprint { definitions, rest: digest(&rest) })
+        Some(Fingerprint {
+            definitions,
+            rest: digest(&rest),
+        })
     }
 }
 
@@ -174,16 +197,23 @@ struct Imports<'a> {
 impl<'a> Imports<'a> {
     fn of(modules: &Modules<'a>) -> Self {
         let paths = modules.iter().map(|(path, _)| *path);
-        let directories = paths.clone().flat_map(|path| path.parent().into_iter().flatten());
+        let directories = paths
+            .clone()
+            .flat_map(|path| path.parent().into_iter().flatten());
         let packages: HashSet<&str> = directories.filter_map(|name| name.to_str()).collect();
-        let mut this = Imports { modules: packages.clone(), ..Imports::default() };
-        this.modules.extend(paths.filter_map(|path| path.file_stem()?.to_str()));
+        let mut this = Imports {
+            modules: packages.clone(),
+            ..Imports::default()
+        };
+        this.modules
+            .extend(paths.filter_map(|path| path.file_stem()?.to_str()));
         let mut aliases: HashMap<&str, Vec<&str>> = HashMap::new();
         for part in parts(modules) {
             for import in &part.references.imports {
                 let (alias, name) = (import.alias.as_str(), import.name.as_str());
                 this.originals.entry(alias).or_default().push(name);
-                this.required.extend(matches!(part.role, Role::Common).then_some(name));
+                this.required
+                    .extend(matches!(part.role, Role::Common).then_some(name));
                 if !import.is_from_namesake || packages.contains(name) {
                     aliases.entry(name).or_default().push(alias);
                 }
@@ -210,7 +240,11 @@ impl<'a> Imports<'a> {
             let depth = path.iter().enumerate().take_while(is_module).count();
             names.extend(path.iter().take(depth + 1).map(String::as_str));
             // Whoever gets a module as a value can take anything from it.
-            if depth > 0 && path.get(depth).is_none_or(|it| NAMESPACE_ATTRIBUTES.contains(&&**it)) {
+            if depth > 0
+                && path
+                    .get(depth)
+                    .is_none_or(|it| NAMESPACE_ATTRIBUTES.contains(&&**it))
+            {
                 reflection = reflection.max(Reflection::AllDefinitions);
             }
         }
@@ -219,5 +253,8 @@ impl<'a> Imports<'a> {
 }
 
 fn parts<'a>(modules: &Modules<'a>) -> impl Iterator<Item = &'a Part> {
-    modules.iter().filter_map(|(_, outline)| *outline).flat_map(|outline| &outline.parts)
+    modules
+        .iter()
+        .filter_map(|(_, outline)| *outline)
+        .flat_map(|outline| &outline.parts)
 }

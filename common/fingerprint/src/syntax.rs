@@ -18,16 +18,21 @@ const STACK_BYTES_PER_SOURCE_BYTE: usize = 256;
 /// Calls `visit` with the statements of a module, on a stack that allows recursion over them.
 /// None unless the tree certainly has the meaning that Python gives to the source.
 pub fn with_statements<T>(source: &[u8], visit: impl FnOnce(&[Stmt]) -> T) -> Option<T> {
-    let text = str::from_utf8(source).ok().filter(|it| it.len() as u64 <= SOURCE_BYTES_MAX)?;
+    let text = str::from_utf8(source)
+        .ok()
+        .filter(|it| it.len() as u64 <= SOURCE_BYTES_MAX)?;
     if text.contains('\0') || declares_other_encoding(text) || may_have_surrogates(text) {
         return None;
     }
-    stacker::grow(STACK_BYTES + text.len() * STACK_BYTES_PER_SOURCE_BYTE, || {
-        let parsed = ruff_python_parser::parse_module(text).ok()?;
-        let mut depth = Depth::default();
-        depth.visit_body(parsed.suite());
-        (!depth.is_exceeded).then(|| visit(parsed.suite()))
-    })
+    stacker::grow(
+        STACK_BYTES + text.len() * STACK_BYTES_PER_SOURCE_BYTE,
+        || {
+            let parsed = ruff_python_parser::parse_module(text).ok()?;
+            let mut depth = Depth::default();
+            depth.visit_body(parsed.suite());
+            (!depth.is_exceeded).then(|| visit(parsed.suite()))
+        },
+    )
 }
 
 /// PEP 263: a comment in the first two lines can change the meaning of every string.
@@ -35,7 +40,9 @@ fn declares_other_encoding(text: &str) -> bool {
     let lines = text.lines().take(2).filter_map(|line| line.split_once('#'));
     let mut declared = lines.flat_map(|(_, comment)| comment.split("coding").skip(1));
     declared.any(|rest| {
-        let Some(rest) = rest.strip_prefix([':', '=']) else { return false };
+        let Some(rest) = rest.strip_prefix([':', '=']) else {
+            return false;
+        };
         let is_name = |c: &char| c.is_alphanumeric() || "-_.".contains(*c);
         let name: String = rest.trim_start().chars().take_while(is_name).collect();
         !matches!(&*name.to_lowercase(), "utf-8" | "utf_8" | "utf8")
@@ -44,7 +51,9 @@ fn declares_other_encoding(text: &str) -> bool {
 
 /// The parser gives all escapes from `\ud800` to `\udfff` the same value.
 fn may_have_surrogates(text: &str) -> bool {
-    ["\\ud", "\\uD", "\\U0000d", "\\U0000D"].iter().any(|escape| text.contains(escape))
+    ["\\ud", "\\uD", "\\U0000d", "\\U0000D"]
+        .iter()
+        .any(|escape| text.contains(escape))
 }
 
 #[derive(Default)]

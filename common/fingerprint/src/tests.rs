@@ -40,16 +40,28 @@ const COMMENT: [&str; 2] = ["LIMIT = 10", "# A comment\nLIMIT = 10"];
 
 /// The first source is `flow.py`, and the second `lib/util.py`.
 fn analyse(sources: &[&[u8]], entry: &EntryPoints) -> Fingerprints {
-    let paths = ["flow.py", "lib/util.py"].map(Path::new).into_iter().zip(sources);
-    let modules = paths.map(|(path, source)| ImportedModule { path, hash: Digest::of(source) });
+    let paths = ["flow.py", "lib/util.py"]
+        .map(Path::new)
+        .into_iter()
+        .zip(sources);
+    let modules = paths.map(|(path, source)| ImportedModule {
+        path,
+        hash: Digest::of(source),
+    });
     let read = |module: ImportedModule<'_>| {
-        sources.iter().find(|it| Digest::of(it) == module.hash).map(|it| it.to_vec())
+        sources
+            .iter()
+            .find(|it| Digest::of(it) == module.hash)
+            .map(|it| it.to_vec())
     };
     fingerprints(&Vec::from_iter(modules), entry, &read)
 }
 
 fn entry(function: &str) -> EntryPoints {
-    EntryPoints { function: Some(function.to_owned()), ..EntryPoints::default() }
+    EntryPoints {
+        function: Some(function.to_owned()),
+        ..EntryPoints::default()
+    }
 }
 
 /// The definitions that differ, then `rest` if that does; or `bytes` without a fingerprint.
@@ -57,9 +69,16 @@ fn changes_for(entry: &EntryPoints, [flow, util]: [&str; 2], [from, to]: [&str; 
     assert!(flow.contains(from), "{from}");
     let [old, new] = [flow, &flow.replace(from, to)]
         .map(|flow| analyse(&[flow.as_bytes(), util.as_bytes()], entry)[0].clone());
-    let (Some(old), Some(new)) = (old, new) else { return "bytes".to_owned() };
-    let changed = old.definitions.iter().filter(|it| !new.definitions.contains(it));
-    let names = changed.map(|(name, _)| &**name).chain((old.rest != new.rest).then_some("rest"));
+    let (Some(old), Some(new)) = (old, new) else {
+        return "bytes".to_owned();
+    };
+    let changed = old
+        .definitions
+        .iter()
+        .filter(|it| !new.definitions.contains(it));
+    let names = changed
+        .map(|(name, _)| &**name)
+        .chain((old.rest != new.rest).then_some("rest"));
     Vec::from_iter(names).join(" ")
 }
 
@@ -85,7 +104,10 @@ fn formatting_does_not_count() {
         ["LIMIT = 10", "LIMIT = \\\n 0xA;"],
         ["return helper(train)", "return (helper(train,))"],
         ["\n", "\r\n"],
-        ["\nimport dagmar", "\u{feff}# -*- coding: UTF-8 -*-\nimport dagmar"],
+        [
+            "\nimport dagmar",
+            "\u{feff}# -*- coding: UTF-8 -*-\nimport dagmar",
+        ],
     ] {
         assert_eq!(changes(FLOW, edit), "", "{edit:?}");
     }
@@ -101,11 +123,17 @@ fn common_code_and_the_own_task_count() {
         (["import dagmar as dg", "import dagmar as dg, os"], "rest"),
         (["helper(train)", "helper((train,))"], "own"),
         (["(train, model):", "(train, model=1):"], "own"),
-        (["(train, model):", "(train, model):\n    'A docstring'"], "own"),
+        (
+            ["(train, model):", "(train, model):\n    'A docstring'"],
+            "own",
+        ),
     ] {
         assert_eq!(changes(FLOW, edit), expected, "{edit:?}");
     }
-    assert_eq!(changes(&with_body("return f'{train=}'"), ["train=", "train = "]), "own");
+    assert_eq!(
+        changes(&with_body("return f'{train=}'"), ["train=", "train = "]),
+        "own"
+    );
     let moved = format!("{}LIMIT = 10", FLOW.replace("LIMIT = 10", ""));
     assert_eq!(changes(FLOW, [FLOW, &moved]), "rest");
 }
@@ -119,8 +147,14 @@ fn other_tasks_pipelines_and_options_do_not_count() {
         ["retry=3", "retry=5, memory='1G'"],
         ["cpus=2", "cpus=LIMIT * 2"],
         ["rate=0.1", "rate: int | None = -1"],
-        ["dg.Dir(\"raw\")", "dg.Dir('other'), rates=[10**it for it in range(3)]"],
-        ["# END", "@dg.task\nasync def new(train): return eval(train.fit())"],
+        [
+            "dg.Dir(\"raw\")",
+            "dg.Dir('other'), rates=[10**it for it in range(3)]",
+        ],
+        [
+            "# END",
+            "@dg.task\nasync def new(train): return eval(train.fit())",
+        ],
         ["def fit(", "def renamed("],
     ] {
         assert_eq!(changes(FLOW, edit), "", "{edit:?}");
@@ -153,9 +187,16 @@ fn a_task_counts_if_its_name_occurs_elsewhere() {
         "@dg.task\ndef third(): return fit()",
     ] {
         assert_eq!(changes(&with_end(end), FIT), "fit", "{end}");
-        assert_eq!(changes(&with_end(end), ["cpus=2", "cpus=3"]), "fit", "{end}");
+        assert_eq!(
+            changes(&with_end(end), ["cpus=2", "cpus=3"]),
+            "fit",
+            "{end}"
+        );
     }
-    assert_eq!(changes(FLOW, ["# END", "@dg.task\ndef helper(): pass"]), "rest");
+    assert_eq!(
+        changes(FLOW, ["# END", "@dg.task\ndef helper(): pass"]),
+        "rest"
+    );
 }
 
 #[test]
@@ -172,7 +213,10 @@ fn the_same_word_for_something_else_does_not_count() {
             assert_eq!(changes(&with_body(body), edit), "", "{body}");
         }
     }
-    assert_eq!(changes(&FLOW.replace("return \"fit", "return fit() + \"fit"), FIT), "");
+    assert_eq!(
+        changes(&FLOW.replace("return \"fit", "return fit() + \"fit"), FIT),
+        ""
+    );
 }
 
 #[test]
@@ -186,17 +230,27 @@ fn names_are_followed_through_imports() {
         ("from flow import *\ndef g(): fit()", "fit"),
         ("import flow as f\ndef g(): f.fit()", "fit"),
         ("import lib.util\ndef g(): lib.util.fit()", "fit"),
-        ("from . import flow\ndef g(name): getattr(flow, name)()", "fit"),
+        (
+            "from . import flow\ndef g(name): getattr(flow, name)()",
+            "fit",
+        ),
         ("import flow\ninspect.getmembers(flow)", "fit"),
         ("import flow\nflow.__dict__", "fit"),
         ("not Python", ""),
         ("this is no Python", "fit"),
     ] {
-        assert_eq!(changes_for(&entry("own"), [FLOW, util], FIT), expected, "{util}");
+        assert_eq!(
+            changes_for(&entry("own"), [FLOW, util], FIT),
+            expected,
+            "{util}"
+        );
     }
     let alias = [FLOW, "from flow import fit as f"];
     assert_eq!(changes_for(&entry("f"), alias, FIT), "fit");
-    assert_eq!(changes_for(&entry("own"), alias, ["def fit(", "def renamed("]), "rest");
+    assert_eq!(
+        changes_for(&entry("own"), alias, ["def fit(", "def renamed("]),
+        "rest"
+    );
 }
 
 #[test]
@@ -215,7 +269,11 @@ fn reflection_makes_every_definition_count() {
         "return inspect.getmodule(helper)",
         "runpy.run_module('flow', run_name='__main__')",
     ];
-    let ends = ["ALL = vars()", "ALL = [it for it in dir()]", "ALL = locals()"];
+    let ends = [
+        "ALL = vars()",
+        "ALL = [it for it in dir()]",
+        "ALL = locals()",
+    ];
     for flow in bodies.map(with_body).into_iter().chain(ends.map(with_end)) {
         let found = [FIT, CLASS, PIPELINE, COMMENT].map(|edit| changes(&flow, edit));
         assert_eq!(found, ["fit", "Embed", "train", ""], "{flow}");
@@ -225,7 +283,10 @@ fn reflection_makes_every_definition_count() {
 
 #[test]
 fn code_that_asks_for_line_numbers_counts_by_its_bytes() {
-    for body in ["return sys._getframe().f_lineno", "return helper.__code__.co_firstlineno"] {
+    for body in [
+        "return sys._getframe().f_lineno",
+        "return helper.__code__.co_firstlineno",
+    ] {
         assert_eq!(changes(&with_body(body), COMMENT), "bytes");
     }
 }
@@ -236,13 +297,21 @@ fn only_our_decorators_are_trusted() {
         ("import dagmar", "@dagmar.task", ""),
         ("from dagmar import task as t", "@t()", ""),
         ("from dagmar import *", "@task", ""),
-        ("from other import *\nimport dagmar as dg", "@dg.dynamic", ""),
+        (
+            "from other import *\nimport dagmar as dg",
+            "@dg.dynamic",
+            "",
+        ),
         ("import torch", "@dg.task\n@torch.no_grad()", ""),
         ("", "", "rest"),
         ("from celery import task", "@task", "rest"),
         ("from .dagmar import task", "@task", "rest"),
         ("import prefect as dg", "@dg.task", "rest"),
-        ("from dagmar import task\ndef task(f): return f", "@task", "rest"),
+        (
+            "from dagmar import task\ndef task(f): return f",
+            "@task",
+            "rest",
+        ),
         ("if LIMIT: dg = other", "@dg.task", "rest"),
         ("def swap():\n global dg; dg = other", "@dg.task", "rest"),
         ("from other import *", "@dg.task", "rest"),
@@ -283,18 +352,27 @@ fn what_a_definition_runs_at_import_counts() {
 #[test]
 fn a_pipeline_counts_for_the_code_that_calls_it() {
     let caller = with_body("return train_again()").replace("def train(", "def train_again(");
-    assert_eq!([PIPELINE, FIT].map(|edit| changes(&caller, edit)), ["train_again", "fit"]);
+    assert_eq!(
+        [PIPELINE, FIT].map(|edit| changes(&caller, edit)),
+        ["train_again", "fit"]
+    );
 
     let flow = with_end("@dg.dynamic\ndef search(sizes): return train(sizes)");
     let search = |edit| changes_for(&entry("search"), [&flow, ""], edit);
-    assert_eq!([PIPELINE, ["cpus=2", "cpus=3"]].map(search), ["train", "fit"]);
+    assert_eq!(
+        [PIPELINE, ["cpus=2", "cpus=3"]].map(search),
+        ["train", "fit"]
+    );
     assert_eq!([PIPELINE, FIT].map(|edit| changes(&flow, edit)), ["", ""]);
 }
 
 #[test]
 fn what_was_called_counts_without_being_named() {
     let called = ["own", "fit"].map(str::to_owned).into();
-    let entry = EntryPoints { called, ..entry("own") };
+    let entry = EntryPoints {
+        called,
+        ..entry("own")
+    };
     let found = [FIT, CLASS, ["retry=3", ""]].map(|edit| changes_for(&entry, [FLOW, ""], edit));
     assert_eq!(found, ["fit", "", ""]);
 }
@@ -302,7 +380,10 @@ fn what_was_called_counts_without_being_named() {
 #[test]
 fn code_that_starts_a_run_does_not_count() {
     for (end, expected) in [
-        ("if __name__ == '__main__':\n import os\n fit(train.run(lr=71))", ""),
+        (
+            "if __name__ == '__main__':\n import os\n fit(train.run(lr=71))",
+            "",
+        ),
         ("if '__main__' == __name__: globals()[71]", ""),
         ("run = train.run(lr=71)", ""),
         ("print(train.submit().result)\nprint(71)", ""),
@@ -333,7 +414,10 @@ fn a_source_whose_meaning_is_not_certain_has_no_fingerprint() {
     for edit in [
         ["return \"fit body\"", "return ("],
         ["    return fit(", "    pass\n      return fit("],
-        ["\nimport dagmar", "#!/bin/python\n# coding=latin-1\nimport dagmar"],
+        [
+            "\nimport dagmar",
+            "#!/bin/python\n# coding=latin-1\nimport dagmar",
+        ],
         ["'a'", "'\\ud800'"],
         ["# END", "# \0"],
     ] {
@@ -367,7 +451,10 @@ fn hostile_sources_are_refused() {
 #[test]
 fn a_source_is_read_once_and_verified() {
     let (source, reads) = (b"only_in_this_test = 1", Cell::new(0));
-    let modules = [ImportedModule { path: Path::new("a.py"), hash: Digest::of(source) }];
+    let modules = [ImportedModule {
+        path: Path::new("a.py"),
+        hash: Digest::of(source),
+    }];
     let is_known = |function, text: &[u8]| {
         let read = |_: ImportedModule<'_>| {
             reads.set(reads.get() + 1);
@@ -387,10 +474,18 @@ fn a_definition_is_isolated_if_one_statement_binds_it() {
     for edit in [FIT, ["retry=3", ""], ["# OWN", ""], ["LIMIT = 10", ""]] {
         assert_eq!(own(edit), Some(original), "{edit:?}");
     }
-    for edit in [["helper(train)", "1"], ["@dg.task(cache", "@timed\n@dg.task(cache"]] {
+    for edit in [
+        ["helper(train)", "1"],
+        ["@dg.task(cache", "@timed\n@dg.task(cache"],
+    ] {
         assert_ne!(own(edit).unwrap(), original, "{edit:?}");
     }
-    for end in ["own = timed(own)", "from a import own", "if a:\n def own(): pass", "("] {
+    for end in [
+        "own = timed(own)",
+        "from a import own",
+        "if a:\n def own(): pass",
+        "(",
+    ] {
         assert_eq!(own(["# END", end]), None, "{end}");
     }
 }

@@ -26,11 +26,22 @@ pub async fn connect() -> Result<Docker, Error> {
 pub fn local_image_digests(name: &str) -> Vec<String> {
     let inspect = async { connect().await.ok()?.inspect_image(name).await.ok() };
     let inspect = async { tokio::time::timeout(TIMEOUT, inspect).await.ok()? };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.ok().and_then(|runtime| runtime.block_on(inspect)).map(digests).unwrap_or_default()
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    runtime
+        .ok()
+        .and_then(|runtime| runtime.block_on(inspect))
+        .map(digests)
+        .unwrap_or_default()
 }
 
 /// All digests of an image. The run log records the first.
 pub fn digests(image: ImageInspect) -> Vec<String> {
-    image.repo_digests.into_iter().flatten().chain(image.id).collect()
+    image
+        .repo_digests
+        .into_iter()
+        .flatten()
+        .chain(image.id)
+        .collect()
 }

@@ -87,8 +87,13 @@ pub enum SinkKind {
 
 impl SinkKind {
     /// The notifier comes first, so that no upload delays it.
-    pub const ALL: [SinkKind; 5] =
-        [Self::Notifier, Self::Tracker, Self::Traces, Self::RunLogStore, Self::Catalog];
+    pub const ALL: [SinkKind; 5] = [
+        Self::Notifier,
+        Self::Tracker,
+        Self::Traces,
+        Self::RunLogStore,
+        Self::Catalog,
+    ];
 }
 
 impl Display for SinkKind {
@@ -134,12 +139,18 @@ enum Endpoint {
 impl Destinations {
     /// The rules of a local run, whose submitter owns the process.
     pub fn unrestricted() -> Destinations {
-        Destinations { allow_any_url: true, ..Destinations::default() }
+        Destinations {
+            allow_any_url: true,
+            ..Destinations::default()
+        }
     }
 
     /// The same rules, as they apply to another namespace.
     pub fn for_namespace(&self, namespace: &Namespace) -> Destinations {
-        Destinations { namespace: namespace.clone(), ..self.clone() }
+        Destinations {
+            namespace: namespace.clone(),
+            ..self.clone()
+        }
     }
 
     pub fn namespace(&self) -> &Namespace {
@@ -148,12 +159,15 @@ impl Destinations {
 
     /// Refuses a submission that selects a destination which is invalid or not allowed.
     pub fn check(&self, context: &RunContext) -> Result<(), Error> {
-        let mut refusals =
-            SinkKind::ALL.into_iter().filter_map(|kind| self.select(kind, context).err());
+        let mut refusals = SinkKind::ALL
+            .into_iter()
+            .filter_map(|kind| self.select(kind, context).err());
         // A variable is read when the run ends, perhaps by another coordinator.
         let is_final =
             |refusal: &DestinationRefusal| !matches!(refusal.reason, RefusalReason::Unset(_));
-        refusals.find(is_final).map_or(Ok(()), |refusal| Err(refusal.into()))
+        refusals
+            .find(is_final)
+            .map_or(Ok(()), |refusal| Err(refusal.into()))
     }
 
     /// Refuses a pipeline whose `notify` names a notifier that is not defined.
@@ -166,7 +180,10 @@ impl Destinations {
         };
         let mut error = Error::new(Code::Usage, format!("{refusal} under `notify`"));
         if !refusal.defined.is_empty() {
-            error = error.with_help(format!("set `to` to one of: {}", refusal.defined.join(", ")));
+            error = error.with_help(format!(
+                "set `to` to one of: {}",
+                refusal.defined.join(", ")
+            ));
         }
         if !self.namespace.is_default() {
             let flag = format!("--notifier {}:{}=URL", self.namespace, sanitize(name));
@@ -203,14 +220,18 @@ impl Destinations {
             SinkKind::RunLogStore => (context.run_log_store_address(), &self.run_log_store),
             SinkKind::Catalog => (context.catalog_address(), &self.catalog),
             SinkKind::Traces => {
-                return Ok(TraceCollector::from_environment().map(|collector| Destination {
-                    sink: Arc::new(collector),
-                    identity: kind.to_string(),
-                    shared_host: None,
-                }));
+                return Ok(
+                    TraceCollector::from_environment().map(|collector| Destination {
+                        sink: Arc::new(collector),
+                        identity: kind.to_string(),
+                        shared_host: None,
+                    }),
+                );
             }
         };
-        let resolved = address.map(|address| self.resolve(kind, address, defined)).transpose();
+        let resolved = address
+            .map(|address| self.resolve(kind, address, defined))
+            .transpose();
         resolved.map_err(|reason| self.refusal(kind, reason, defined))
     }
 
@@ -225,7 +246,12 @@ impl Destinations {
         defined: &[Granted<NamedDestination>],
     ) -> DestinationRefusal {
         let defined = self.own(defined).map(|(name, _)| name.clone()).collect();
-        DestinationRefusal { namespace: self.namespace.clone(), kind, reason, defined }
+        DestinationRefusal {
+            namespace: self.namespace.clone(),
+            kind,
+            reason,
+            defined,
+        }
     }
 
     fn resolve(
@@ -258,12 +284,17 @@ impl Destinations {
         let endpoint = Endpoint::parse(kind, &text).map_err(RefusalReason::Invalid)?;
         let origin = if is_trusted {
             DestinationOrigin::TrustedRun
-        } else if self.own(&self.allow_url).any(|allowed| endpoint.is_within(allowed)) {
+        } else if self
+            .own(&self.allow_url)
+            .any(|allowed| endpoint.is_within(allowed))
+        {
             DestinationOrigin::Run
         } else {
             return Err(RefusalReason::NotAllowed);
         };
-        endpoint.open(kind, origin, None).map_err(RefusalReason::Invalid)
+        endpoint
+            .open(kind, origin, None)
+            .map_err(RefusalReason::Invalid)
     }
 }
 
@@ -314,7 +345,11 @@ impl Endpoint {
         };
         let key = |address: String| format!("{origin:?} {kind} {address}");
         let shared_host = (origin != DestinationOrigin::Operator).then(|| key(host));
-        Ok(Destination { sink, identity: key(identity), shared_host })
+        Ok(Destination {
+            sink,
+            identity: key(identity),
+            shared_host,
+        })
     }
 }
 
@@ -325,8 +360,11 @@ pub fn notifier_variable(name: &str) -> String {
 }
 
 fn parse_destination(kind: SinkKind, text: &str) -> Result<Destination, InvalidDestination> {
-    let (format, text) =
-        if kind == SinkKind::Notifier { MessageFormat::split(text) } else { (None, text) };
+    let (format, text) = if kind == SinkKind::Notifier {
+        MessageFormat::split(text)
+    } else {
+        (None, text)
+    };
     let endpoint = Endpoint::parse(kind, text)?;
     if let (SinkKind::Notifier, Endpoint::Plugin(plugin)) = (kind, &endpoint)
         && plugin.config().get("when").is_some()
@@ -351,7 +389,10 @@ fn named_destination_parser(
 ) -> impl Fn(&str) -> Result<NamedDestination, InvalidDestination> + Clone {
     move |text| {
         let is_name = |name: &str| {
-            !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c))
+            !name.is_empty()
+                && name
+                    .chars()
+                    .all(|c| c.is_alphanumeric() || "-_.".contains(c))
         };
         let split = text.split_once('=').filter(|(name, _)| is_name(name));
         let (name, target) = split.ok_or(InvalidDestination::Name)?;
@@ -364,7 +405,10 @@ fn parse_allowed_url(text: &str) -> Result<Endpoint, InvalidDestination> {
         Some(("http" | "https", _)) => Ok(Endpoint::Web(WebUrl::parse(text)?)),
         Some(("postgres" | "postgresql", _)) => {
             let database = Database::parse(text)?;
-            database.server().map(|_| Endpoint::Database(database)).ok_or(InvalidDestination::Entry)
+            database
+                .server()
+                .map(|_| Endpoint::Database(database))
+                .ok_or(InvalidDestination::Entry)
         }
         _ => Err(InvalidDestination::Entry),
     }
@@ -427,7 +471,11 @@ impl Display for DestinationRefusal {
                 write!(f, "this cluster does not allow `url_variable` for a {kind}")
             }
             RefusalReason::Unset(name) => {
-                write!(f, "the variable `{}` of the run's {kind} is not set", sanitize(name))
+                write!(
+                    f,
+                    "the variable `{}` of the run's {kind} is not set",
+                    sanitize(name)
+                )
             }
         }
     }
@@ -438,8 +486,9 @@ impl From<DestinationRefusal> for Error {
         let (kind, message) = (refusal.kind, refusal.to_string());
         let mut error = match refusal.reason {
             RefusalReason::Invalid(_) | RefusalReason::Unset(_) => {
-                return Error::new(Code::Usage, message)
-                    .with_help(format!("dagmar lint -c FILE    to show the configured {kind}"));
+                return Error::new(Code::Usage, message).with_help(format!(
+                    "dagmar lint -c FILE    to show the configured {kind}"
+                ));
             }
             RefusalReason::Unknown(_) => Error::new(Code::Usage, message).with_detail(
                 "named services exist only on clusters, where the operator defines them",
@@ -452,10 +501,16 @@ impl From<DestinationRefusal> for Error {
         };
         if !refusal.defined.is_empty() {
             let names = refusal.defined.join(", ");
-            error = error.with_help(format!("set `name` in the configuration to one of: {names}"));
+            error = error.with_help(format!(
+                "set `name` in the configuration to one of: {names}"
+            ));
         }
         let namespace = refusal.namespace;
-        let grant = if namespace.is_default() { String::new() } else { format!("{namespace}:") };
+        let grant = if namespace.is_default() {
+            String::new()
+        } else {
+            format!("{namespace}:")
+        };
         let flag = kind.to_string().replace(' ', "-");
         error.with_help(format!(
             "dagmar coordinator --{flag} {grant}NAME=TARGET    to define one, as the operator"

@@ -52,7 +52,10 @@ impl BlockingHttpClient {
         let response = self.block_on(self.client.execute(request))?;
         match response.status() {
             status if status.is_success() => Ok(()),
-            status => Err(HttpError { message: status.to_string(), body: Json::Null }),
+            status => Err(HttpError {
+                message: status.to_string(),
+                body: Json::Null,
+            }),
         }
     }
 
@@ -61,18 +64,27 @@ impl BlockingHttpClient {
         self.block_on(async {
             let response = self.client.execute(request).await?;
             let status = response.status();
-            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-            let body = body.map_err(|error| HttpError::from_error(&*error))?.to_bytes();
-            let json = if body.is_empty() { Ok(Json::Null) } else { serde_json::from_slice(&body) };
+            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
+                .collect()
+                .await;
+            let body = body
+                .map_err(|error| HttpError::from_error(&*error))?
+                .to_bytes();
+            let json = if body.is_empty() {
+                Ok(Json::Null)
+            } else {
+                serde_json::from_slice(&body)
+            };
             match json {
                 Ok(json) if status.is_success() => Ok(json),
                 Err(_) if status.is_success() => Err(HttpError {
                     message: "the response is not valid JSON".to_owned(),
                     body: Json::Null,
                 }),
-                json => {
-                    Err(HttpError { message: status.to_string(), body: json.unwrap_or_default() })
-                }
+                json => Err(HttpError {
+                    message: status.to_string(),
+                    body: json.unwrap_or_default(),
+                }),
             }
         })
     }
@@ -85,7 +97,10 @@ impl HttpError {
         while let Some(inner) = innermost.source() {
             innermost = inner;
         }
-        HttpError { message: innermost.to_string(), body: Json::Null }
+        HttpError {
+            message: innermost.to_string(),
+            body: Json::Null,
+        }
     }
 }
 
@@ -103,7 +118,8 @@ pub(crate) fn post(
 ) -> Result<HttpRequest, HttpError> {
     let url = WebUrl::parse(url)?;
     let request = Request::post(url.as_str());
-    let request =
-        headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+    let request = headers.iter().fold(request, |request, (name, value)| {
+        request.header(*name, *value)
+    });
     Ok(request.body(body.to_string().into())?)
 }

@@ -62,13 +62,21 @@ impl MlflowClient {
         let authorization = token.or_else(|| {
             let user = variable("MLFLOW_TRACKING_USERNAME")?;
             let password = variable("MLFLOW_TRACKING_PASSWORD").unwrap_or_default();
-            Some(format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}"))))
+            Some(format!(
+                "Basic {}",
+                BASE64_STANDARD.encode(format!("{user}:{password}"))
+            ))
         });
         let authorization =
             authorization.filter(|_| credentials == MlflowCredentials::FromEnvironment);
         let http = BlockingHttpClient::new().map_err(|error| error.message)?;
         let url = url.as_str().trim_end_matches('/').to_owned();
-        Ok(MlflowClient { http, url, authorization, deadline: Instant::now() + TOTAL_TIMEOUT })
+        Ok(MlflowClient {
+            http,
+            url,
+            authorization,
+            deadline: Instant::now() + TOTAL_TIMEOUT,
+        })
     }
 
     /// Creates a run, and its experiment if there is none, and returns its id.
@@ -91,7 +99,9 @@ impl MlflowClient {
             Err(error) => return Err(self.describe_error(&error)),
         };
         let run = json!({ "experiment_id": id, "run_name": name, "start_time": timestamp });
-        let run = self.post("runs/create", &run).map_err(|error| self.describe_error(&error))?;
+        let run = self
+            .post("runs/create", &run)
+            .map_err(|error| self.describe_error(&error))?;
         let id = run["run"]["info"]["run_id"].as_str();
         id.map(str::to_owned)
             .ok_or_else(|| format!("{}: the response contains no run ID", self.url))
@@ -101,7 +111,8 @@ impl MlflowClient {
         for batch in points.chunks(METRICS_MAX) {
             let metrics: Vec<Json> = batch.iter().map(MlflowMetric::to_json).collect();
             let batch = json!({ "run_id": run, "metrics": metrics });
-            self.post("runs/log-batch", &batch).map_err(|error| self.describe_error(&error))?;
+            self.post("runs/log-batch", &batch)
+                .map_err(|error| self.describe_error(&error))?;
         }
         Ok(())
     }
@@ -141,22 +152,35 @@ impl MlflowClient {
         };
         let update =
             json!({ "run_id": run, "run_name": name, "status": status, "end_time": timestamp });
-        self.post("runs/update", &update).map(drop).map_err(|error| self.describe_error(&error))
+        self.post("runs/update", &update)
+            .map(drop)
+            .map_err(|error| self.describe_error(&error))
     }
 
     fn post(&self, path: &str, body: &Json) -> Result<Json, HttpError> {
         if Instant::now() > self.deadline {
             let message = format!("timed out after {} s", TOTAL_TIMEOUT.as_secs());
-            return Err(HttpError { message, body: Json::Null });
+            return Err(HttpError {
+                message,
+                body: Json::Null,
+            });
         }
         let mut headers = vec![("content-type", "application/json")];
-        headers.extend(self.authorization.as_deref().map(|value| ("authorization", value)));
+        headers.extend(
+            self.authorization
+                .as_deref()
+                .map(|value| ("authorization", value)),
+        );
         let url = format!("{}/api/2.0/mlflow/{path}", self.url);
         self.http.fetch_json(post(&url, &headers, body)?)
     }
 
     fn describe_error(&self, error: &HttpError) -> String {
-        format!("{}: {}", self.url, error.body["message"].as_str().unwrap_or(&error.message))
+        format!(
+            "{}: {}",
+            self.url,
+            error.body["message"].as_str().unwrap_or(&error.message)
+        )
     }
 }
 
@@ -174,7 +198,12 @@ fn sanitize_key(name: &str) -> String {
     let allowed = name.chars().map(|c| if is_allowed(c) { c } else { '_' });
     let key: String = allowed.take(KEY_LENGTH_MAX).collect();
     // The server treats a key as a path, which must be normalized.
-    let is_invalid_path =
-        key.split('/').any(|part| matches!(part, "" | ".") || part.starts_with(".."));
-    if is_invalid_path { key.replace(['/', '.'], "_") } else { key }
+    let is_invalid_path = key
+        .split('/')
+        .any(|part| matches!(part, "" | ".") || part.starts_with(".."));
+    if is_invalid_path {
+        key.replace(['/', '.'], "_")
+    } else {
+        key
+    }
 }

@@ -114,13 +114,20 @@ impl PluginCall<'_> {
 
     fn error(&self, failure: Failure) -> PluginError {
         let (kind, ..) = self.operation.specification();
-        PluginError { kind, program: self.plugin.binary_name(), failure }
+        PluginError {
+            kind,
+            program: self.plugin.binary_name(),
+            failure,
+        }
     }
 }
 
 /// Reads a list of strings out of a result.
 pub fn strings(list: &Json) -> Option<Vec<String>> {
-    list.as_array()?.iter().map(|item| item.as_str().map(str::to_owned)).collect()
+    list.as_array()?
+        .iter()
+        .map(|item| item.as_str().map(str::to_owned))
+        .collect()
 }
 
 fn parse(stdout: &[u8]) -> Result<Json, Failure> {
@@ -133,7 +140,9 @@ fn parse(stdout: &[u8]) -> Result<Json, Failure> {
     match (response["error"].take(), response["result"].take()) {
         (Json::String(message), _) => Err(Failure::Reported(message)),
         (Json::Null, result @ Json::Object(_)) => Ok(result),
-        _ => Err(Failure::Invalid("an object in `result`, or a string in `error`")),
+        _ => Err(Failure::Invalid(
+            "an object in `result`, or a string in `error`",
+        )),
     }
 }
 
@@ -149,7 +158,11 @@ mod tests {
 
     fn call(command: impl FnOnce(&str) -> Command) -> Result<Json, String> {
         let plugin = &r#"exec:test {"a": 1}"#.parse().unwrap();
-        let call = PluginCall { plugin, operation: PluginOperation::GetSecrets, params: json!({}) };
+        let call = PluginCall {
+            plugin,
+            operation: PluginOperation::GetSecrets,
+            params: json!({}),
+        };
         call.send(command).map_err(|error| error.to_string())
     }
 
@@ -177,16 +190,37 @@ mod tests {
         for (text, expected) in [
             ("echo canary", "did not print a single JSON response"),
             ("true", "did not print a single JSON response"),
-            (r#"echo '"canary"'"#, "expected an object with a number in `protocol`"),
-            (r#"echo '{"protocol": 2, "result": {}}'"#, "uses protocol version 2, but"),
-            (r#"echo '{"protocol": 1, "result": "canary"}'"#, "expected an object in `result`"),
-            (r#"echo '{"protocol": 1, "error": "sealed"}'"#, "failed: sealed"),
-            (r#"echo '{"protocol": 1, "error": "sealed"}'; exit 1"#, "failed: sealed"),
-            (r#"echo '{"protocol": 1, "result": {}}'; echo no >&2; exit 3"#, "with exit 3: no"),
+            (
+                r#"echo '"canary"'"#,
+                "expected an object with a number in `protocol`",
+            ),
+            (
+                r#"echo '{"protocol": 2, "result": {}}'"#,
+                "uses protocol version 2, but",
+            ),
+            (
+                r#"echo '{"protocol": 1, "result": "canary"}'"#,
+                "expected an object in `result`",
+            ),
+            (
+                r#"echo '{"protocol": 1, "error": "sealed"}'"#,
+                "failed: sealed",
+            ),
+            (
+                r#"echo '{"protocol": 1, "error": "sealed"}'; exit 1"#,
+                "failed: sealed",
+            ),
+            (
+                r#"echo '{"protocol": 1, "result": {}}'; echo no >&2; exit 3"#,
+                "with exit 3: no",
+            ),
             ("yes canary", "printed more than 1024 KiB"),
         ] {
             let error = script(text).unwrap_err();
-            assert!(error.contains(expected) && !error.contains("canary"), "{text}: {error}");
+            assert!(
+                error.contains(expected) && !error.contains("canary"),
+                "{text}: {error}"
+            );
         }
     }
 }

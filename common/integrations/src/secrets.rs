@@ -24,11 +24,16 @@ pub fn fetch(
     command: impl Fn(&str) -> Command,
 ) -> Option<Vec<SecretLookup>> {
     let lookups = match source {
-        SecretSource::Command { text } => {
-            Ok(names.iter().map(|name| from_command(command("/bin/sh"), text, name)).collect())
-        }
+        SecretSource::Command { text } => Ok(names
+            .iter()
+            .map(|name| from_command(command("/bin/sh"), text, name))
+            .collect()),
         SecretSource::Plugin(plugin) => from_plugin(plugin, names, command),
-        SecretSource::Aws { region, prefix, location } => from_aws(region, prefix, location, names),
+        SecretSource::Aws {
+            region,
+            prefix,
+            location,
+        } => from_aws(region, prefix, location, names),
         _ => return None,
     };
     Some(lookups.unwrap_or_else(|reason| vec![Err(reason); names.len()]))
@@ -60,15 +65,23 @@ fn from_plugin(
     command: impl Fn(&str) -> Command,
 ) -> Result<Vec<SecretLookup>, String> {
     let params = json!({ "names": names });
-    let call = PluginCall { plugin, operation: PluginOperation::GetSecrets, params };
+    let call = PluginCall {
+        plugin,
+        operation: PluginOperation::GetSecrets,
+        params,
+    };
     let result = call.send(command).map_err(|error| error.to_string())?;
-    let invalid = || call.invalid_result("an object of strings in `result.secrets`").to_string();
+    let invalid = || {
+        call.invalid_result("an object of strings in `result.secrets`")
+            .to_string()
+    };
     let secrets = result["secrets"].as_object().ok_or_else(invalid)?;
     let get = |name: &&str| match secrets.get(*name) {
         Some(Json::String(value)) => Ok(value.clone().into_bytes()),
-        None | Some(Json::Null) => {
-            Err(format!("the plugin `{}` did not return the secret", plugin.binary_name()))
-        }
+        None | Some(Json::Null) => Err(format!(
+            "the plugin `{}` did not return the secret",
+            plugin.binary_name()
+        )),
         Some(_) => Err(invalid()),
     };
     Ok(names.iter().map(get).collect())
@@ -82,14 +95,20 @@ fn from_aws(
 ) -> Result<Vec<SecretLookup>, String> {
     let manager = SecretsManager::open(region)?;
     if location.is_empty() {
-        let get = |name: &&str| manager.get(&format!("{prefix}{name}")).map(String::into_bytes);
+        let get = |name: &&str| {
+            manager
+                .get(&format!("{prefix}{name}"))
+                .map(String::into_bytes)
+        };
         return Ok(names.iter().map(get).collect());
     }
     let object: Json = serde_json::from_str(&manager.get(location)?)
         .map_err(|_| format!("the secret `{location}` is not a JSON object"))?;
     let get = |name: &&str| match &object[format!("{prefix}{name}")] {
         Json::String(value) => Ok(value.clone().into_bytes()),
-        Json::Null => Err(format!("the secret `{location}` has no key `{prefix}{name}`")),
+        Json::Null => Err(format!(
+            "the secret `{location}` has no key `{prefix}{name}`"
+        )),
         other => Ok(other.to_string().into_bytes()),
     };
     Ok(names.iter().map(get).collect())

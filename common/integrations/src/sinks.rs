@@ -124,7 +124,9 @@ impl EndedRun<'_> {
         let mut by_key = BTreeMap::new();
         self.for_each_node(|node| {
             for (key, value) in &node.outputs {
-                let Some(found) = Artifact::from_output(key, value) else { continue };
+                let Some(found) = Artifact::from_output(key, value) else {
+                    continue;
+                };
                 let order = (false, node.end_index, artifact::position(value));
                 if by_key.get(key).is_none_or(|(earlier, _)| *earlier <= order) {
                     by_key.insert(key.clone(), (order, found));
@@ -133,13 +135,21 @@ impl EndedRun<'_> {
             Ok(())
         })?;
         for (key, value) in &self.record.final_parameters {
-            let Some(found) = Artifact::from_output(key, value) else { continue };
+            let Some(found) = Artifact::from_output(key, value) else {
+                continue;
+            };
             let ended = by_key.get(key).and_then(|((_, ended, _), _)| *ended);
-            by_key.insert(key.clone(), ((true, ended, artifact::position(value)), found));
+            by_key.insert(
+                key.clone(),
+                ((true, ended, artifact::position(value)), found),
+            );
         }
         let mut ordered: Vec<_> = by_key.into_values().collect();
         ordered.sort_by(|(a, _), (b, _)| a.cmp(b));
-        let artifacts = ordered.into_iter().map(|(_, found)| found).filter(Artifact::is_stored);
+        let artifacts = ordered
+            .into_iter()
+            .map(|(_, found)| found)
+            .filter(Artifact::is_stored);
         tree::overlay(self, &artifacts.collect::<Vec<_>>(), Path::new(""))
     }
 
@@ -164,10 +174,18 @@ impl EndedRun<'_> {
                     reader.copy(content, &file, &location)?;
                     location
                 };
-                batch.push(LocalArtifact { name: display_path(path), content, location });
+                batch.push(LocalArtifact {
+                    name: display_path(path),
+                    content,
+                    location,
+                });
             }
             let is_last = remaining.peek().is_none();
-            send(ArtifactBatch { files: batch, is_first, is_last })?;
+            send(ArtifactBatch {
+                files: batch,
+                is_first,
+                is_last,
+            })?;
             if is_last {
                 return Ok(());
             }
@@ -179,9 +197,16 @@ impl EndedRun<'_> {
     pub fn write_run_log(&self, file: &File, path: &Path) -> Result<(), Error> {
         let to_error = |error: io::Error| Error::storage("write", path, &error);
         let graph = decode(&self.graph).map_err(|error| {
-            Error::new(Code::Damaged, format!("cannot load the run's graph: {error}"))
+            Error::new(
+                Code::Damaged,
+                format!("cannot load the run's graph: {error}"),
+            )
         })?;
-        let header = RunLogHeader { record: self.record, graph: &graph, code: self.code };
+        let header = RunLogHeader {
+            record: self.record,
+            graph: &graph,
+            code: self.code,
+        };
         let lister = StoreLister::new(self);
         let read_environment = |blob| self.read_environment(blob).ok().flatten();
         let writer =
@@ -200,6 +225,9 @@ impl EndedRun<'_> {
             }
             writer.entry(entry).map_err(to_error)?;
         }
-        writer.finish().and_then(|mut out| out.flush()).map_err(to_error)
+        writer
+            .finish()
+            .and_then(|mut out| out.flush())
+            .map_err(to_error)
     }
 }

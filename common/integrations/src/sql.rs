@@ -69,6 +69,10 @@ impl Table {
     }
 
     fn delete_statement(&self, placeholder: &str) -> String {
-        format!("DELETE FROM \"{}\" WHERE \"{}\" = {placeholder}", self.name, self.key())
+        format!(
+            "DELETE FROM \"{}\" WHERE \"{}\" = {placeholder}",
+            self.name,
+            self.key()
+        )
     }
 }

@@ -23,7 +23,10 @@ pub enum InvalidUrl {
 
 impl WebUrl {
     pub fn parse(text: &str) -> Result<WebUrl, InvalidUrl> {
-        if !["http://", "https://"].iter().any(|scheme| text.starts_with(scheme)) {
+        if !["http://", "https://"]
+            .iter()
+            .any(|scheme| text.starts_with(scheme))
+        {
             return Err(InvalidUrl::Scheme);
         }
         // The client converts between these two types, and panics if the second `Url` is invalid.
@@ -43,7 +46,10 @@ impl WebUrl {
     /// Whether this URL is `allowed` itself or below its path. One with a user name never is.
     pub fn is_within(&self, allowed: &WebUrl) -> bool {
         let (url, allowed) = (&self.0, &allowed.0);
-        let Some(rest) = url.path().strip_prefix(allowed.path().trim_end_matches('/')) else {
+        let Some(rest) = url
+            .path()
+            .strip_prefix(allowed.path().trim_end_matches('/'))
+        else {
             return false;
         };
         let rest = rest.to_ascii_lowercase();
@@ -51,7 +57,9 @@ impl WebUrl {
             && (url.username(), url.password()) == ("", None)
             && (rest.is_empty() || rest.starts_with('/'))
             && !AMBIGUOUS.iter().any(|spelling| rest.contains(spelling))
-            && allowed.query().is_none_or(|query| url.query() == Some(query))
+            && allowed
+                .query()
+                .is_none_or(|query| url.query() == Some(query))
     }
 }
 
@@ -60,21 +68,40 @@ mod tests {
     use super::*;
 
     fn is_within(url: &str, allowed: &str) -> bool {
-        WebUrl::parse(url).expect(url).is_within(&WebUrl::parse(allowed).expect(allowed))
+        WebUrl::parse(url)
+            .expect(url)
+            .is_within(&WebUrl::parse(allowed).expect(allowed))
     }
 
     #[test]
     fn urls_that_the_client_cannot_use_are_errors() {
-        let urls = ["http://h:80800/", "http://", "http://[::1/", "http://a{b/", "ftp://h/", ""];
-        for url in urls.into_iter().chain(["http://1.2.3.999/", "http://xn--/", "http://h:x/"]) {
+        let urls = [
+            "http://h:80800/",
+            "http://",
+            "http://[::1/",
+            "http://a{b/",
+            "ftp://h/",
+            "",
+        ];
+        for url in urls
+            .into_iter()
+            .chain(["http://1.2.3.999/", "http://xn--/", "http://h:x/"])
+        {
             assert!(WebUrl::parse(url).is_err(), "{url}");
         }
     }
 
     #[test]
     fn an_allowed_url_covers_the_paths_below_it() {
-        for url in ["https://h/team", "https://H:443/team/a?b=c", "https://h/x/../team/"] {
-            assert!(is_within(url, "https://h/team") && is_within(url, "https://h/team/"), "{url}");
+        for url in [
+            "https://h/team",
+            "https://H:443/team/a?b=c",
+            "https://h/x/../team/",
+        ] {
+            assert!(
+                is_within(url, "https://h/team") && is_within(url, "https://h/team/"),
+                "{url}"
+            );
         }
         assert!(is_within("https://h/any", "https://h"));
         assert!(!is_within("https://h/hook?key=2", "https://h/hook?key=1"));

@@ -22,10 +22,13 @@ use crate::gauges::Gauges;
 use crate::health::Health;
 
 /// The buckets of histograms, in seconds.
-const DURATION_BUCKETS: [f64; 13] =
-    [0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0];
+const DURATION_BUCKETS: [f64; 13] = [
+    0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0,
+];
 /// The buckets of those whose names end with `_wait_seconds`.
-const WAIT_BUCKETS: [f64; 10] = [0.01, 0.1, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3_600.0, 14_400.0];
+const WAIT_BUCKETS: [f64; 10] = [
+    0.01, 0.1, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3_600.0, 14_400.0,
+];
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Callers of [`serve`] are anonymous, and must not use up the file descriptors of the daemon.
@@ -48,9 +51,15 @@ impl Recorder {
             .and_then(|builder| builder.set_buckets_for_metric(waits, &WAIT_BUCKETS))
             .and_then(PrometheusBuilder::install_recorder);
         let handle = installed.map_err(|error| {
-            Error::new(Code::Internal, format!("cannot install the metrics recorder: {error}"))
+            Error::new(
+                Code::Internal,
+                format!("cannot install the metrics recorder: {error}"),
+            )
         })?;
-        Ok(Recorder { handle, started_at: clock::wall() })
+        Ok(Recorder {
+            handle,
+            started_at: clock::wall(),
+        })
     }
 
     /// Sorts the samples of histograms into their buckets. They pile up until this or a scrape.
@@ -78,7 +87,11 @@ pub fn routes(
         .route("/healthz", liveness)
         .route("/readyz", get(readiness))
         .route("/metrics", get(metrics))
-        .with_state(Arc::new(Endpoints { health, recorder, collect: Box::new(collect) }))
+        .with_state(Arc::new(Endpoints {
+            health,
+            recorder,
+            collect: Box::new(collect),
+        }))
 }
 
 async fn readiness(State(endpoints): State<Arc<Endpoints>>) -> (StatusCode, String) {
@@ -86,13 +99,19 @@ async fn readiness(State(endpoints): State<Arc<Endpoints>>) -> (StatusCode, Stri
     if report.is_ready() {
         return (StatusCode::OK, "ok\n".to_owned());
     }
-    let lines = report.obstacles().map(|check| format!("{}: {}\n", check.name, check.problem));
+    let lines = report
+        .obstacles()
+        .map(|check| format!("{}: {}\n", check.name, check.problem));
     (StatusCode::SERVICE_UNAVAILABLE, lines.collect())
 }
 
 async fn metrics(State(endpoints): State<Arc<Endpoints>>) -> Response {
     let render = move || {
-        let Endpoints { health, recorder, collect } = &*endpoints;
+        let Endpoints {
+            health,
+            recorder,
+            collect,
+        } = &*endpoints;
         let mut gauges = Gauges::default();
         gauges.process(health.daemon(), recorder.started_at);
         gauges.health(health.daemon(), &health.report(clock::boot()));
@@ -114,8 +133,9 @@ pub async fn serve(listener: TcpListener, routes: Router) {
             continue;
         };
         let service = TowerToHyperService::new(routes.clone());
-        let connection =
-            http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), service);
+        let connection = http1::Builder::new()
+            .keep_alive(false)
+            .serve_connection(TokioIo::new(stream), service);
         tokio::spawn(async move {
             // A caller that has gone away needs no response.
             let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection).await;

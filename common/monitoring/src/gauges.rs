@@ -63,7 +63,10 @@ impl Gauges {
     /// Adds the size and the free space of the daemon's disk, in bytes.
     pub fn disk(&mut self, daemon: DaemonKind, total: u64, free: u64) {
         let labels = [("daemon", daemon.as_str())];
-        self.declare("dagmar_disk_bytes", "Size of the file system of the data directory");
+        self.declare(
+            "dagmar_disk_bytes",
+            "Size of the file system of the data directory",
+        );
         self.sample(&labels, total as f64);
         self.declare("dagmar_disk_free_bytes", "Free space on that file system");
         self.sample(&labels, free as f64);
@@ -74,7 +77,11 @@ impl Gauges {
     }
 
     pub(crate) fn health(&mut self, daemon: DaemonKind, report: &HealthReport) {
-        self.set("dagmar_ready", "1 if /readyz returns 200", f64::from(report.is_ready()));
+        self.set(
+            "dagmar_ready",
+            "1 if /readyz returns 200",
+            f64::from(report.is_ready()),
+        );
         self.declare("dagmar_healthy", "1 if the health check passes");
         for result in &report.0 {
             let labels = [("daemon", daemon.as_str()), ("check", result.check.name)];
@@ -84,18 +91,40 @@ impl Gauges {
 
     pub(crate) fn process(&mut self, daemon: DaemonKind, started_at: WallTime) {
         self.declare("dagmar_build_info", "The kind of daemon and its version");
-        self.sample(&[("daemon", daemon.as_str()), ("version", env!("CARGO_PKG_VERSION"))], 1.0);
-        self.set("dagmar_time_seconds", "The time on this host's clock", timestamp(clock::wall()));
-        self.set("process_start_time_seconds", "When the process started", timestamp(started_at));
-        let open = fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as f64);
+        self.sample(
+            &[
+                ("daemon", daemon.as_str()),
+                ("version", env!("CARGO_PKG_VERSION")),
+            ],
+            1.0,
+        );
+        self.set(
+            "dagmar_time_seconds",
+            "The time on this host's clock",
+            timestamp(clock::wall()),
+        );
+        self.set(
+            "process_start_time_seconds",
+            "When the process started",
+            timestamp(started_at),
+        );
+        let open = fs::read_dir("/proc/self/fd")
+            .ok()
+            .map(|files| files.count() as f64);
         self.set("process_open_fds", "Number of open file descriptors", open);
-        let limit = getrlimit(Resource::Nofile).current.map(|limit| limit as f64);
+        let limit = getrlimit(Resource::Nofile)
+            .current
+            .map(|limit| limit as f64);
         self.set("process_max_fds", "Limit on open file descriptors", limit);
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let memory = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let kilobytes = memory.and_then(|text| text.split_whitespace().next()?.parse::<f64>().ok());
         let bytes = kilobytes.map(|kilobytes| kilobytes * 1_024.0);
-        self.set("process_resident_memory_bytes", "Resident memory size", bytes);
+        self.set(
+            "process_resident_memory_bytes",
+            "Resident memory size",
+            bytes,
+        );
         // A counter, but one that the kernel keeps.
         let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
         self.name = "process_cpu_seconds_total";
@@ -112,7 +141,10 @@ mod tests {
     fn a_label_cannot_break_out_of_its_quotes() {
         let mut gauges = Gauges::default();
         gauges.declare("a", "Help");
-        gauges.sample(&[("empty", ""), ("name", "\\\"} 1\nb\té"), ("other", "x")], 0.5);
+        gauges.sample(
+            &[("empty", ""), ("name", "\\\"} 1\nb\té"), ("other", "x")],
+            0.5,
+        );
         gauges.sample(&[("empty", "")], 2.0);
         gauges.set("b", "Unknown", None);
         let expected = "# HELP a Help\n# TYPE a gauge\n\

@@ -40,12 +40,20 @@ pub struct Check {
 
 impl Check {
     pub const fn required(name: &'static str, problem: &'static str) -> Check {
-        Check { name, problem, is_required: true }
+        Check {
+            name,
+            problem,
+            is_required: true,
+        }
     }
 
     /// A check whose failure needs an operator, but is no reason to send requests elsewhere.
     pub const fn advisory(name: &'static str, problem: &'static str) -> Check {
-        Check { name, problem, is_required: false }
+        Check {
+            name,
+            problem,
+            is_required: false,
+        }
     }
 
     /// Each change of the error's message is logged, so numbers that vary belong in its details.
@@ -69,7 +77,9 @@ impl HealthReport {
     /// The required checks that have failed.
     pub fn obstacles(&self) -> impl Iterator<Item = Check> {
         let failed = self.0.iter().filter(|result| result.error.is_some());
-        failed.map(|result| result.check).filter(|check| check.is_required)
+        failed
+            .map(|result| result.check)
+            .filter(|check| check.is_required)
     }
 
     pub fn is_ready(&self) -> bool {
@@ -77,7 +87,9 @@ impl HealthReport {
     }
 
     pub fn has_passed(&self, check: Check) -> bool {
-        self.0.iter().any(|result| result.check == check && result.error.is_none())
+        self.0
+            .iter()
+            .any(|result| result.check == check && result.error.is_none())
     }
 }
 
@@ -98,7 +110,11 @@ struct HealthState {
 
 impl Health {
     pub fn new(daemon: DaemonKind, now: BootTime) -> Health {
-        Health { daemon, started_at: now, state: Mutex::default() }
+        Health {
+            daemon,
+            started_at: now,
+            state: Mutex::default(),
+        }
     }
 
     pub fn daemon(&self) -> DaemonKind {
@@ -111,7 +127,12 @@ impl Health {
         for CheckResult { check, error } in self.replace(now, results) {
             let check = check.name;
             match error {
-                Some(Error { message, details, help, .. }) => {
+                Some(Error {
+                    message,
+                    details,
+                    help,
+                    ..
+                }) => {
                     let text = [vec![message], details, help].concat().join("; ");
                     tracing::warn!(check, "health check failed: {text}");
                 }
@@ -131,7 +152,9 @@ impl Health {
                 if message != previous.get(result.check.name) {
                     changes.push(result.clone());
                 }
-                state.logged.extend(message.map(|message| (result.check.name, message.clone())));
+                state
+                    .logged
+                    .extend(message.map(|message| (result.check.name, message.clone())));
             }
         }
         (state.results, state.updated_at) = (results, Some(now));
@@ -144,8 +167,11 @@ impl Health {
         let error = match state.updated_at {
             None => Some(Error::new(Code::Busy, format!("the {daemon} is starting"))),
             Some(time) if now > time + RESULT_AGE_MAX => Some(
-                Error::new(Code::Busy, format!("the {daemon} has stopped checking its health"))
-                    .with_help("check whether its disk responds"),
+                Error::new(
+                    Code::Busy,
+                    format!("the {daemon} has stopped checking its health"),
+                )
+                .with_help("check whether its disk responds"),
             ),
             Some(_) => None,
         };

@@ -101,36 +101,69 @@ impl RunContext {
             }
         }
         let require = |field, is_valid: bool| {
-            if is_valid { Ok(()) } else { Err(InvalidContext::Malformed(field)) }
+            if is_valid {
+                Ok(())
+            } else {
+                Err(InvalidContext::Malformed(field))
+            }
         };
         self.namespace()?;
         require("jobs", self.jobs != Some(0))?;
-        require("notifier.target", self.notifier.is_none() || self.notifier_address().is_some())?;
+        require(
+            "notifier.target",
+            self.notifier.is_none() || self.notifier_address().is_some(),
+        )?;
         // The outbox of alerts keeps a copy.
-        let notifier_size = self.notifier.as_ref().map_or(0, |notifier| notifier.encoded_len());
+        let notifier_size = self
+            .notifier
+            .as_ref()
+            .map_or(0, |notifier| notifier.encoded_len());
         if notifier_size > RUN_CONTEXT_NAME_BYTES_MAX {
             return Err(InvalidContext::TooLong("notifier"));
         }
-        require("tracker.target", self.tracker.is_none() || self.tracker_address().is_some())?;
-        for (field, store) in
-            [("run_log_store.target", &self.run_log_store), ("catalog.target", &self.catalog)]
-        {
+        require(
+            "tracker.target",
+            self.tracker.is_none() || self.tracker_address().is_some(),
+        )?;
+        for (field, store) in [
+            ("run_log_store.target", &self.run_log_store),
+            ("catalog.target", &self.catalog),
+        ] {
             let target = store.as_ref().and_then(|store| store.target.as_ref());
             require(field, target.is_none_or(|target| target.address.is_some()))?;
         }
         let original = self.original_run_id.as_deref();
-        require("original_run_id", original.is_none_or(|run| check_run_id(run).is_ok()))?;
-        if let Some(Reproduction { original_run_id, recorded_results, .. }) = &self.reproduction {
+        require(
+            "original_run_id",
+            original.is_none_or(|run| check_run_id(run).is_ok()),
+        )?;
+        if let Some(Reproduction {
+            original_run_id,
+            recorded_results,
+            ..
+        }) = &self.reproduction
+        {
             let is_valid = check_run_id(original_run_id).is_ok() && recorded_results.is_some();
             require("reproduction", is_valid)?;
         }
         for replaced in &self.replaced_snapshots {
             require("replaced_snapshots", replaced.until.is_some())?;
         }
-        for checkpoint in self.transfer.iter().flat_map(|transfer| &transfer.checkpoints) {
-            require("transfer.checkpoints", checkpoint.key.is_some() && checkpoint.tree.is_some())?;
+        for checkpoint in self
+            .transfer
+            .iter()
+            .flat_map(|transfer| &transfer.checkpoints)
+        {
+            require(
+                "transfer.checkpoints",
+                checkpoint.key.is_some() && checkpoint.tree.is_some(),
+            )?;
         }
-        if let Some(PrecedingSteps { state, failures_json }) = &self.preceding_steps {
+        if let Some(PrecedingSteps {
+            state,
+            failures_json,
+        }) = &self.preceding_steps
+        {
             let is_state = matches!(state.as_str(), "succeeded" | "failed" | "cancelled");
             require("preceding_steps.state", is_state)?;
             let failures = serde_json::from_str::<Vec<serde_json::Value>>(failures_json);
@@ -144,7 +177,11 @@ impl RunContext {
         if let Some(deployment) = &self.deployment {
             return &deployment.pipeline;
         }
-        if self.pipeline_name.is_empty() { &self.pipeline_file } else { &self.pipeline_name }
+        if self.pipeline_name.is_empty() {
+            &self.pipeline_file
+        } else {
+            &self.pipeline_name
+        }
     }
 
     /// The files that only define the pipeline, so that their changes show in its steps. A program
@@ -162,7 +199,9 @@ impl RunContext {
 
     /// Whether the run only simulates its steps.
     pub fn is_mocked(&self) -> bool {
-        self.executor.as_ref().is_some_and(|executor| executor.kind == "mocked")
+        self.executor
+            .as_ref()
+            .is_some_and(|executor| executor.kind == "mocked")
     }
 
     /// The user who started the run. Others may have retried it since.
@@ -172,7 +211,9 @@ impl RunContext {
 
     /// Whether the run has a notifier that is configured to report this status.
     pub fn notifies_of(&self, status: RunStatus) -> bool {
-        self.notifier.as_ref().is_some_and(|it| !it.failures_only || status != RunStatus::Succeeded)
+        self.notifier
+            .as_ref()
+            .is_some_and(|it| !it.failures_only || status != RunStatus::Succeeded)
     }
 
     pub fn notifier_address(&self) -> Option<&ServiceAddress> {
@@ -184,7 +225,12 @@ impl RunContext {
     }
 
     pub fn run_log_store_address(&self) -> Option<&ServiceAddress> {
-        self.run_log_store.as_ref()?.target.as_ref()?.address.as_ref()
+        self.run_log_store
+            .as_ref()?
+            .target
+            .as_ref()?
+            .address
+            .as_ref()
     }
 
     pub fn catalog_address(&self) -> Option<&ServiceAddress> {
@@ -206,12 +252,18 @@ impl RunContext {
 
     /// The commit from which a snapshot was taken, regardless of later changes of the working tree.
     pub fn identity_of(&self, snapshot: Option<Digest>) -> Option<&CodeIdentity> {
-        self.code_identities.iter().rfind(|it| it.snapshot == snapshot && !it.is_change)
+        self.code_identities
+            .iter()
+            .rfind(|it| it.snapshot == snapshot && !it.is_change)
     }
 
     /// Forgets the snapshots and their commits, for a run that gets other code.
     pub fn clear_code(&mut self) {
-        (self.code_snapshot, self.in_place_snapshot, self.snapshot_time) = (None, None, None);
+        (
+            self.code_snapshot,
+            self.in_place_snapshot,
+            self.snapshot_time,
+        ) = (None, None, None);
         self.snapshot_gaps.clear();
         self.code_identities.clear();
         self.clear_snapshot_overrides();
@@ -226,7 +278,9 @@ impl RunContext {
 
 impl From<ServiceAddress> for ServiceTarget {
     fn from(address: ServiceAddress) -> Self {
-        ServiceTarget { address: Some(address) }
+        ServiceTarget {
+            address: Some(address),
+        }
     }
 }
 
@@ -247,22 +301,37 @@ mod tests {
 
     #[test]
     fn digests_and_times_round_trip() {
-        for micros in [0, 1, -1, 1_700_000_000_123_456, i64::MAX, i64::MIN + 1_000_000] {
+        for micros in [
+            0,
+            1,
+            -1,
+            1_700_000_000_123_456,
+            i64::MAX,
+            i64::MIN + 1_000_000,
+        ] {
             let context = RunContext {
                 code_snapshot: Some(Digest::of(b"manifest")),
                 step_snapshots: [("a".to_owned(), Digest::default())].into(),
                 export_time: Some(WallTime(micros)),
                 ..RunContext::default()
             };
-            assert_eq!(RunContext::from_bytes(&context.to_bytes()).unwrap(), context);
+            assert_eq!(
+                RunContext::from_bytes(&context.to_bytes()).unwrap(),
+                context
+            );
         }
     }
 
     #[test]
     fn a_digest_of_the_wrong_length_is_rejected() {
         // `pipeline_digest { sha256: "x" }`
-        let error = RunContext::from_bytes(b"\x32\x03\x0a\x01x").unwrap_err().to_string();
-        assert!(error.contains("pipeline_digest") && error.contains("32 bytes"), "{error}");
+        let error = RunContext::from_bytes(b"\x32\x03\x0a\x01x")
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("pipeline_digest") && error.contains("32 bytes"),
+            "{error}"
+        );
     }
 
     #[test]

@@ -37,7 +37,9 @@ impl Message for Digest {
         }
         let mut bytes = Vec::<u8>::new();
         encoding::bytes::merge(wire_type, &mut bytes, buf, context)?;
-        self.0 = bytes.try_into().map_err(|_| invalid("a digest must have 32 bytes"))?;
+        self.0 = bytes
+            .try_into()
+            .map_err(|_| invalid("a digest must have 32 bytes"))?;
         Ok(())
     }
 
@@ -52,7 +54,10 @@ impl Message for Digest {
 
 fn seconds_and_nanos(time: WallTime) -> (i64, i32) {
     let micros = time.0.rem_euclid(MICROS_PER_SECOND) as i32;
-    (time.0.div_euclid(MICROS_PER_SECOND), micros * NANOS_PER_MICRO)
+    (
+        time.0.div_euclid(MICROS_PER_SECOND),
+        micros * NANOS_PER_MICRO,
+    )
 }
 
 /// `google.protobuf.Timestamp`, truncated to microseconds.

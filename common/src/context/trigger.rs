@@ -22,12 +22,18 @@ impl TriggerKind {
 impl RunContext {
     /// The events that started the run, such as `schedule at 2026-12-02T01:00:00Z`.
     pub fn describe_trigger(&self) -> Vec<String> {
-        let time =
-            self.scheduled_time.map(|time| format!("schedule at {}", time.rfc3339_seconds()));
+        let time = self
+            .scheduled_time
+            .map(|time| format!("schedule at {}", time.rfc3339_seconds()));
         let mut events = Vec::from_iter(time);
-        let Some(deployment) = &self.deployment else { return events };
+        let Some(deployment) = &self.deployment else {
+            return events;
+        };
         let runs = deployment.upstream_runs.join(", ");
-        let user = self.owner().map(|user| format!(" by {}", user.name)).unwrap_or_default();
+        let user = self
+            .owner()
+            .map(|user| format!(" by {}", user.name))
+            .unwrap_or_default();
         match deployment.trigger() {
             TriggerKind::Manual => events.push(format!("started{user}")),
             _ if runs.is_empty() => {}
@@ -35,12 +41,25 @@ impl RunContext {
         }
         let parent = deployment.parent.iter();
         events.extend(parent.map(|it| {
-            format!("step {} of {}", crate::step_path::format_step_path(&it.step), it.run_id)
+            format!(
+                "step {} of {}",
+                crate::step_path::format_step_path(&it.step),
+                it.run_id
+            )
         }));
-        events.extend(deployment.object.iter().map(|url| format!("new object {url}")));
+        events.extend(
+            deployment
+                .object
+                .iter()
+                .map(|url| format!("new object {url}")),
+        );
         events.extend(deployment.backfill.map(|id| format!("backfill {id}")));
-        events
-            .extend(deployment.idempotency_key.iter().map(|key| format!("idempotency key {key}")));
+        events.extend(
+            deployment
+                .idempotency_key
+                .iter()
+                .map(|key| format!("idempotency key {key}")),
+        );
         events
     }
 
@@ -63,10 +82,17 @@ impl RunContext {
             let [start, end] = [it.start_time, it.end_time].map(|at| Some(at?.rfc3339_seconds()));
             json!({ "key": it.key, "start": start, "end": end })
         });
-        let time = self.scheduled_time.map(|time| time.rfc3339_seconds().into());
-        let fields =
-            [("deployment", deployment), ("partition", partition), ("scheduled_time", time)];
-        fields.into_iter().filter_map(|(name, value)| Some((name, value?)))
+        let time = self
+            .scheduled_time
+            .map(|time| time.rfc3339_seconds().into());
+        let fields = [
+            ("deployment", deployment),
+            ("partition", partition),
+            ("scheduled_time", time),
+        ];
+        fields
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)))
     }
 }
 
@@ -93,7 +119,11 @@ mod tests {
         assert_eq!(context.pipeline(), "deployed");
         assert_eq!(
             context.describe_trigger(),
-            ["schedule at 1970-01-01T00:00:00Z", "success of a-1, b-1", "new object s3://b/k"]
+            [
+                "schedule at 1970-01-01T00:00:00Z",
+                "success of a-1, b-1",
+                "new object s3://b/k"
+            ]
         );
         assert_eq!(RunContext::default().origin_fields().count(), 0);
     }

@@ -40,13 +40,21 @@ pub enum BindError {
     )]
     TooLarge,
     #[error("cannot substitute `{template}` in `{key}`: {reason}")]
-    Template { key: &'static str, template: String, reason: TemplateError },
+    Template {
+        key: &'static str,
+        template: String,
+        reason: TemplateError,
+    },
 }
 
 impl BindError {
     /// `key` is the key of the pipeline file that holds the template.
     pub fn in_template(key: &'static str, template: &str, reason: TemplateError) -> Self {
-        BindError::Template { key, template: sanitize(template), reason }
+        BindError::Template {
+            key,
+            template: sanitize(template),
+            reason,
+        }
     }
 }
 
@@ -68,8 +76,12 @@ impl StepArgument {
     pub fn resolve(&self, scope: ValueLookup<'_>) -> Result<Value, BindError> {
         match self {
             StepArgument::Value { value, .. } => Ok(value.clone()),
-            StepArgument::Parameter { name, from } => scope(from)
-                .ok_or_else(|| BindError::NoParameter { name: name.clone(), from: from.clone() }),
+            StepArgument::Parameter { name, from } => {
+                scope(from).ok_or_else(|| BindError::NoParameter {
+                    name: name.clone(),
+                    from: from.clone(),
+                })
+            }
         }
     }
 
@@ -98,28 +110,43 @@ impl Task {
     /// The entry of `with` that has this name.
     pub fn argument(&self, name: &str) -> Option<&StepArgument> {
         let arguments = self.arguments.as_deref()?;
-        let index = arguments.binary_search_by(|argument| argument.name().cmp(name)).ok()?;
+        let index = arguments
+            .binary_search_by(|argument| argument.name().cmp(name))
+            .ok()?;
         arguments.get(index)
     }
 
     /// The names that placeholders take from the scope, and not from `with`.
     pub fn substituted_names(&self) -> impl Iterator<Item = &str> {
-        let names = self.templates().flat_map(Template::placeholders).map(|it| it.name());
+        let names = self
+            .templates()
+            .flat_map(Template::placeholders)
+            .map(|it| it.name());
         names.filter(|name| self.argument(name).is_none())
     }
 
     /// All names that the task takes from its scope.
     pub fn referenced_names(&self) -> impl Iterator<Item = &str> {
-        let sources = self.arguments.iter().flatten().filter_map(StepArgument::source);
+        let sources = self
+            .arguments
+            .iter()
+            .flatten()
+            .filter_map(StepArgument::source);
         sources.chain(self.substituted_names())
     }
 
     /// Resolves `with` and substitutes the placeholders, which look in `with` before the scope.
     pub fn bind(self: &Arc<Self>, scope: ValueLookup<'_>) -> Result<BoundTask, BindError> {
-        let arguments = self.arguments.as_deref().map(|all| StepArgument::resolve_all(all, scope));
+        let arguments = self
+            .arguments
+            .as_deref()
+            .map(|all| StepArgument::resolve_all(all, scope));
         let arguments = arguments.transpose()?;
         if self.templates().all(Template::is_plain) {
-            return Ok(BoundTask { task: Arc::clone(self), arguments });
+            return Ok(BoundTask {
+                task: Arc::clone(self),
+                arguments,
+            });
         }
         let values = |name: &str| match arguments.as_ref().and_then(|view| view.get(name)) {
             Some((_, value)) => Some(value.clone()),
@@ -130,15 +157,21 @@ impl Task {
         let patterns = task.catalog.get.iter_mut().chain(&mut task.catalog.put);
         let variables = task.environment.env.iter_mut().map(|(_, value)| value);
         for pattern in patterns.filter(|text| !Template(text).is_plain()) {
-            let result =
-                Template(pattern).to_pattern(&values).and_then(|it| charge(it, &mut budget));
+            let result = Template(pattern)
+                .to_pattern(&values)
+                .and_then(|it| charge(it, &mut budget));
             *pattern = result.map_err(|error| BindError::in_template("catalog", pattern, error))?;
         }
         for value in variables.filter(|text| !Template(text).is_plain()) {
-            let result = self.bind_variable(value, &values).and_then(|it| charge(it, &mut budget));
+            let result = self
+                .bind_variable(value, &values)
+                .and_then(|it| charge(it, &mut budget));
             *value = result.map_err(|error| BindError::in_template("env", value, error))?;
         }
-        Ok(BoundTask { task: Arc::new(task), arguments })
+        Ok(BoundTask {
+            task: Arc::new(task),
+            arguments,
+        })
     }
 
     /// Leaves a template that needs a worker as it is. The worker has only the step's parameters.
@@ -150,7 +183,9 @@ impl Task {
         if let Some(value) = Template(text).to_variable(values)? {
             return Ok(Template::escape(&value));
         }
-        let mut names = Template(text).placeholders().map(|placeholder| placeholder.name());
+        let mut names = Template(text)
+            .placeholders()
+            .map(|placeholder| placeholder.name());
         match names.find(|name| self.arguments.is_some() && self.argument(name).is_none()) {
             Some(name) => Err(TemplateError::NotPassed(name.to_owned())),
             None => Ok(text.to_owned()),
@@ -171,13 +206,20 @@ impl Task {
     /// The texts that can have placeholders.
     pub fn templates(&self) -> impl Iterator<Item = Template<'_>> {
         let variables = self.environment.env.iter().map(|(_, value)| value);
-        self.catalog.get.iter().chain(&self.catalog.put).chain(variables).map(|it| Template(it))
+        self.catalog
+            .get
+            .iter()
+            .chain(&self.catalog.put)
+            .chain(variables)
+            .map(|it| Template(it))
     }
 }
 
 /// Bounds the text that all templates of one task produce.
 fn charge(text: String, budget: &mut usize) -> Result<String, TemplateError> {
-    *budget = budget.checked_sub(text.len()).ok_or(TemplateError::TooLong)?;
+    *budget = budget
+        .checked_sub(text.len())
+        .ok_or(TemplateError::TooLong)?;
     Ok(text)
 }
 
@@ -201,16 +243,24 @@ mod tests {
             name: name.into(),
             from: from.into(),
         };
-        let mut task = Task { arguments: with.map(|it| vec![argument(it)]), ..Task::default() };
+        let mut task = Task {
+            arguments: with.map(|it| vec![argument(it)]),
+            ..Task::default()
+        };
         task.catalog.put.push(put.to_owned());
-        task.environment.env.push(("A".to_owned(), variable.to_owned()));
+        task.environment
+            .env
+            .push(("A".to_owned(), variable.to_owned()));
         Arc::new(task)
     }
 
     #[test]
     fn placeholders_look_in_with_before_the_scope() {
         let task = task(Some(("rate", "city")), "${rate}/${city}", "${rate}");
-        assert_eq!(task.referenced_names().collect::<Vec<_>>(), ["city", "city"]);
+        assert_eq!(
+            task.referenced_names().collect::<Vec<_>>(),
+            ["city", "city"]
+        );
         let bound = task.bind(&scope).unwrap();
         assert_eq!(bound.task.catalog.put, ["Oslo/Oslo"]);
         assert_eq!(bound.task.environment.env[0].1, "Oslo");
@@ -221,7 +271,10 @@ mod tests {
     fn the_worker_does_not_substitute_a_value_again() {
         let bound = task(None, "a", "${rate}").bind(&scope).unwrap();
         let variable = Template(&bound.task.environment.env[0].1);
-        assert_eq!(variable.to_delivered_variable(&scope, &scope).as_deref(), Ok("${city}"));
+        assert_eq!(
+            variable.to_delivered_variable(&scope, &scope).as_deref(),
+            Ok("${city}")
+        );
     }
 
     #[test]
@@ -238,8 +291,10 @@ mod tests {
     fn a_value_counts_once_for_each_of_its_names() {
         let value = Value::from_raw_json("1".repeat(1 << 20));
         let pass = |count: usize| {
-            let argument =
-                |number| StepArgument::Parameter { name: format!("x{number}"), from: "x".into() };
+            let argument = |number| StepArgument::Parameter {
+                name: format!("x{number}"),
+                from: "x".into(),
+            };
             let arguments: Vec<_> = (0..count).map(argument).collect();
             StepArgument::resolve_all(&arguments, &|_| Some(value.clone())).err()
         };

@@ -65,14 +65,22 @@ impl GraphAssembler {
                 })
             }
         };
-        verification.verifier.advance(&verification.graph, &mut units)?;
+        verification
+            .verifier
+            .advance(&verification.graph, &mut units)?;
         Ok(units)
     }
 
     /// Completes the remaining checks and returns the graph with its hash.
     pub fn finish(mut self) -> Result<(Graph, Digest), DecodeError> {
         self.advance(u64::MAX)?;
-        let Some(Verification { mut graph, digest, verifier, .. }) = self.verification else {
+        let Some(Verification {
+            mut graph,
+            digest,
+            verifier,
+            ..
+        }) = self.verification
+        else {
             return Err(DecodeError::Malformed("the input is empty".to_owned()));
         };
         for (section, derived) in graph.sections.iter_mut().zip(verifier.derived) {

@@ -12,8 +12,11 @@ pub struct Backoff {
 impl Backoff {
     /// The wait after `failed_attempts` failures (at least 1).
     pub fn delay_after(&self, failed_attempts: u32) -> Span {
-        let doubled =
-            self.initial.0.checked_shl(failed_attempts.saturating_sub(1)).unwrap_or(u64::MAX);
+        let doubled = self
+            .initial
+            .0
+            .checked_shl(failed_attempts.saturating_sub(1))
+            .unwrap_or(u64::MAX);
         let doubled = if doubled >> failed_attempts.saturating_sub(1).min(63) == self.initial.0 {
             doubled
         } else {

@@ -44,11 +44,16 @@ impl CachePolicy {
         let patterns = &self.ignored_variables;
         if patterns.len() > IGNORED_VARIABLES_MAX
             || !patterns.is_sorted_by(|pattern, next| pattern < next)
-            || !patterns.iter().all(|pattern| CachePolicy::is_variable_pattern(pattern))
+            || !patterns
+                .iter()
+                .all(|pattern| CachePolicy::is_variable_pattern(pattern))
         {
             return Err("the entries of `ignore_env` are invalid, unsorted or too many");
         }
-        if self.ttl.is_some_and(|ttl| ttl == Span(0) || ttl > TIME_LIMIT_MAX) {
+        if self
+            .ttl
+            .is_some_and(|ttl| ttl == Span(0) || ttl > TIME_LIMIT_MAX)
+        {
             return Err("the `ttl` of the cache is out of range");
         }
         Ok(())
@@ -70,8 +75,24 @@ mod tests {
         for patterns in [&["B", "A"][..], &["A", "A"], &[""], &["A=1"], &[&long]] {
             assert!(ignoring(patterns).verify().is_err(), "{patterns:?}");
         }
-        let ignored_variables = (0..=IGNORED_VARIABLES_MAX).map(|it| format!("V{it:04}")).collect();
-        assert!(CachePolicy { ignored_variables, ..ignoring(&[]) }.verify().is_err());
-        assert!(CachePolicy { ttl: Some(Span(0)), ..ignoring(&[]) }.verify().is_err());
+        let ignored_variables = (0..=IGNORED_VARIABLES_MAX)
+            .map(|it| format!("V{it:04}"))
+            .collect();
+        assert!(
+            CachePolicy {
+                ignored_variables,
+                ..ignoring(&[])
+            }
+            .verify()
+            .is_err()
+        );
+        assert!(
+            CachePolicy {
+                ttl: Some(Span(0)),
+                ..ignoring(&[])
+            }
+            .verify()
+            .is_err()
+        );
     }
 }

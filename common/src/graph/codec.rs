@@ -71,13 +71,22 @@ pub fn decode(bytes: &[u8]) -> Result<Graph, DecodeError> {
 
 /// A line without a version gets an empty one, which the invariants refuse.
 fn pin_from_wire(pin: wire::PythonPin) -> PythonPin {
-    let packages = pin.packages.iter().map(|line| line.split_once("==").unwrap_or((line, "")));
-    let packages = packages.map(|(name, version)| (name.to_owned(), version.to_owned())).collect();
-    PythonPin { version: pin.version, packages }
+    let packages = pin
+        .packages
+        .iter()
+        .map(|line| line.split_once("==").unwrap_or((line, "")));
+    let packages = packages
+        .map(|(name, version)| (name.to_owned(), version.to_owned()))
+        .collect();
+    PythonPin {
+        version: pin.version,
+        packages,
+    }
 }
 
 pub(super) fn plugin_from_wire(text: String) -> Result<Plugin, DecodeError> {
-    text.parse().map_err(|_| malformed("a plugin has an invalid name or invalid settings"))
+    text.parse()
+        .map_err(|_| malformed("a plugin has an invalid name or invalid settings"))
 }
 
 pub(super) fn malformed(message: &str) -> DecodeError {
@@ -97,7 +106,11 @@ fn to_wire(graph: &Graph) -> wire::Graph {
         fail_fast: graph.fail_fast.iter().map(|section| section.0).collect(),
         conditions: graph.conditions.iter().map(condition_to_wire).collect(),
         waits: graph.waits.iter().map(super::Wait::to_wire).collect(),
-        step_descriptions: graph.step_descriptions.iter().map(StepDescription::to_wire).collect(),
+        step_descriptions: graph
+            .step_descriptions
+            .iter()
+            .map(StepDescription::to_wire)
+            .collect(),
         result_json: graph.result.as_ref().map_or("", Value::raw_json).to_owned(),
         settings: graph.settings.to_wire(),
     }
@@ -138,7 +151,9 @@ fn section_to_wire(section: &Section) -> wire::Section {
 /// Converts end offsets to lengths, which take one byte each where offsets take four.
 fn lengths(ends: &[u32]) -> Vec<u32> {
     let mut previous_end = 0;
-    ends.iter().map(|end| end - std::mem::replace(&mut previous_end, *end)).collect()
+    ends.iter()
+        .map(|end| end - std::mem::replace(&mut previous_end, *end))
+        .collect()
 }
 
 /// The canonical bytes of one task.
@@ -155,9 +170,16 @@ pub fn decode_task(bytes: &[u8]) -> Result<Task, DecodeError> {
 pub fn encode_kinds(kinds: &ParameterKinds) -> Vec<u8> {
     let parameter = |(name, kind): (&String, &ParameterKind)| {
         let (name, kind) = (name.clone(), *kind);
-        parameter_to_wire(&Parameter { name, kind, ..Parameter::default() })
+        parameter_to_wire(&Parameter {
+            name,
+            kind,
+            ..Parameter::default()
+        })
     };
-    wire::DeclaredTypes { parameters: kinds.iter().map(parameter).collect() }.encode_to_vec()
+    wire::DeclaredTypes {
+        parameters: kinds.iter().map(parameter).collect(),
+    }
+    .encode_to_vec()
 }
 
 pub fn decode_kinds(bytes: &[u8]) -> Result<ParameterKinds, DecodeError> {
@@ -177,7 +199,11 @@ pub fn decode_parameters(graph: &[u8]) -> Result<Vec<Parameter>, DecodeError> {
         parameters: Vec<wire::Parameter>,
     }
     let message = GraphParameters::decode(graph).map_err(|error| malformed(&error.to_string()))?;
-    message.parameters.into_iter().map(parameter_from_wire).collect()
+    message
+        .parameters
+        .into_iter()
+        .map(parameter_from_wire)
+        .collect()
 }
 
 /// Decodes only the settings of a graph.
@@ -188,7 +214,10 @@ pub fn decode_settings(graph: &[u8]) -> Result<super::PipelineSettings, DecodeEr
         settings: Option<wire::PipelineSettings>,
     }
     let message = GraphSettings::decode(graph).map_err(|error| malformed(&error.to_string()))?;
-    message.settings.map_or_else(|| Ok(Default::default()), super::PipelineSettings::from_wire)
+    message.settings.map_or_else(
+        || Ok(Default::default()),
+        super::PipelineSettings::from_wire,
+    )
 }
 
 /// Decodes only the result of a graph.
@@ -207,7 +236,11 @@ pub(super) fn result_from_wire(json: String) -> Result<Value, DecodeError> {
         return Err(malformed("the result is too large"));
     }
     let value = Value::parse(&json).map_err(|_| malformed("the result is not valid JSON"))?;
-    if value.raw_json() == json { Ok(value) } else { Err(DecodeError::NotCanonical) }
+    if value.raw_json() == json {
+        Ok(value)
+    } else {
+        Err(DecodeError::NotCanonical)
+    }
 }
 
 fn task_to_wire(task: &Task) -> wire::Task {
@@ -251,25 +284,57 @@ fn task_to_wire(task: &Task) -> wire::Task {
         time_limit_micros: task.time_limit.map(|limit| limit.0),
         resources: Some(wire::Resources {
             cpu_millis: task.resources.cpu_millis,
-            requests: task.placement.amounts.iter().cloned().map(amount_to_wire).collect(),
+            requests: task
+                .placement
+                .amounts
+                .iter()
+                .cloned()
+                .map(amount_to_wire)
+                .collect(),
         }),
         exclusive: task.guarantees.exclusive,
         at_most_once: task.guarantees.at_most_once,
         mutex: task.mutex.clone().unwrap_or_default(),
         pool: task.pool.clone().unwrap_or_default(),
-        env: task.environment.env.iter().cloned().map(variable_to_wire).collect(),
+        env: task
+            .environment
+            .env
+            .iter()
+            .cloned()
+            .map(variable_to_wire)
+            .collect(),
         working_dir: task.environment.working_dir.clone().unwrap_or_default(),
         container: task.environment.container.clone().unwrap_or_default(),
         executor: task.environment.executor.as_ref().map(Plugin::to_string),
         python_environment: task.environment.python.clone().map(|python| {
-            let PythonEnvironment { version, packages, requirements, lockfile, pin } = python;
-            let pin = pin
-                .map(|pin| wire::PythonPin { packages: pin.requirements(), version: pin.version });
-            wire::PythonEnvironment { version, packages, requirements, lockfile, pin }
+            let PythonEnvironment {
+                version,
+                packages,
+                requirements,
+                lockfile,
+                pin,
+            } = python;
+            let pin = pin.map(|pin| wire::PythonPin {
+                packages: pin.requirements(),
+                version: pin.version,
+            });
+            wire::PythonEnvironment {
+                version,
+                packages,
+                requirements,
+                lockfile,
+                pin,
+            }
         }),
         returns: task.returns.iter().map(return_to_wire).collect(),
         catalog: (!task.catalog.is_empty()).then(|| catalog_to_wire(&task.catalog)),
-        requires: task.placement.requires.iter().cloned().map(variable_to_wire).collect(),
+        requires: task
+            .placement
+            .requires
+            .iter()
+            .cloned()
+            .map(variable_to_wire)
+            .collect(),
         priority: task.placement.priority,
         secrets: secrets::to_wire(&task.secrets),
         cache: task.cache.as_ref().map(cache_to_wire),
@@ -306,19 +371,55 @@ fn return_from_wire(message: wire::Return) -> Result<Return, DecodeError> {
             return Err(malformed("a returned value has an unknown kind"));
         }
     };
-    let declared = message.declared_type.map(type_from_wire).transpose()?.unwrap_or_default();
-    Ok(Return { name: message.name, kind, declared_type: declared })
+    let declared = message
+        .declared_type
+        .map(type_from_wire)
+        .transpose()?
+        .unwrap_or_default();
+    Ok(Return {
+        name: message.name,
+        kind,
+        declared_type: declared,
+    })
 }
 
 fn catalog_to_wire(catalog: &Catalog) -> wire::Catalog {
-    let Catalog { get, requested, put, is_optional, is_hash_only } = catalog.clone();
-    wire::Catalog { get, put, optional: is_optional, hash_only: is_hash_only, requested }
+    let Catalog {
+        get,
+        requested,
+        put,
+        is_optional,
+        is_hash_only,
+    } = catalog.clone();
+    wire::Catalog {
+        get,
+        put,
+        optional: is_optional,
+        hash_only: is_hash_only,
+        requested,
+    }
 }
 
 fn catalog_from_wire(catalog: wire::Catalog) -> Result<Catalog, DecodeError> {
-    let wire::Catalog { get, put, optional, hash_only, requested } = catalog;
-    let catalog = Catalog { get, requested, put, is_optional: optional, is_hash_only: hash_only };
-    if catalog.is_empty() { Err(malformed("a task has an empty catalog")) } else { Ok(catalog) }
+    let wire::Catalog {
+        get,
+        put,
+        optional,
+        hash_only,
+        requested,
+    } = catalog;
+    let catalog = Catalog {
+        get,
+        requested,
+        put,
+        is_optional: optional,
+        is_hash_only: hash_only,
+    };
+    if catalog.is_empty() {
+        Err(malformed("a task has an empty catalog"))
+    } else {
+        Ok(catalog)
+    }
 }
 
 fn amount_to_wire((name, amount): (String, u64)) -> wire::ResourceRequest {
@@ -336,7 +437,11 @@ fn script_to_wire(text: String, shell: &Shell) -> wire::Script {
         Shell::ShNoErrexit => (wire::Shell::ShNoErrexit, Vec::new()),
         Shell::Custom(argv) => (wire::Shell::Custom, argv.clone()),
     };
-    wire::Script { text, shell: shell.into(), program }
+    wire::Script {
+        text,
+        shell: shell.into(),
+        program,
+    }
 }
 
 fn script_from_wire(script: wire::Script) -> Result<TaskCommand, DecodeError> {
@@ -352,7 +457,10 @@ fn script_from_wire(script: wire::Script) -> Result<TaskCommand, DecodeError> {
             return Err(malformed("a script has an unknown shell"));
         }
     };
-    Ok(TaskCommand::Script { text: script.text, shell })
+    Ok(TaskCommand::Script {
+        text: script.text,
+        shell,
+    })
 }
 
 pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
@@ -384,7 +492,9 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
     let Some(resources) = message.resources else {
         return Err(malformed("a task is missing its resources"));
     };
-    let arguments = message.arguments.map(|it| it.entries.into_iter().map(argument_from_wire));
+    let arguments = message
+        .arguments
+        .map(|it| it.entries.into_iter().map(argument_from_wire));
     Ok(Task {
         function,
         arguments: arguments.map(Iterator::collect).transpose()?,
@@ -395,14 +505,20 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             max: Span(backoff.max_micros),
         }),
         time_limit: message.time_limit_micros.map(Span),
-        resources: Resources { cpu_millis: resources.cpu_millis },
+        resources: Resources {
+            cpu_millis: resources.cpu_millis,
+        },
         placement: Placement {
             amounts: resources
                 .requests
                 .into_iter()
                 .map(|entry| (entry.name, entry.amount))
                 .collect(),
-            requires: message.requires.into_iter().map(|entry| (entry.name, entry.value)).collect(),
+            requires: message
+                .requires
+                .into_iter()
+                .map(|entry| (entry.name, entry.value))
+                .collect(),
             priority: message.priority,
         },
         guarantees: ExecutionGuarantees {
@@ -412,13 +528,22 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
         mutex: Some(message.mutex).filter(|name| !name.is_empty()),
         pool: Some(message.pool).filter(|name| !name.is_empty()),
         environment: TaskEnvironment {
-            env: message.env.into_iter().map(|entry| (entry.name, entry.value)).collect(),
+            env: message
+                .env
+                .into_iter()
+                .map(|entry| (entry.name, entry.value))
+                .collect(),
             working_dir: Some(message.working_dir).filter(|path| !path.is_empty()),
             container: Some(message.container).filter(|image| !image.is_empty()),
             executor: message.executor.map(plugin_from_wire).transpose()?,
             python: message.python_environment.map(|python| {
-                let wire::PythonEnvironment { version, packages, requirements, lockfile, pin } =
-                    python;
+                let wire::PythonEnvironment {
+                    version,
+                    packages,
+                    requirements,
+                    lockfile,
+                    pin,
+                } = python;
                 PythonEnvironment {
                     version,
                     packages,
@@ -428,9 +553,19 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
                 }
             }),
         },
-        returns: message.returns.into_iter().map(return_from_wire).collect::<Result<_, _>>()?,
-        catalog: message.catalog.map_or_else(|| Ok(Catalog::default()), catalog_from_wire)?,
-        secrets: message.secrets.map(secrets::from_wire).transpose()?.unwrap_or_default(),
+        returns: message
+            .returns
+            .into_iter()
+            .map(return_from_wire)
+            .collect::<Result<_, _>>()?,
+        catalog: message
+            .catalog
+            .map_or_else(|| Ok(Catalog::default()), catalog_from_wire)?,
+        secrets: message
+            .secrets
+            .map(secrets::from_wire)
+            .transpose()?
+            .unwrap_or_default(),
         cache: message.cache.map(cache_from_wire),
         varies: message.varies,
         replay: message.replay.map(super::Replay::from_wire).transpose()?,
@@ -479,9 +614,16 @@ fn parameter_to_wire(parameter: &Parameter) -> wire::Parameter {
     wire::Parameter {
         name: parameter.name.clone(),
         kind: type_to_wire(parameter.kind).into(),
-        default: parameter.default.as_ref().map(|value| value.raw_json().to_owned()),
+        default: parameter
+            .default
+            .as_ref()
+            .map(|value| value.raw_json().to_owned()),
         description: parameter.description.clone(),
-        choices: parameter.choices.iter().map(|value| value.raw_json().to_owned()).collect(),
+        choices: parameter
+            .choices
+            .iter()
+            .map(|value| value.raw_json().to_owned())
+            .collect(),
         is_implicit: parameter.is_implicit,
         is_bound: parameter.is_bound,
     }
@@ -502,7 +644,11 @@ pub(super) fn parameter_from_wire(message: wire::Parameter) -> Result<Parameter,
         kind,
         default: message.default.map(Value::from_raw_json),
         description: message.description,
-        choices: message.choices.into_iter().map(Value::from_raw_json).collect(),
+        choices: message
+            .choices
+            .into_iter()
+            .map(Value::from_raw_json)
+            .collect(),
         is_implicit: message.is_implicit,
         is_bound: message.is_bound,
     })
@@ -511,12 +657,20 @@ pub(super) fn parameter_from_wire(message: wire::Parameter) -> Result<Parameter,
 pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
     use wire::composite::Mode;
     let mode = match &composite.mode {
-        CompositeMode::Map { body, items, index_as, max_parallel, reducer, allowance } => {
+        CompositeMode::Map {
+            body,
+            items,
+            index_as,
+            max_parallel,
+            reducer,
+            allowance,
+        } => {
             let (iterate_on, matrix) = match &items.source {
                 ItemSource::Parameter(name) => (name.clone(), Vec::new()),
-                ItemSource::Matrix(dimensions) => {
-                    (String::new(), dimensions.iter().map(dimension_to_wire).collect())
-                }
+                ItemSource::Matrix(dimensions) => (
+                    String::new(),
+                    dimensions.iter().map(dimension_to_wire).collect(),
+                ),
             };
             Mode::Map(wire::Map {
                 body: body.0,
@@ -528,12 +682,20 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
                 glob: items.glob.clone(),
                 batch: items.batch,
                 matrix,
-                allowance: allowance.clone().map(|FailureAllowance { max, failures_as }| {
-                    wire::FailureAllowance { max, failures_as }
-                }),
+                allowance: allowance
+                    .clone()
+                    .map(
+                        |FailureAllowance { max, failures_as }| wire::FailureAllowance {
+                            max,
+                            failures_as,
+                        },
+                    ),
             })
         }
-        CompositeMode::Parallel { branches, max_parallel } => Mode::Parallel(wire::Parallel {
+        CompositeMode::Parallel {
+            branches,
+            max_parallel,
+        } => Mode::Parallel(wire::Parallel {
             branches: branches_to_wire(branches),
             max_parallel: *max_parallel,
         }),
@@ -562,23 +724,31 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
             convert_values: value_defaults.conversion.to_key(),
             python_values: value_defaults.python_values.clone(),
         }),
-        CompositeMode::Conditional { parameter, branches, has_default } => {
-            Mode::Conditional(wire::Conditional {
-                parameter: parameter.clone(),
-                branches: branches_to_wire(branches),
-                has_default: *has_default,
-            })
-        }
-        CompositeMode::Loop { body, max_iterations, break_on, index_as } => {
-            Mode::Loop(wire::Loop {
-                body: body.0,
-                max_iterations: *max_iterations,
-                break_on: break_on.clone(),
-                index_as: index_as.clone(),
-            })
-        }
+        CompositeMode::Conditional {
+            parameter,
+            branches,
+            has_default,
+        } => Mode::Conditional(wire::Conditional {
+            parameter: parameter.clone(),
+            branches: branches_to_wire(branches),
+            has_default: *has_default,
+        }),
+        CompositeMode::Loop {
+            body,
+            max_iterations,
+            break_on,
+            index_as,
+        } => Mode::Loop(wire::Loop {
+            body: body.0,
+            max_iterations: *max_iterations,
+            break_on: break_on.clone(),
+            index_as: index_as.clone(),
+        }),
     };
-    wire::Composite { mode: Some(mode), fail_fast: composite.fail_fast }
+    wire::Composite {
+        mode: Some(mode),
+        fail_fast: composite.fail_fast,
+    }
 }
 
 fn cache_to_wire(cache: &CachePolicy) -> wire::CachePolicy {
@@ -653,7 +823,10 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
         },
         None => return Err(malformed("a composite has an unknown mode")),
     };
-    Ok(Composite { mode, fail_fast: message.fail_fast })
+    Ok(Composite {
+        mode,
+        fail_fast: message.fail_fast,
+    })
 }
 
 fn map_from_wire(map: wire::Map) -> Result<CompositeMode, DecodeError> {
@@ -666,13 +839,20 @@ fn map_from_wire(map: wire::Map) -> Result<CompositeMode, DecodeError> {
     let iterate_as = Some(map.iterate_as).filter(|name| !name.is_empty());
     Ok(CompositeMode::Map {
         body: SectionNo(map.body),
-        items: MapItems { source, glob: map.glob, batch: map.batch, iterate_as },
+        items: MapItems {
+            source,
+            glob: map.glob,
+            batch: map.batch,
+            iterate_as,
+        },
         index_as: map.index_as,
         max_parallel: map.max_parallel,
         reducer: map.reducer.map(SectionNo),
-        allowance: map.allowance.map(|wire::FailureAllowance { max, failures_as }| {
-            FailureAllowance { max, failures_as }
-        }),
+        allowance: map
+            .allowance
+            .map(
+                |wire::FailureAllowance { max, failures_as }| FailureAllowance { max, failures_as },
+            ),
     })
 }
 
@@ -682,7 +862,10 @@ fn dimension_to_wire(dimension: &Dimension) -> wire::Dimension {
         DimensionValues::Parameter(name) => Values::Parameter(name.clone()),
         DimensionValues::List(list) => Values::List(list.raw_json().to_owned()),
     };
-    wire::Dimension { key: dimension.key.clone(), values: Some(values) }
+    wire::Dimension {
+        key: dimension.key.clone(),
+        values: Some(values),
+    }
 }
 
 fn dimension_from_wire(message: wire::Dimension) -> Result<Dimension, DecodeError> {
@@ -696,21 +879,33 @@ fn dimension_from_wire(message: wire::Dimension) -> Result<Dimension, DecodeErro
         },
         None => return Err(malformed("a key of a matrix has no values")),
     };
-    Ok(Dimension { key: message.key, values })
+    Ok(Dimension {
+        key: message.key,
+        values,
+    })
 }
 
 fn branches_to_wire(branches: &[Branch]) -> Vec<wire::Branch> {
-    let branch = |branch: &Branch| wire::Branch { name: branch.name.clone(), body: branch.body.0 };
+    let branch = |branch: &Branch| wire::Branch {
+        name: branch.name.clone(),
+        body: branch.body.0,
+    };
     branches.iter().map(branch).collect()
 }
 
 fn branches_from_wire(branches: Vec<wire::Branch>) -> Vec<Branch> {
-    let branch = |branch: wire::Branch| Branch { name: branch.name, body: SectionNo(branch.body) };
+    let branch = |branch: wire::Branch| Branch {
+        name: branch.name,
+        body: SectionNo(branch.body),
+    };
     branches.into_iter().map(branch).collect()
 }
 
 fn dynamic_section_to_wire(section: &DynamicSection) -> wire::DynamicSection {
-    wire::DynamicSection { source_digest: section.source_digest.0.to_vec(), body: section.body.0 }
+    wire::DynamicSection {
+        source_digest: section.source_digest.0.to_vec(),
+        body: section.body.0,
+    }
 }
 
 fn dynamic_section_from_wire(
@@ -718,7 +913,10 @@ fn dynamic_section_from_wire(
 ) -> Result<DynamicSection, DecodeError> {
     let source = message.source_digest.as_slice().try_into();
     let source = source.map_err(|_| malformed("a generated section has no digest"))?;
-    Ok(DynamicSection { source_digest: Digest(source), body: SectionNo(message.body) })
+    Ok(DynamicSection {
+        source_digest: Digest(source),
+        body: SectionNo(message.body),
+    })
 }
 
 pub(super) fn argument_to_wire(argument: &StepArgument) -> wire::Argument {
@@ -727,7 +925,10 @@ pub(super) fn argument_to_wire(argument: &StepArgument) -> wire::Argument {
         StepArgument::Value { value, .. } => Source::Value(value.raw_json().to_owned()),
         StepArgument::Parameter { from, .. } => Source::Parameter(from.clone()),
     };
-    wire::Argument { name: argument.name().to_owned(), source: Some(source) }
+    wire::Argument {
+        name: argument.name().to_owned(),
+        source: Some(source),
+    }
 }
 
 pub(super) fn argument_from_wire(message: wire::Argument) -> Result<StepArgument, DecodeError> {
@@ -738,9 +939,9 @@ pub(super) fn argument_from_wire(message: wire::Argument) -> Result<StepArgument
         Some(Source::Value(text)) => match Value::parse(&text) {
             Ok(value) if value.raw_json() == text => Ok(StepArgument::Value { name, value }),
             Ok(_) => Err(DecodeError::NotCanonical),
-            Err(error) => {
-                Err(DecodeError::Malformed(format!("a value is not valid JSON: {error}")))
-            }
+            Err(error) => Err(DecodeError::Malformed(format!(
+                "a value is not valid JSON: {error}"
+            ))),
         },
         None => Err(malformed("an entry of `with` has no value")),
     }

@@ -31,9 +31,15 @@ pub enum CompositeMode {
         allowance: Option<FailureAllowance>,
     },
     /// One frame for each branch.
-    Parallel { branches: Vec<Branch>, max_parallel: Option<u32> },
+    Parallel {
+        branches: Vec<Branch>,
+        max_parallel: Option<u32>,
+    },
     /// One frame: a nested pipeline, or a section that is used by its name.
-    Nested { body: SectionNo, arguments: Vec<StepArgument> },
+    Nested {
+        body: SectionNo,
+        arguments: Vec<StepArgument>,
+    },
     /// One frame: a section that an earlier step generated as the value of `parameter`.
     Dynamic {
         parameter: String,
@@ -49,7 +55,11 @@ pub enum CompositeMode {
     },
     /// One frame: the branch named like the value of `parameter`. The last branch is the default if
     /// there is one.
-    Conditional { parameter: String, branches: Vec<Branch>, has_default: bool },
+    Conditional {
+        parameter: String,
+        branches: Vec<Branch>,
+        has_default: bool,
+    },
     /// One frame after another, until `break_on` is true at the end of one.
     Loop {
         body: SectionNo,
@@ -80,7 +90,10 @@ const REDUCER_FRAME_KEY: &str = "all";
 
 impl Composite {
     pub fn new(mode: CompositeMode) -> Self {
-        Composite { mode, fail_fast: false }
+        Composite {
+            mode,
+            fail_fast: false,
+        }
     }
 
     /// The sections that the composite runs, in order of declaration.
@@ -117,7 +130,11 @@ impl Composite {
             CompositeMode::Nested { arguments, .. } => {
                 arguments.iter().filter_map(StepArgument::source).collect()
             }
-            CompositeMode::Dynamic { parameter, arguments, .. } => {
+            CompositeMode::Dynamic {
+                parameter,
+                arguments,
+                ..
+            } => {
                 let sources = arguments.iter().filter_map(StepArgument::source);
                 sources.chain([parameter.as_str()]).collect()
             }
@@ -153,9 +170,9 @@ impl Composite {
     /// The parameters that the composite gives to the steps of each frame, except a reducer's.
     pub fn frame_names(&self) -> Vec<&str> {
         match &self.mode {
-            CompositeMode::Map { items, index_as, .. } => {
-                items.item_names().chain(index_as.as_deref()).collect()
-            }
+            CompositeMode::Map {
+                items, index_as, ..
+            } => items.item_names().chain(index_as.as_deref()).collect(),
             CompositeMode::Loop { index_as, .. } => index_as.as_deref().into_iter().collect(),
             CompositeMode::Nested { arguments, .. } | CompositeMode::Dynamic { arguments, .. } => {
                 arguments.iter().map(|argument| argument.name()).collect()
@@ -200,7 +217,10 @@ impl Composite {
                 return reducer.iter().map(|reducer| (u32::MAX, *reducer)).collect();
             }
             CompositeMode::Dynamic { sections, .. } if key == NESTED_FRAME_KEY => {
-                return (0..).zip(sections).map(|(frame, section)| (frame, section.body)).collect();
+                return (0..)
+                    .zip(sections)
+                    .map(|(frame, section)| (frame, section.body))
+                    .collect();
             }
             CompositeMode::Dynamic { .. } => None,
             CompositeMode::Map { .. } | CompositeMode::Loop { .. } => key.parse().ok(),
@@ -211,13 +231,20 @@ impl Composite {
                 index.map(|index| index as u32)
             }
         };
-        frame.map(|frame| (frame, self.body(frame))).into_iter().collect()
+        frame
+            .map(|frame| (frame, self.body(frame)))
+            .into_iter()
+            .collect()
     }
 
     /// The frame of the section that was compiled from this value.
     pub fn dynamic_frame(&self, source: Digest) -> Option<u32> {
-        let CompositeMode::Dynamic { sections, .. } = &self.mode else { return None };
-        let index = sections.iter().position(|section| section.source_digest == source);
+        let CompositeMode::Dynamic { sections, .. } = &self.mode else {
+            return None;
+        };
+        let index = sections
+            .iter()
+            .position(|section| section.source_digest == source);
         index.map(|index| index as u32)
     }
 

@@ -36,15 +36,18 @@ impl Graph {
         if self.conditions.is_empty() {
             return None;
         }
-        let index = self.conditions.binary_search_by_key(&(section, node), Condition::sort_key);
+        let index = self
+            .conditions
+            .binary_search_by_key(&(section, node), Condition::sort_key);
         index.ok().map(|index| &self.conditions[index])
     }
 
     pub(super) fn verify_conditions(&self) -> Result<(), VerifyError> {
         let violation = |index: usize, rule| Err(VerifyError::Condition { index, rule });
         for (index, condition) in self.conditions.iter().enumerate() {
-            let previous =
-                index.checked_sub(1).map(|previous| self.conditions[previous].sort_key());
+            let previous = index
+                .checked_sub(1)
+                .map(|previous| self.conditions[previous].sort_key());
             if previous.is_some_and(|previous| previous >= condition.sort_key()) {
                 return violation(index, "is out of order");
             }
@@ -121,7 +124,11 @@ pub(super) fn condition_to_wire(condition: &Condition) -> wire::Condition {
         section: condition.section.0,
         node: condition.node.0,
         when: condition.when.clone(),
-        referenced_steps: condition.referenced_steps.iter().map(|node| node.0).collect(),
+        referenced_steps: condition
+            .referenced_steps
+            .iter()
+            .map(|node| node.0)
+            .collect(),
         finalizer: finalizer.into(),
         ends_section: condition.ends_section,
     }

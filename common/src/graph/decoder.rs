@@ -51,8 +51,15 @@ struct OpenSection {
 }
 
 fn can_compile_patterns(task: &Task) -> bool {
-    let lists = [&task.catalog.get, &task.catalog.put, &task.varies, &task.keep];
-    lists.into_iter().all(|patterns| artifact::can_compile_all(patterns))
+    let lists = [
+        &task.catalog.get,
+        &task.catalog.put,
+        &task.varies,
+        &task.keep,
+    ];
+    lists
+        .into_iter()
+        .all(|patterns| artifact::can_compile_all(patterns))
 }
 
 impl StreamingDecoder {
@@ -103,7 +110,9 @@ impl StreamingDecoder {
 
     /// Reads one field of the graph; of a section only its header.
     fn begin_field(&mut self, bytes: &[u8]) -> Result<usize, DecodeError> {
-        let Some((tag, mut used)) = read_varint(bytes)? else { return Ok(0) };
+        let Some((tag, mut used)) = read_varint(bytes)? else {
+            return Ok(0);
+        };
         let (field, is_first) = (tag >> 3, self.field == 0);
         if is_first && tag != (1 << 3 | VARINT) {
             return Err(malformed("the version is missing"));
@@ -112,10 +121,18 @@ impl StreamingDecoder {
         if field > 14 || field < self.field || (field == self.field && !repeats) {
             return Err(DecodeError::NotCanonical);
         }
-        if tag & 7 != if matches!(field, 1 | 8) { VARINT } else { LENGTH } {
+        if tag & 7
+            != if matches!(field, 1 | 8) {
+                VARINT
+            } else {
+                LENGTH
+            }
+        {
             return Err(malformed("a field has the wrong type"));
         }
-        let Some((value, length)) = read_varint(&bytes[used..])? else { return Ok(0) };
+        let Some((value, length)) = read_varint(&bytes[used..])? else {
+            return Ok(0);
+        };
         used += length;
         match field {
             1 if value != u64::from(codec::VERSION) => {
@@ -130,7 +147,9 @@ impl StreamingDecoder {
             }
             _ => {
                 let length = usize::try_from(value).unwrap_or(usize::MAX);
-                let Some(body) = bytes[used..].get(..length) else { return Ok(0) };
+                let Some(body) = bytes[used..].get(..length) else {
+                    return Ok(0);
+                };
                 self.meter.add_row(field, body)?;
                 self.read_table_row(field, body)?;
                 used += length;
@@ -149,14 +168,20 @@ impl StreamingDecoder {
         match field {
             2 => self.graph.name = text()?,
             3 => self.graph.description = text()?,
-            4 => self.graph.parameters.push(codec::parameter_from_wire(decode_canonical(body)?)?),
+            4 => self
+                .graph
+                .parameters
+                .push(codec::parameter_from_wire(decode_canonical(body)?)?),
             5 => {
                 let task = codec::task_from_wire(decode_canonical(body)?)?;
                 self.required_level = self.required_level.max(RequiredLevel::of_task(&task));
                 self.has_too_many_patterns |= !can_compile_patterns(&task);
                 self.graph.tasks.push(task);
             }
-            11 => self.graph.waits.push(super::Wait::from_wire(decode_canonical(body)?)?),
+            11 => self
+                .graph
+                .waits
+                .push(super::Wait::from_wire(decode_canonical(body)?)?),
             9 if body.is_empty() => return Err(DecodeError::NotCanonical),
             9 => {
                 read_varint_column(body, true, |number| {
@@ -197,8 +222,12 @@ impl OpenSection {
     }
 
     fn begin_column(&mut self, bytes: &[u8], meter: &mut Meter) -> Result<usize, DecodeError> {
-        let Some((tag, used)) = read_varint(bytes)? else { return Ok(0) };
-        let Some((length, length_bytes)) = read_varint(&bytes[used..])? else { return Ok(0) };
+        let Some((tag, used)) = read_varint(bytes)? else {
+            return Ok(0);
+        };
+        let Some((length, length_bytes)) = read_varint(&bytes[used..])? else {
+            return Ok(0);
+        };
         let (field, used) = (tag >> 3, used + length_bytes);
         if field <= self.field || field > 8 || length == 0 {
             return Err(DecodeError::NotCanonical);
@@ -280,10 +309,16 @@ impl OpenSection {
 /// The next node at or after `from` that needs a reference.
 fn find_unresolved(rows: &Section, from: &mut usize) -> Option<usize> {
     let has_reference = |kind: &NodeKind| {
-        matches!(kind, NodeKind::Task(_) | NodeKind::Composite(_) | NodeKind::Wait(_))
+        matches!(
+            kind,
+            NodeKind::Task(_) | NodeKind::Composite(_) | NodeKind::Wait(_)
+        )
     };
     let Range { start, end } = *from..rows.kinds.len();
-    *from = rows.kinds[start..].iter().position(has_reference).map_or(end, |index| start + index);
+    *from = rows.kinds[start..]
+        .iter()
+        .position(has_reference)
+        .map_or(end, |index| start + index);
     (*from < end).then_some(*from)
 }
 
@@ -358,7 +393,11 @@ fn read_varint_column(
     let mut used = 0;
     while used < bytes.len() {
         let Some((number, length)) = read_varint(&bytes[used..])? else {
-            return if is_complete { Err(malformed("a number is too long")) } else { Ok(used) };
+            return if is_complete {
+                Err(malformed("a number is too long"))
+            } else {
+                Ok(used)
+            };
         };
         used += length;
         row(u32::try_from(number).map_err(|_| malformed("a number is out of range"))?)?;
@@ -400,5 +439,9 @@ fn read_varint(bytes: &[u8]) -> Result<Option<(u64, usize)>, DecodeError> {
 /// Decodes a message of a table, and rejects it if it would be encoded differently.
 fn decode_canonical<M: Message + Default>(body: &[u8]) -> Result<M, DecodeError> {
     let message = M::decode(body).map_err(|error| DecodeError::Malformed(error.to_string()))?;
-    if message.encode_to_vec() == body { Ok(message) } else { Err(DecodeError::NotCanonical) }
+    if message.encode_to_vec() == body {
+        Ok(message)
+    } else {
+        Err(DecodeError::NotCanonical)
+    }
 }

@@ -23,12 +23,24 @@ impl StepDescription {
 
     pub(super) fn to_wire(&self) -> wire::StepDescription {
         let (section, node) = (self.section.0, self.node.0);
-        wire::StepDescription { section, node, text: self.text.clone() }
+        wire::StepDescription {
+            section,
+            node,
+            text: self.text.clone(),
+        }
     }
 
     pub(super) fn from_wire(message: wire::StepDescription) -> Self {
-        let wire::StepDescription { section, node, text } = message;
-        StepDescription { section: SectionNo(section), node: NodeNo(node), text }
+        let wire::StepDescription {
+            section,
+            node,
+            text,
+        } = message;
+        StepDescription {
+            section: SectionNo(section),
+            node: NodeNo(node),
+            text,
+        }
     }
 }
 
@@ -49,7 +61,12 @@ impl Graph {
             description: other.description.clone(),
             result: other.result.clone(),
             settings: other.settings.clone(),
-            step_descriptions: other.step_descriptions.iter().chain(kept).cloned().collect(),
+            step_descriptions: other
+                .step_descriptions
+                .iter()
+                .chain(kept)
+                .cloned()
+                .collect(),
             ..self.clone()
         }
     }

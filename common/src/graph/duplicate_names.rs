@@ -24,8 +24,13 @@ pub(super) struct DuplicateNameFinder {
 impl DuplicateNameFinder {
     pub fn new(nodes: usize) -> Self {
         let bucket = || Vec::with_capacity(nodes.min(BUCKET_CAPACITY));
-        let buckets = (0..nodes.div_ceil(BUCKET_NAMES)).map(|_| bucket()).collect();
-        DuplicateNameFinder { buckets, ..DuplicateNameFinder::default() }
+        let buckets = (0..nodes.div_ceil(BUCKET_NAMES))
+            .map(|_| bucket())
+            .collect();
+        DuplicateNameFinder {
+            buckets,
+            ..DuplicateNameFinder::default()
+        }
     }
 
     pub fn add(&mut self, section: &Section, node: NodeNo) {
@@ -57,9 +62,13 @@ fn duplicate_in(section: &Section, mut bucket: Vec<(u32, NodeNo)>) -> Option<Nod
     let duplicates = same_hash.filter_map(|same_hash| {
         let is_duplicate = |index: &usize| {
             let name = section.name(same_hash[*index].1);
-            same_hash[..*index].iter().any(|(_, earlier)| section.name(*earlier) == name)
+            same_hash[..*index]
+                .iter()
+                .any(|(_, earlier)| section.name(*earlier) == name)
         };
-        (1..same_hash.len()).find(is_duplicate).map(|index| same_hash[index].1)
+        (1..same_hash.len())
+            .find(is_duplicate)
+            .map(|index| same_hash[index].1)
     });
     duplicates.min()
 }

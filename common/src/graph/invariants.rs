@@ -29,9 +29,18 @@ pub enum VerifyError {
     #[error("section {0} is empty")]
     Empty(SectionNo),
     #[error("section {section} has {found} {items}; at most {max} are allowed")]
-    TooMany { section: SectionNo, items: &'static str, found: usize, max: usize },
+    TooMany {
+        section: SectionNo,
+        items: &'static str,
+        found: usize,
+        max: usize,
+    },
     #[error("section {section}: {node} {violation}")]
-    Node { section: SectionNo, node: NodeNo, violation: NodeViolation },
+    Node {
+        section: SectionNo,
+        node: NodeNo,
+        violation: NodeViolation,
+    },
     #[error("section {0} must be used by exactly one node, in an earlier section")]
     InvalidParent(SectionNo),
     #[error("composite {0} must be used by exactly one node")]
@@ -43,7 +52,10 @@ pub enum VerifyError {
     #[error("task {task}: {rule}")]
     Task { task: TaskNo, rule: &'static str },
     #[error("composite {composite}: {rule}")]
-    Composite { composite: CompositeNo, rule: &'static str },
+    Composite {
+        composite: CompositeNo,
+        rule: &'static str,
+    },
     #[error("parameter {index}: {rule}")]
     Parameter { index: usize, rule: &'static str },
     #[error("condition {index} {rule}")]
@@ -100,7 +112,12 @@ impl Section {
     /// Checks the lengths of the columns before their rows are read.
     pub(super) fn verify_columns(&self, section: SectionNo) -> Result<(), VerifyError> {
         let (nodes, edges) = (self.kinds.len(), self.targets.len());
-        let too_many = |items, found, max| VerifyError::TooMany { section, items, found, max };
+        let too_many = |items, found, max| VerifyError::TooMany {
+            section,
+            items,
+            found,
+            max,
+        };
         if nodes > SECTION_NODES_MAX {
             return Err(too_many("nodes", nodes, SECTION_NODES_MAX));
         }
@@ -111,8 +128,14 @@ impl Section {
             && self.heads.len() == nodes
             && self.edge_ends.len() == nodes
             && self.edge_kinds.len() == edges
-            && self.name_ends.last().is_none_or(|end| *end as usize == self.names.len())
-            && self.edge_ends.last().is_none_or(|end| *end as usize == edges);
+            && self
+                .name_ends
+                .last()
+                .is_none_or(|end| *end as usize == self.names.len())
+            && self
+                .edge_ends
+                .last()
+                .is_none_or(|end| *end as usize == edges);
         match (equal, nodes) {
             (false, _) => Err(VerifyError::Columns(section)),
             (true, 0) => Err(VerifyError::Empty(section)),
@@ -124,27 +147,53 @@ impl Section {
 pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str> {
     let mut parameters: Vec<&str> = Vec::new();
     match &composite.mode {
-        CompositeMode::Map { items, allowance, .. } => {
+        CompositeMode::Map {
+            items, allowance, ..
+        } => {
             items.verify()?;
             parameters.extend(composite.frame_names());
-            parameters.extend(allowance.iter().map(|allowance| allowance.failures_as.as_str()));
+            parameters.extend(
+                allowance
+                    .iter()
+                    .map(|allowance| allowance.failures_as.as_str()),
+            );
         }
         CompositeMode::Nested { arguments, .. } | CompositeMode::Dynamic { arguments, .. } => {
-            if let CompositeMode::Dynamic { parameter, secrets: source, cache_defaults, .. } =
-                &composite.mode
+            if let CompositeMode::Dynamic {
+                parameter,
+                secrets: source,
+                cache_defaults,
+                ..
+            } = &composite.mode
             {
-                cache_defaults.cache.iter().try_for_each(CachePolicy::verify)?;
-                secrets::verify(&Secrets { source: source.clone(), ..Secrets::default() })?;
+                cache_defaults
+                    .cache
+                    .iter()
+                    .try_for_each(CachePolicy::verify)?;
+                secrets::verify(&Secrets {
+                    source: source.clone(),
+                    ..Secrets::default()
+                })?;
                 parameters.push(parameter);
             }
             verify_arguments(arguments)?;
         }
         CompositeMode::Conditional { parameter, .. } => parameters.push(parameter),
-        CompositeMode::Loop { max_iterations, break_on, index_as, .. } => {
+        CompositeMode::Loop {
+            max_iterations,
+            break_on,
+            index_as,
+            ..
+        } => {
             if !(1..=LOOP_ITERATIONS_MAX).contains(max_iterations) {
                 return Err("the number of iterations is out of range");
             }
-            parameters.extend([break_on, index_as].into_iter().flatten().map(String::as_str));
+            parameters.extend(
+                [break_on, index_as]
+                    .into_iter()
+                    .flatten()
+                    .map(String::as_str),
+            );
         }
         CompositeMode::Parallel { .. } => {}
     }
@@ -160,7 +209,11 @@ pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str
     if composite.sections().is_empty() && !composite.is_dynamic() {
         return Err("no branches are defined");
     }
-    if composite.max_parallel() == Some(0) { Err("max_parallel is zero") } else { Ok(()) }
+    if composite.max_parallel() == Some(0) {
+        Err("max_parallel is zero")
+    } else {
+        Ok(())
+    }
 }
 
 pub(super) fn verify_arguments(arguments: &[StepArgument]) -> Result<(), &'static str> {
@@ -171,7 +224,11 @@ pub(super) fn verify_arguments(arguments: &[StepArgument]) -> Result<(), &'stati
     }
     names.sort_unstable();
     let has_duplicates = names.windows(2).any(|pair| pair[0] == pair[1]);
-    if has_duplicates { Err("a parameter is given twice") } else { Ok(()) }
+    if has_duplicates {
+        Err("a parameter is given twice")
+    } else {
+        Ok(())
+    }
 }
 
 pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
@@ -186,11 +243,19 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     }
     verify_environment(&task.environment)?;
     secrets::verify(&task.secrets)?;
-    if !task.returns.iter().all(|item| parameter::is_name(&item.name)) {
+    if !task
+        .returns
+        .iter()
+        .all(|item| parameter::is_name(&item.name))
+    {
         return Err("invalid name in `returns`");
     }
     let catalog = &task.catalog;
-    let patterns = catalog.get.iter().chain(&catalog.put).chain(&catalog.requested);
+    let patterns = catalog
+        .get
+        .iter()
+        .chain(&catalog.put)
+        .chain(&catalog.requested);
     let mut patterns = patterns.map(|it| Template(it).filled_with("x"));
     if patterns.any(|pattern| PathPattern::validate(&pattern).is_err()) {
         return Err("a catalog pattern is malformed or outside the working directory");
@@ -213,7 +278,10 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     if !(1..=ATTEMPTS_MAX).contains(&task.max_attempts) {
         return Err("the number of attempts is out of range");
     }
-    if task.backoff.is_some_and(|backoff| backoff.initial > backoff.max || backoff.max == Span(0)) {
+    if task
+        .backoff
+        .is_some_and(|backoff| backoff.initial > backoff.max || backoff.max == Span(0))
+    {
         return Err("the initial backoff is zero or exceeds the maximum");
     }
     if !task.retry_on.is_sorted_by(|item, next| item < next) || task.retry_on.first() == Some(&0) {
@@ -222,21 +290,36 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     if task.time_limit == Some(Span(0)) {
         return Err("the timeout is zero");
     }
-    if task.mutex.as_ref().is_some_and(|name| !is_pool_name(name) || !task.guarantees.exclusive) {
+    if task
+        .mutex
+        .as_ref()
+        .is_some_and(|name| !is_pool_name(name) || !task.guarantees.exclusive)
+    {
         return Err("the mutex name is invalid, or the task is not exclusive");
     }
-    if task.pool.as_ref().is_some_and(|name| !is_pool_name(name) || task.mutex.is_some()) {
+    if task
+        .pool
+        .as_ref()
+        .is_some_and(|name| !is_pool_name(name) || task.mutex.is_some())
+    {
         return Err("the pool name is invalid, or the task also has a mutex");
     }
     if task.guarantees.exclusive && task.resident_function().is_some() {
         return Err("an exclusive task cannot reuse its process");
     }
-    if task.resources.cpu_millis == 0 { Err("the CPU request is zero") } else { Ok(()) }
+    if task.resources.cpu_millis == 0 {
+        Err("the CPU request is zero")
+    } else {
+        Ok(())
+    }
 }
 
 fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
-    if let TaskCommand::Argv(argv) | TaskCommand::Script { shell: Shell::Custom(argv), .. } =
-        command
+    if let TaskCommand::Argv(argv)
+    | TaskCommand::Script {
+        shell: Shell::Custom(argv),
+        ..
+    } = command
     {
         verify_argv(argv)?;
     }
@@ -249,32 +332,59 @@ fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
         conversion: _,
     }) = command
     {
-        let texts = [path, output_path, output_tag].into_iter().chain(interpreter);
+        let texts = [path, output_path, output_tag]
+            .into_iter()
+            .chain(interpreter);
         let is_valid = !path.is_empty()
             && !output_path.is_empty()
             && texts.chain(import_as).all(|text| !text.contains('\0'))
             && path.len() + output_path.len() <= COMMAND_ARGUMENT_BYTES_MAX;
-        return if is_valid { Ok(()) } else { Err("invalid notebook path") };
+        return if is_valid {
+            Ok(())
+        } else {
+            Err("invalid notebook path")
+        };
     }
     if let TaskCommand::Python(function) = command {
-        let PythonFunction { path, interpreter, import_as, is_reducer, .. } = function;
+        let PythonFunction {
+            path,
+            interpreter,
+            import_as,
+            is_reducer,
+            ..
+        } = function;
         let is_text = !path.trim().is_empty() && !path.contains('\0');
         let is_valid = interpreter.as_ref().is_none_or(|path| !path.contains('\0'))
-            && import_as.iter().all(|name| PythonFunction::is_identifier(name))
+            && import_as
+                .iter()
+                .all(|name| PythonFunction::is_identifier(name))
             && (PythonFunction::is_path(path)
                 || is_text && (*is_reducer || PythonFunction::is_lambda(path)))
-            && function.python_values.iter().all(|name| PythonFunction::is_identifier(name))
+            && function
+                .python_values
+                .iter()
+                .all(|name| PythonFunction::is_identifier(name))
             && path.len() <= COMMAND_ARGUMENT_BYTES_MAX;
-        return if is_valid { Ok(()) } else { Err("invalid Python function") };
+        return if is_valid {
+            Ok(())
+        } else {
+            Err("invalid Python function")
+        };
     }
-    let TaskCommand::Script { text, .. } = command else { return Ok(()) };
+    let TaskCommand::Script { text, .. } = command else {
+        return Ok(());
+    };
     if text.trim().is_empty() {
         return Err("the script is empty");
     }
     if text.contains('\0') {
         return Err("the script contains a NUL character");
     }
-    if text.len() > SCRIPT_BYTES_MAX { Err("the script is too long") } else { Ok(()) }
+    if text.len() > SCRIPT_BYTES_MAX {
+        Err("the script is too long")
+    } else {
+        Ok(())
+    }
 }
 
 fn verify_argv(argv: &[String]) -> Result<(), &'static str> {
@@ -287,26 +397,50 @@ fn verify_argv(argv: &[String]) -> Result<(), &'static str> {
     let bytes: usize = argv.iter().map(String::len).sum();
     let longest = argv.iter().map(String::len).max().unwrap_or_default();
     let is_long = bytes > COMMAND_BYTES_MAX || longest > COMMAND_ARGUMENT_BYTES_MAX;
-    if is_long { Err("the command is too long") } else { Ok(()) }
+    if is_long {
+        Err("the command is too long")
+    } else {
+        Ok(())
+    }
 }
 
 fn verify_environment(environment: &TaskEnvironment) -> Result<(), &'static str> {
-    let TaskEnvironment { env, working_dir, container, python, executor: _ } = environment;
+    let TaskEnvironment {
+        env,
+        working_dir,
+        container,
+        python,
+        executor: _,
+    } = environment;
     let is_allowed = |(name, value): &(String, String)| is_env_name(name) && !value.contains('\0');
     if !env.iter().all(is_allowed) || !env.is_sorted_by(|one, next| one.0 < next.0) {
         return Err("invalid variable in `env`");
     }
-    if env.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > ENV_BYTES_MAX {
+    if env
+        .iter()
+        .map(|(name, value)| name.len() + value.len())
+        .sum::<usize>()
+        > ENV_BYTES_MAX
+    {
         return Err("`env` is too large");
     }
-    if working_dir.as_ref().is_some_and(|path| path.is_empty() || path.contains('\0')) {
+    if working_dir
+        .as_ref()
+        .is_some_and(|path| path.is_empty() || path.contains('\0'))
+    {
         return Err("the working directory is empty or contains a NUL character");
     }
     if container.as_ref().is_some_and(|image| !is_image(image)) {
         return Err("invalid container image name");
     }
     if let Some(python) = python {
-        let PythonEnvironment { version, packages, requirements, lockfile, pin } = python;
+        let PythonEnvironment {
+            version,
+            packages,
+            requirements,
+            lockfile,
+            pin,
+        } = python;
         if pin.as_ref().is_some_and(|pin| !pin.is_valid()) {
             return Err("the Python environment has a malformed pinned version");
         }

@@ -56,15 +56,23 @@ impl MapItems {
     /// One item for each element of a parameter.
     pub fn of(iterate_on: &str, iterate_as: &str) -> MapItems {
         let source = ItemSource::Parameter(iterate_on.to_owned());
-        MapItems { source, glob: None, batch: None, iterate_as: Some(iterate_as.to_owned()) }
+        MapItems {
+            source,
+            glob: None,
+            batch: None,
+            iterate_as: Some(iterate_as.to_owned()),
+        }
     }
 
     /// The parameter whose elements are the items, unless anything is done to them.
     pub fn plain_source(&self) -> Option<&str> {
         match self {
-            MapItems { source: ItemSource::Parameter(name), glob: None, batch: None, .. } => {
-                Some(name)
-            }
+            MapItems {
+                source: ItemSource::Parameter(name),
+                glob: None,
+                batch: None,
+                ..
+            } => Some(name),
             _ => None,
         }
     }
@@ -75,10 +83,13 @@ impl MapItems {
             ItemSource::Parameter(name) => Some(name.as_str()),
             ItemSource::Matrix(_) => None,
         };
-        let dimensions = self.dimensions().iter().filter_map(|dimension| match &dimension.values {
-            DimensionValues::Parameter(name) => Some(name.as_str()),
-            DimensionValues::List(_) => None,
-        });
+        let dimensions = self
+            .dimensions()
+            .iter()
+            .filter_map(|dimension| match &dimension.values {
+                DimensionValues::Parameter(name) => Some(name.as_str()),
+                DimensionValues::List(_) => None,
+            });
         single.into_iter().chain(dimensions)
     }
 
@@ -90,12 +101,18 @@ impl MapItems {
     /// The values of those parameters, as JSON, for the text of one item.
     pub fn bindings<'a>(&'a self, item: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
         let whole = self.iterate_as.as_deref().map(|name| (name, item));
-        self.bound_keys().zip(json_list::field_values(item)).chain(whole)
+        self.bound_keys()
+            .zip(json_list::field_values(item))
+            .chain(whole)
     }
 
     /// The keys of the matrix are parameters only if an item is one combination.
     fn bound_keys(&self) -> impl Iterator<Item = &str> {
-        let dimensions = if self.batch.is_none() { self.dimensions() } else { &[] };
+        let dimensions = if self.batch.is_none() {
+            self.dimensions()
+        } else {
+            &[]
+        };
         dimensions.iter().map(|dimension| dimension.key.as_str())
     }
 
@@ -107,7 +124,11 @@ impl MapItems {
     }
 
     pub(super) fn verify(&self) -> Result<(), &'static str> {
-        let keys = || self.dimensions().iter().map(|dimension| dimension.key.as_str());
+        let keys = || {
+            self.dimensions()
+                .iter()
+                .map(|dimension| dimension.key.as_str())
+        };
         let mut names = HashSet::new();
         let is_scalar = |dimension: &Dimension| match &dimension.values {
             DimensionValues::Parameter(_) => false,
@@ -115,13 +136,20 @@ impl MapItems {
         };
         if !self.source_names().chain(keys()).all(parameter::is_name) {
             Err("invalid parameter name")
-        } else if !keys().chain(self.iterate_as.as_deref()).all(|name| names.insert(name)) {
+        } else if !keys()
+            .chain(self.iterate_as.as_deref())
+            .all(|name| names.insert(name))
+        {
             Err("a parameter is given twice")
         } else if self.item_names().next().is_none() {
             Err("the items have no name")
         } else if self.dimensions().iter().any(is_scalar) {
             Err("a value of the matrix is not a list")
-        } else if self.glob.as_ref().is_some_and(|glob| PathPattern::validate(glob).is_err()) {
+        } else if self
+            .glob
+            .as_ref()
+            .is_some_and(|glob| PathPattern::validate(glob).is_err())
+        {
             Err("invalid glob")
         } else if self.batch == Some(0) {
             Err("batch is zero")
@@ -136,7 +164,11 @@ impl fmt::Display for MapItems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.source {
             ItemSource::Parameter(name) => {
-                write!(f, "each {} of {name}", self.iterate_as.as_deref().unwrap_or("item"))?;
+                write!(
+                    f,
+                    "each {} of {name}",
+                    self.iterate_as.as_deref().unwrap_or("item")
+                )?;
             }
             ItemSource::Matrix(dimensions) => {
                 let keys: Vec<&str> = dimensions.iter().map(|it| it.key.as_str()).collect();
@@ -146,7 +178,8 @@ impl fmt::Display for MapItems {
         if let Some(glob) = &self.glob {
             write!(f, " ({glob})")?;
         }
-        self.batch.map_or(Ok(()), |size| write!(f, ", in batches of {size}"))
+        self.batch
+            .map_or(Ok(()), |size| write!(f, ", in batches of {size}"))
     }
 }
 

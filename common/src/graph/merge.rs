@@ -20,8 +20,11 @@ impl Graph {
         let waits = self.waits.len() as u32;
         self.waits.extend(other.waits);
         let own_tasks = &mut self.tasks;
-        let tasks: Vec<TaskNo> =
-            other.tasks.into_iter().map(|task| intern(own_tasks, task)).collect();
+        let tasks: Vec<TaskNo> = other
+            .tasks
+            .into_iter()
+            .map(|task| intern(own_tasks, task))
+            .collect();
         let renumber = |section: SectionNo| SectionNo(section.0 + first.0);
         for mut composite in other.composites {
             composite.for_each_section_mut(|section| *section = renumber(*section));
@@ -38,16 +41,19 @@ impl Graph {
             });
             self.sections.push(section);
         }
-        self.fail_fast.extend(other.fail_fast.into_iter().map(renumber));
-        self.conditions.extend(
-            other
-                .conditions
-                .into_iter()
-                .map(|condition| Condition { section: renumber(condition.section), ..condition }),
-        );
+        self.fail_fast
+            .extend(other.fail_fast.into_iter().map(renumber));
+        self.conditions
+            .extend(other.conditions.into_iter().map(|condition| Condition {
+                section: renumber(condition.section),
+                ..condition
+            }));
         let descriptions = other.step_descriptions.into_iter();
         self.step_descriptions
-            .extend(descriptions.map(|it| StepDescription { section: renumber(it.section), ..it }));
+            .extend(descriptions.map(|it| StepDescription {
+                section: renumber(it.section),
+                ..it
+            }));
         first
     }
 
@@ -61,9 +67,14 @@ impl Graph {
         mut section: Graph,
     ) -> Result<(), String> {
         let deepest = (0..).map(SectionNo).take(section.sections.len());
-        let deepest = deepest.map(|number| section.depth(number)).max().unwrap_or_default();
+        let deepest = deepest
+            .map(|number| section.depth(number))
+            .max()
+            .unwrap_or_default();
         if self.depth(parent) + 1 + deepest > PIPELINE_DEPTH_MAX {
-            return Err(format!("steps are nested more than {PIPELINE_DEPTH_MAX} levels deep"));
+            return Err(format!(
+                "steps are nested more than {PIPELINE_DEPTH_MAX} levels deep"
+            ));
         }
         let body = SectionNo(self.sections.len() as u32);
         let mode = match self.section(parent).kind(node) {
@@ -79,9 +90,14 @@ impl Graph {
                  the values that differ under `with`"
             ));
         }
-        sections.push(DynamicSection { source_digest: source, body });
+        sections.push(DynamicSection {
+            source_digest: source,
+            body,
+        });
         for rows in &mut section.sections {
-            let nested = rows.parent.map(|(outer, node)| (SectionNo(body.0 + outer.0), node));
+            let nested = rows
+                .parent
+                .map(|(outer, node)| (SectionNo(body.0 + outer.0), node));
             rows.parent = nested.or(Some((parent, node)));
         }
         self.graft(section, |tasks, task| {
@@ -96,23 +112,42 @@ impl Graph {
         let mut extended = submitted.clone();
         for (composite, current) in extended.composites.iter_mut().zip(&self.composites) {
             if let CompositeMode::Dynamic { sections, .. } = &mut composite.mode
-                && let CompositeMode::Dynamic { sections: dynamic, .. } = &current.mode
+                && let CompositeMode::Dynamic {
+                    sections: dynamic, ..
+                } = &current.mode
             {
                 sections.clone_from(dynamic);
             }
         }
         let is_new = |section: SectionNo| section.0 as usize >= submitted.sections.len();
-        extended.tasks.extend(self.tasks.iter().skip(submitted.tasks.len()).cloned());
         extended
-            .composites
-            .extend(self.composites.iter().skip(submitted.composites.len()).cloned());
-        extended.sections.extend(self.sections.iter().skip(submitted.sections.len()).cloned());
-        extended.waits.extend(self.waits.iter().skip(submitted.waits.len()).cloned());
-        extended.fail_fast.extend(self.fail_fast.iter().filter(|section| is_new(**section)));
+            .tasks
+            .extend(self.tasks.iter().skip(submitted.tasks.len()).cloned());
+        extended.composites.extend(
+            self.composites
+                .iter()
+                .skip(submitted.composites.len())
+                .cloned(),
+        );
         extended
-            .conditions
-            .extend(self.conditions.iter().filter(|condition| is_new(condition.section)).cloned());
-        let descriptions = self.step_descriptions.iter().filter(|it| is_new(it.section));
+            .sections
+            .extend(self.sections.iter().skip(submitted.sections.len()).cloned());
+        extended
+            .waits
+            .extend(self.waits.iter().skip(submitted.waits.len()).cloned());
+        extended
+            .fail_fast
+            .extend(self.fail_fast.iter().filter(|section| is_new(**section)));
+        extended.conditions.extend(
+            self.conditions
+                .iter()
+                .filter(|condition| is_new(condition.section))
+                .cloned(),
+        );
+        let descriptions = self
+            .step_descriptions
+            .iter()
+            .filter(|it| is_new(it.section));
         extended.step_descriptions.extend(descriptions.cloned());
         propagate_between_tasks(&mut extended.tasks);
         extended == *self
@@ -135,11 +170,15 @@ impl Composite {
             }
             CompositeMode::Nested { body, .. } | CompositeMode::Loop { body, .. } => change(body),
             CompositeMode::Dynamic { sections, .. } => {
-                sections.iter_mut().for_each(|section| change(&mut section.body));
+                sections
+                    .iter_mut()
+                    .for_each(|section| change(&mut section.body));
             }
             CompositeMode::Parallel { branches, .. }
             | CompositeMode::Conditional { branches, .. } => {
-                branches.iter_mut().for_each(|branch| change(&mut branch.body));
+                branches
+                    .iter_mut()
+                    .for_each(|branch| change(&mut branch.body));
             }
         }
     }

@@ -50,7 +50,9 @@ impl Meter {
     fn add(&mut self, bytes: u64) -> Result<(), DecodeError> {
         self.footprint = self.footprint.saturating_add(bytes);
         if self.limit.is_some_and(|limit| self.footprint > limit) {
-            return Err(DecodeError::TooLarge { footprint: self.footprint });
+            return Err(DecodeError::TooLarge {
+                footprint: self.footprint,
+            });
         }
         Ok(())
     }
@@ -63,9 +65,22 @@ mod tests {
 
     #[test]
     fn prices_cover_the_rows() {
-        let other = size_of::<Parameter>().max(size_of::<Condition>()).max(size_of::<Wait>());
-        let sizes = [size_of::<Section>(), 2 * size_of::<Task>(), size_of::<Composite>(), other];
+        let other = size_of::<Parameter>()
+            .max(size_of::<Condition>())
+            .max(size_of::<Wait>());
+        let sizes = [
+            size_of::<Section>(),
+            2 * size_of::<Task>(),
+            size_of::<Composite>(),
+            other,
+        ];
         let prices = [SECTION_BYTES, TASK_BYTES, COMPOSITE_BYTES, OTHER_ROW_BYTES];
-        assert!(sizes.iter().zip(prices).all(|(size, price)| *size as u64 <= price), "{sizes:?}");
+        assert!(
+            sizes
+                .iter()
+                .zip(prices)
+                .all(|(size, price)| *size as u64 <= price),
+            "{sizes:?}"
+        );
     }
 }

@@ -122,18 +122,27 @@ impl ParameterKind {
     /// Parses a variable such as `DAGMAR_PRM_x`. Tasks receive strings JSON-quoted, but may write
     /// them unquoted.
     pub fn parse_variable(self, text: &str) -> Option<Value> {
-        let quoted = Value::parse(text).ok().filter(|_| self == ParameterKind::Text);
-        quoted.filter(|value| self.accepts(value)).or_else(|| self.parse(text))
+        let quoted = Value::parse(text)
+            .ok()
+            .filter(|_| self == ParameterKind::Text);
+        quoted
+            .filter(|value| self.accepts(value))
+            .or_else(|| self.parse(text))
     }
 }
 
 /// Only the one spelling that every language reads, and that sorts as text.
 fn is_date(text: &str) -> bool {
-    text.len() == DATE_BYTES && text.parse::<Date>().is_ok_and(|date| date.to_string() == text)
+    text.len() == DATE_BYTES
+        && text
+            .parse::<Date>()
+            .is_ok_and(|date| date.to_string() == text)
 }
 
 fn is_datetime(text: &str) -> bool {
-    let Some((date, time)) = text.split_at_checked(DATE_BYTES) else { return false };
+    let Some((date, time)) = text.split_at_checked(DATE_BYTES) else {
+        return false;
+    };
     is_date(date)
         && time.starts_with(['T', ' '])
         && !time.contains('[')
@@ -148,10 +157,19 @@ impl ParameterKinds {
     /// Types declared in `parameters` take precedence over those in `returns`, and earlier tasks
     /// over later ones.
     pub fn of(graph: &Graph) -> Self {
-        let returned = graph.tasks.iter().rev().flat_map(|task| task.returns.iter().rev());
+        let returned = graph
+            .tasks
+            .iter()
+            .rev()
+            .flat_map(|task| task.returns.iter().rev());
         let returned = returned.map(|entry| (&entry.name, entry.declared_type));
-        let declared = graph.parameters.iter().map(|entry| (&entry.name, entry.kind));
-        let typed = returned.chain(declared).filter(|(_, kind)| *kind != ParameterKind::Any);
+        let declared = graph
+            .parameters
+            .iter()
+            .map(|entry| (&entry.name, entry.kind));
+        let typed = returned
+            .chain(declared)
+            .filter(|(_, kind)| *kind != ParameterKind::Any);
         typed.map(|(name, kind)| (name.clone(), kind)).collect()
     }
 
@@ -165,18 +183,26 @@ impl ParameterKinds {
     /// Parses a text that a task wrote for the parameter `name`. If it does not match the declared
     /// type, the type is inferred: declarations constrain user input, not step outputs.
     pub fn parse(&self, name: &str, text: &str) -> Value {
-        self.kind(name).parse(text).unwrap_or_else(|| self.infer(name, text))
+        self.kind(name)
+            .parse(text)
+            .unwrap_or_else(|| self.infer(name, text))
     }
 
     /// The same for the text of a variable such as `DAGMAR_PRM_x`.
     pub fn parse_variable(&self, name: &str, text: &str) -> Value {
-        self.kind(name).parse_variable(text).unwrap_or_else(|| self.infer(name, text))
+        self.kind(name)
+            .parse_variable(text)
+            .unwrap_or_else(|| self.infer(name, text))
     }
 
     /// A path stays a text, even if it looks like a number.
     fn infer(&self, name: &str, text: &str) -> Value {
         let is_path = self.kind(name).is_data() && !text.starts_with(['"', '[']);
-        if is_path { Value::text(text) } else { Value::infer(text) }
+        if is_path {
+            Value::text(text)
+        } else {
+            Value::infer(text)
+        }
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&String, &ParameterKind)> {
@@ -204,7 +230,11 @@ mod tests {
         #[track_caller]
         fn check(kind: ParameterKind, text: &str, expected: Option<&str>) {
             let value = kind.parse(text);
-            assert_eq!(value.as_ref().map(Value::raw_json), expected, "{kind:?} {text}");
+            assert_eq!(
+                value.as_ref().map(Value::raw_json),
+                expected,
+                "{kind:?} {text}"
+            );
         }
         check(Text, "1.10", Some("\"1.10\""));
         check(Text, "\"a\"", Some(r#""\"a\"""#));
@@ -213,7 +243,11 @@ mod tests {
         check(Number, "12e45", Some("12e45"));
         check(Number, "3", Some("3"));
         check(Integer, "3.0", None);
-        check(Integer, "100000000000000000000001", Some("100000000000000000000001"));
+        check(
+            Integer,
+            "100000000000000000000001",
+            Some("100000000000000000000001"),
+        );
         check(Boolean, "True", Some("true"));
         check(Boolean, "yes", None);
         check(List, "[1.10,2]", Some("[1.10, 2]"));
@@ -221,21 +255,38 @@ mod tests {
         for text in ["2026-12-01", "\"2026-12-01\""] {
             check(date, text, Some("\"2026-12-01\""));
         }
-        for text in ["2026-02-30", "20261201", "2026-12-1", "2026-12-01T00:00:00Z"] {
+        for text in [
+            "2026-02-30",
+            "20261201",
+            "2026-12-1",
+            "2026-12-01T00:00:00Z",
+        ] {
             check(date, text, None);
         }
-        for text in ["2026-12-01T06:00:00Z", "2026-12-01T06:00:00+01:00", "2026-12-01 06:00"] {
+        for text in [
+            "2026-12-01T06:00:00Z",
+            "2026-12-01T06:00:00+01:00",
+            "2026-12-01 06:00",
+        ] {
             check(datetime, text, Some(&format!("\"{text}\"")));
         }
-        for text in ["2026-12-01", "2026-12-01T25:00:00Z", "2026-12-01T06:00[UTC]", "now"] {
+        for text in [
+            "2026-12-01",
+            "2026-12-01T25:00:00Z",
+            "2026-12-01T06:00[UTC]",
+            "now",
+        ] {
             check(datetime, text, None);
         }
     }
 
     #[test]
     fn a_string_in_a_variable_may_be_quoted() {
-        let read =
-            |text: &str| ParameterKind::Text.parse_variable(text).map(|value| value.unquoted());
+        let read = |text: &str| {
+            ParameterKind::Text
+                .parse_variable(text)
+                .map(|value| value.unquoted())
+        };
         assert_eq!(read("\"Outer\"").as_deref(), Some("Outer"));
         assert_eq!(read("Outer").as_deref(), Some("Outer"));
         assert_eq!(read("1.10").as_deref(), Some("1.10"));

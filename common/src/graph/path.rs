@@ -12,12 +12,16 @@ impl Graph {
     /// called last when a graph is built.
     #[must_use]
     pub fn finish(mut self) -> Graph {
-        self.conditions.sort_by_key(|condition| (condition.section, condition.node));
-        self.step_descriptions.sort_by_key(StepDescription::sort_key);
+        self.conditions
+            .sort_by_key(|condition| (condition.section, condition.node));
+        self.step_descriptions
+            .sort_by_key(StepDescription::sort_key);
         let mut parents = vec![None; self.sections.len()];
         for (number, section) in (0..).map(SectionNo).zip(&self.sections) {
             for node in section.nodes() {
-                let NodeKind::Composite(composite) = section.kind(node) else { continue };
+                let NodeKind::Composite(composite) = section.kind(node) else {
+                    continue;
+                };
                 for body in self.composite(composite).sections() {
                     if let Some(parent) = parents.get_mut(body.0 as usize) {
                         *parent = Some((number, node));
@@ -63,7 +67,12 @@ impl Graph {
             unreachable!("only a composite runs a section")
         };
         let composite = self.composite(composite);
-        let position = || composite.sections().iter().position(|section| *section == body);
+        let position = || {
+            composite
+                .sections()
+                .iter()
+                .position(|section| *section == body)
+        };
         match index {
             Some(index) => composite.frame_key(*index, body),
             None if composite.is_numbered() && composite.reducer() != Some(body) => "*".into(),
@@ -74,7 +83,8 @@ impl Graph {
 
 /// Whether the dot path `path` is `ancestor` or below it.
 pub fn is_inside(path: &str, ancestor: &str) -> bool {
-    path.strip_prefix(ancestor).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+    path.strip_prefix(ancestor)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
 /// One component of a path: a node, and the frame of it in which the path continues.
@@ -94,7 +104,11 @@ impl Graph {
         while let Some(name) = parts.next() {
             let node = self.section(section).find(name)?;
             let Some(key) = parts.next() else {
-                components.push(PathComponent { section, node, frame: 0 });
+                components.push(PathComponent {
+                    section,
+                    node,
+                    frame: 0,
+                });
                 return Some(components);
             };
             let NodeKind::Composite(composite) = self.section(section).kind(node) else {
@@ -102,7 +116,11 @@ impl Graph {
             };
             let (frame, body) =
                 self.find_frame(self.composite(composite), key, parts.peek().copied())?;
-            components.push(PathComponent { section, node, frame });
+            components.push(PathComponent {
+                section,
+                node,
+                frame,
+            });
             section = body;
         }
         None
@@ -119,16 +137,24 @@ impl Graph {
         let frames = composite.frames_with_key(key);
         let step = step.filter(|_| frames.len() > 1);
         let has_step = |body| step.is_some_and(|step| self.section(body).find(step).is_some());
-        frames.iter().rfind(|(_, body)| has_step(*body)).or(frames.last()).copied()
+        frames
+            .iter()
+            .rfind(|(_, body)| has_step(*body))
+            .or(frames.last())
+            .copied()
     }
 
     /// Whether a run can ever have a step or a frame at `path`.
     pub fn may_contain(&self, path: &str) -> bool {
         let (mut section, mut parts) = (self.section(SectionNo(0)), path.split('.').peekable());
         while let Some(name) = parts.next() {
-            let Some(node) = section.find(name) else { return false };
+            let Some(node) = section.find(name) else {
+                return false;
+            };
             let Some(key) = parts.next() else { break };
-            let NodeKind::Composite(composite) = section.kind(node) else { return false };
+            let NodeKind::Composite(composite) = section.kind(node) else {
+                return false;
+            };
             let composite = self.composite(composite);
             match self.find_frame(composite, key, parts.peek().copied()) {
                 Some((_, body)) => section = self.section(body),
@@ -141,12 +167,19 @@ impl Graph {
 
     /// All tasks with their paths, in which `*` stands for every item.
     pub fn steps(&self) -> impl Iterator<Item = (String, &Task)> {
-        (0..).map(SectionNo).zip(&self.sections).flat_map(move |(number, section)| {
-            section.nodes().filter_map(move |node| match section.kind(node) {
-                NodeKind::Task(task) => Some((self.path(number, node, &[]), self.task(task))),
-                _ => None,
+        (0..)
+            .map(SectionNo)
+            .zip(&self.sections)
+            .flat_map(move |(number, section)| {
+                section
+                    .nodes()
+                    .filter_map(move |node| match section.kind(node) {
+                        NodeKind::Task(task) => {
+                            Some((self.path(number, node, &[]), self.task(task)))
+                        }
+                        _ => None,
+                    })
             })
-        })
     }
 
     /// Whether the step at `other` can only start when the one at `path` has ended. A `*` stands
@@ -156,8 +189,13 @@ impl Graph {
         let (Some(components), Some(other)) = (resolve(path), resolve(other)) else {
             return false;
         };
-        let fork = components.iter().zip(&other).find(|(this, other)| this != other);
-        let Some((this, other)) = fork else { return false };
+        let fork = components
+            .iter()
+            .zip(&other)
+            .find(|(this, other)| this != other);
+        let Some((this, other)) = fork else {
+            return false;
+        };
         if this.node != other.node {
             let ends_section = |component: &PathComponent| {
                 let condition = self.condition(component.section, component.node);
@@ -206,11 +244,16 @@ impl Graph {
     /// A key that sorts a step after those that precede it, and a composite after its steps.
     pub fn causal_position(&self, path: &str) -> Vec<u64> {
         // A generated step may resolve only as far as its composite.
-        let mut ends = [path.len()].into_iter().chain(path.rmatch_indices('.').map(|(end, _)| end));
+        let mut ends = [path.len()]
+            .into_iter()
+            .chain(path.rmatch_indices('.').map(|(end, _)| end));
         let resolved = ends.find_map(|end| Some((end, self.resolve_path(&path[..end])?)));
-        let Some((end, components)) = resolved else { return Vec::new() };
-        let numbers =
-            components.iter().flat_map(|it| [self.section(it.section).rank(it.node), it.frame]);
+        let Some((end, components)) = resolved else {
+            return Vec::new();
+        };
+        let numbers = components
+            .iter()
+            .flat_map(|it| [self.section(it.section).rank(it.node), it.frame]);
         let mut position: Vec<u64> = numbers.map(u64::from).collect();
         position.pop();
         position.push(u64::MAX - u64::from(end < path.len()));
@@ -219,7 +262,9 @@ impl Graph {
 
     /// Whether there is a map at `path`.
     pub fn is_map(&self, path: &str) -> bool {
-        let last = self.resolve_path(path).and_then(|components| components.last().copied());
+        let last = self
+            .resolve_path(path)
+            .and_then(|components| components.last().copied());
         let kind = last.map(|last| self.section(last.section).kind(last.node));
         matches!(kind, Some(NodeKind::Composite(composite)) if self.composite(composite).is_map())
     }

@@ -59,7 +59,10 @@ impl SecretLocation {
         let Some(names) = value.strip_prefix(GRANT_PREFIX) else {
             return namespace.is_default().then_some(value);
         };
-        names.split('+').any(|name| name == "*" || name == namespace.as_str()).then_some(PROVIDED)
+        names
+            .split('+')
+            .any(|name| name == "*" || name == namespace.as_str())
+            .then_some(PROVIDED)
     }
 
     /// The location and the name of the secret for which a label stands.
@@ -128,27 +131,37 @@ pub fn is_resource_name(name: &str) -> bool {
 /// A worker's total amount of a resource.
 pub fn amount_of(amounts: &[(String, u64)], name: &str) -> u64 {
     let find = |name: &str| amounts.iter().find(|(candidate, _)| candidate == name);
-    find(name).or_else(|| find(PLACEMENT_WILDCARD)).map_or(0, |(_, amount)| *amount)
+    find(name)
+        .or_else(|| find(PLACEMENT_WILDCARD))
+        .map_or(0, |(_, amount)| *amount)
 }
 
 /// The value of a worker's label; None if it has no such label.
 pub fn label_of<'a>(labels: &'a [(String, String)], key: &str) -> Option<&'a str> {
     let find = |key: &str| labels.iter().find(|(candidate, _)| candidate == key);
-    find(key).or_else(|| find(PLACEMENT_WILDCARD)).map(|(_, value)| value.as_str())
+    find(key)
+        .or_else(|| find(PLACEMENT_WILDCARD))
+        .map(|(_, value)| value.as_str())
 }
 
 impl Placement {
     /// Whether a worker with these amounts and labels could run the task while it is idle.
     pub fn fits(&self, amounts: &[(String, u64)], labels: &[(String, String)]) -> bool {
-        self.amounts.iter().all(|(name, required)| amount_of(amounts, name) >= *required)
+        self.amounts
+            .iter()
+            .all(|(name, required)| amount_of(amounts, name) >= *required)
             && self.allows(labels)
     }
 
     /// Whether a worker with these labels may run the task.
     pub fn allows(&self, labels: &[(String, String)]) -> bool {
-        self.requires.iter().filter(|(key, _)| key != LIFETIME).all(|(key, value)| {
-            label_of(labels, key).is_some_and(|found| found == value || found == PLACEMENT_WILDCARD)
-        })
+        self.requires
+            .iter()
+            .filter(|(key, _)| key != LIFETIME)
+            .all(|(key, value)| {
+                label_of(labels, key)
+                    .is_some_and(|found| found == value || found == PLACEMENT_WILDCARD)
+            })
     }
 
     /// The remaining lifetime required of the worker; None if unknown.
@@ -169,7 +182,9 @@ impl Placement {
     /// The same requirements, plus the labels for these secrets.
     pub(super) fn with_secrets(&self, location: SecretLocation, names: &[String]) -> Placement {
         let mut placement = self.clone();
-        placement.requires.extend(names.iter().filter_map(|name| location.label(name)));
+        placement
+            .requires
+            .extend(names.iter().filter_map(|name| location.label(name)));
         placement.requires.sort();
         placement.requires.dedup();
         placement
@@ -178,7 +193,10 @@ impl Placement {
     /// The same requirements with this much memory.
     pub fn with_memory(&self, bytes: u64) -> Placement {
         let mut placement = self.clone();
-        match placement.amounts.binary_search_by(|(name, _)| name.as_str().cmp(MEMORY)) {
+        match placement
+            .amounts
+            .binary_search_by(|(name, _)| name.as_str().cmp(MEMORY))
+        {
             Ok(index) => placement.amounts[index].1 = bytes,
             Err(index) => placement.amounts.insert(index, (MEMORY.to_owned(), bytes)),
         }
@@ -186,12 +204,16 @@ impl Placement {
     }
 
     pub(super) fn verify(&self) -> Result<(), &'static str> {
-        let Placement { amounts, requires, .. } = self;
+        let Placement {
+            amounts, requires, ..
+        } = self;
         if amounts.len() + requires.len() > PLACEMENT_ENTRIES_MAX {
             return Err("too many resources and labels");
         }
         if !amounts.is_sorted_by(|a, b| a.0 < b.0)
-            || !amounts.iter().all(|(name, amount)| is_resource_name(name) && *amount > 0)
+            || !amounts
+                .iter()
+                .all(|(name, amount)| is_resource_name(name) && *amount > 0)
         {
             return Err("invalid resource request");
         }
@@ -232,15 +254,23 @@ mod tests {
     use super::*;
 
     fn pairs<T: Clone>(pairs: &[(&str, T)]) -> Vec<(String, T)> {
-        pairs.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), value.clone()))
+            .collect()
     }
 
     #[test]
     fn a_worker_needs_every_label_or_the_wildcard() {
         let requires = pairs(&[("disk", "ssd".to_owned()), ("zone", "a".to_owned())]);
-        let placement = Placement { requires, ..Placement::default() };
+        let placement = Placement {
+            requires,
+            ..Placement::default()
+        };
         let check = |labels: &[(&str, &str)], fits| {
-            let labels = labels.iter().map(|(key, value)| (*key, (*value).to_owned()));
+            let labels = labels
+                .iter()
+                .map(|(key, value)| (*key, (*value).to_owned()));
             let labels = pairs(&labels.collect::<Vec<_>>());
             assert_eq!(placement.allows(&labels), fits, "{labels:?}");
         };
@@ -255,7 +285,10 @@ mod tests {
     #[test]
     fn an_unlisted_resource_has_the_wildcard_amount() {
         let all = pairs(&[("*", 9), ("gpus", 2)]);
-        assert_eq!((amount_of(&all, "gpus"), amount_of(&all, "licences")), (2, 9));
+        assert_eq!(
+            (amount_of(&all, "gpus"), amount_of(&all, "licences")),
+            (2, 9)
+        );
         assert_eq!(amount_of(&all[1..], "licences"), 0);
     }
 
@@ -267,7 +300,16 @@ mod tests {
         check("1.5G", Some(1_500_000_000));
         check("512Mi", Some(512 << 20));
         check("0.001 kB", Some(1));
-        for bad in ["4", "", "GB", "4 cows", "-1GB", "1e3GB", "99999999999999TB", "0.0001GB"] {
+        for bad in [
+            "4",
+            "",
+            "GB",
+            "4 cows",
+            "-1GB",
+            "1e3GB",
+            "99999999999999TB",
+            "0.0001GB",
+        ] {
             check(bad, None);
         }
     }

@@ -20,11 +20,17 @@ impl DeclaredSecrets {
     pub fn add(&mut self, tasks: &[Task]) -> bool {
         let mut has_new = false;
         for (names, source) in tasks.iter().filter_map(|task| task.secrets.declared()) {
-            let index = self.0.iter().position(|(known, _)| known == source).unwrap_or_else(|| {
-                self.0.push((source.clone(), BTreeSet::new()));
-                self.0.len() - 1
-            });
-            names.into_iter().for_each(|name| has_new |= self.0[index].1.insert(name.clone()));
+            let index = self
+                .0
+                .iter()
+                .position(|(known, _)| known == source)
+                .unwrap_or_else(|| {
+                    self.0.push((source.clone(), BTreeSet::new()));
+                    self.0.len() - 1
+                });
+            names
+                .into_iter()
+                .for_each(|name| has_new |= self.0[index].1.insert(name.clone()));
         }
         has_new
     }
@@ -32,12 +38,18 @@ impl DeclaredSecrets {
     /// About how many bytes [`Self::propagate`] adds to each task.
     pub fn bytes(&self) -> usize {
         const BYTES_PER_NAME: usize = 32;
-        self.0.iter().flat_map(|(_, names)| names).map(|name| BYTES_PER_NAME + name.len()).sum()
+        self.0
+            .iter()
+            .flat_map(|(_, names)| names)
+            .map(|name| BYTES_PER_NAME + name.len())
+            .sum()
     }
 
     /// Lets each of these tasks mask all secrets that it does not declare.
     pub fn propagate(&self, tasks: &mut [Task]) {
-        let Some((first, _)) = self.0.first() else { return };
+        let Some((first, _)) = self.0.first() else {
+            return;
+        };
         for Task { secrets, .. } in tasks {
             if secrets.exposed().next().is_none() {
                 secrets.source = first.clone();
@@ -50,7 +62,9 @@ impl DeclaredSecrets {
                         .filter(|name| secrets.exposed().all(|exposed| exposed != *name));
                     secrets.masked = others.cloned().collect();
                 } else {
-                    secrets.other_sources.push((source.clone(), names.iter().cloned().collect()));
+                    secrets
+                        .other_sources
+                        .push((source.clone(), names.iter().cloned().collect()));
                 }
             }
         }

@@ -26,7 +26,11 @@ pub(super) struct Ranking {
 
 impl Ranking {
     pub fn new(nodes: usize) -> Self {
-        Ranking { ranks: vec![0; nodes], ranked_predecessors: vec![0; nodes], ..Ranking::default() }
+        Ranking {
+            ranks: vec![0; nodes],
+            ranked_predecessors: vec![0; nodes],
+            ..Ranking::default()
+        }
     }
 
     /// Processes up to `budget` nodes and edges; true once every node has its rank.
@@ -50,7 +54,9 @@ impl Ranking {
                 self.root += 1;
                 continue;
             }
-            let Some(node) = self.next(incoming.len()) else { return true };
+            let Some(node) = self.next(incoming.len()) else {
+                return true;
+            };
             self.last_rank += 1;
             self.ranks[node.0 as usize] = self.last_rank;
             self.edges = section.edge_range(node);
@@ -71,6 +77,8 @@ impl Ranking {
 
 /// The first part of `range`, at most `budget` long.
 pub(super) fn next_batch(range: &Range<usize>, budget: u64) -> Range<usize> {
-    let length = range.len().min(usize::try_from(budget).unwrap_or(usize::MAX));
+    let length = range
+        .len()
+        .min(usize::try_from(budget).unwrap_or(usize::MAX));
     range.start..range.start + length
 }

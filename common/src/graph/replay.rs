@@ -26,18 +26,32 @@ impl Task {
     /// The task as a reproduction executes it.
     pub fn in_reproduction(&self, reproduction: &Reproduction) -> Task {
         let results = reproduction.recorded_results.unwrap_or_default();
-        let replay = self.replay_mode(reproduction).map(|mode| Replay { results, mode });
+        let replay = self
+            .replay_mode(reproduction)
+            .map(|mode| Replay { results, mode });
         // With the recorded code, a cache hit would prove nothing.
         let cache = self.cache.clone().filter(|_| reproduction.with_changes);
-        Task { replay, cache, trace: true, ..self.clone() }
+        Task {
+            replay,
+            cache,
+            trace: true,
+            ..self.clone()
+        }
     }
 
     /// The task of one step: a step that was marked as succeeded has nothing to repeat.
     pub fn at_step(&self, path: &str, reproduction: &Reproduction) -> Task {
         let mut task = self.in_reproduction(reproduction);
-        if reproduction.marked_steps.iter().any(|marked| marked == path) {
+        if reproduction
+            .marked_steps
+            .iter()
+            .any(|marked| marked == path)
+        {
             let results = reproduction.recorded_results.unwrap_or_default();
-            task.replay = Some(Replay { results, mode: ReplayMode::Required });
+            task.replay = Some(Replay {
+                results,
+                mode: ReplayMode::Required,
+            });
         }
         task
     }
@@ -67,7 +81,10 @@ impl Replay {
             ReplayMode::Optional => wire::ReplayMode::Optional,
             ReplayMode::IfUnaffected => wire::ReplayMode::IfUnaffected,
         };
-        wire::Replay { results: self.results.0.to_vec(), mode: mode.into() }
+        wire::Replay {
+            results: self.results.0.to_vec(),
+            mode: mode.into(),
+        }
     }
 
     pub(super) fn from_wire(message: wire::Replay) -> Result<Replay, DecodeError> {
@@ -81,7 +98,10 @@ impl Replay {
         };
         let results = message.results.try_into();
         let results = results.map_err(|_| malformed("a replayed task names no results"))?;
-        Ok(Replay { results: Digest(results), mode })
+        Ok(Replay {
+            results: Digest(results),
+            mode,
+        })
     }
 }
 
@@ -92,14 +112,27 @@ mod tests {
 
     #[test]
     fn a_task_with_side_effects_runs_only_on_request_and_never_with_changes() {
-        let guarantees = ExecutionGuarantees { exclusive: false, at_most_once: true };
-        let task = Task { guarantees, cache: Some(Default::default()), ..Task::default() };
+        let guarantees = ExecutionGuarantees {
+            exclusive: false,
+            at_most_once: true,
+        };
+        let task = Task {
+            guarantees,
+            cache: Some(Default::default()),
+            ..Task::default()
+        };
         let mode = |with_changes, run_non_idempotent| {
-            let reproduction =
-                Reproduction { with_changes, run_non_idempotent, ..Reproduction::default() };
+            let reproduction = Reproduction {
+                with_changes,
+                run_non_idempotent,
+                ..Reproduction::default()
+            };
             let task = task.in_reproduction(&reproduction);
             assert_eq!(task.cache.is_some(), with_changes);
-            decode_task(&encode_task(&task)).unwrap().replay.map(|replay| replay.mode)
+            decode_task(&encode_task(&task))
+                .unwrap()
+                .replay
+                .map(|replay| replay.mode)
         };
         assert_eq!(mode(false, false), Some(ReplayMode::Required));
         assert_eq!(mode(false, true), None);

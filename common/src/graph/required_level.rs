@@ -19,13 +19,20 @@ pub(super) struct RequiredLevel {
 impl RequiredLevel {
     pub fn of_task(task: &Task) -> Self {
         if task.mutex.as_deref() == Some(TEST_LEVEL_MUTEX) {
-            return RequiredLevel { level: TEST_LEVEL, key: TEST_LEVEL_MUTEX };
+            return RequiredLevel {
+                level: TEST_LEVEL,
+                key: TEST_LEVEL_MUTEX,
+            };
         }
         RequiredLevel::default()
     }
 
     /// Rejects the key if a log of this level does not have it.
     pub fn check(self, level: u32) -> Result<(), DecodeError> {
-        if self.level <= level { Ok(()) } else { Err(DecodeError::LevelTooLow { key: self.key }) }
+        if self.level <= level {
+            Ok(())
+        } else {
+            Err(DecodeError::LevelTooLow { key: self.key })
+        }
     }
 }

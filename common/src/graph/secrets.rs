@@ -10,7 +10,13 @@ pub(super) fn to_wire(secrets: &Secrets) -> Option<wire::Secrets> {
         source: Some(source_kind_to_wire(from)),
         ..Default::default()
     };
-    let Secrets { names, on_demand, masked, source: _, other_sources: _ } = secrets.clone();
+    let Secrets {
+        names,
+        on_demand,
+        masked,
+        source: _,
+        other_sources: _,
+    } = secrets.clone();
     let other_sources = secrets.other_sources.iter().map(other).collect();
     let source = Some(source_kind_to_wire(&secrets.source));
     (!secrets.is_empty()).then_some(wire::Secrets {
@@ -25,8 +31,10 @@ pub(super) fn to_wire(secrets: &Secrets) -> Option<wire::Secrets> {
 /// A source without names; None for the default source.
 pub(super) fn source_to_wire(from: &SecretSource) -> Option<wire::Secrets> {
     let is_default = *from == SecretSource::default();
-    (!is_default)
-        .then(|| wire::Secrets { source: Some(source_kind_to_wire(from)), ..Default::default() })
+    (!is_default).then(|| wire::Secrets {
+        source: Some(source_kind_to_wire(from)),
+        ..Default::default()
+    })
 }
 
 fn source_kind_to_wire(source: &SecretSource) -> wire::secrets::Source {
@@ -39,9 +47,15 @@ fn source_kind_to_wire(source: &SecretSource) -> wire::secrets::Source {
         SecretSource::Files { folder } => Source::Files(folder),
         SecretSource::Command { text } => Source::Command(text),
         SecretSource::Plugin(plugin) => Source::Plugin(plugin.to_string()),
-        SecretSource::Aws { region, prefix, location } => {
-            Source::Aws(wire::SecretsManager { region, prefix, location })
-        }
+        SecretSource::Aws {
+            region,
+            prefix,
+            location,
+        } => Source::Aws(wire::SecretsManager {
+            region,
+            prefix,
+            location,
+        }),
     }
 }
 
@@ -55,16 +69,33 @@ pub(super) fn from_wire(message: wire::Secrets) -> Result<Secrets, DecodeError> 
         Some(Source::Files(folder)) => SecretSource::Files { folder },
         Some(Source::Command(text)) => SecretSource::Command { text },
         Some(Source::Plugin(text)) => SecretSource::Plugin(plugin_from_wire(text)?),
-        Some(Source::Aws(wire::SecretsManager { region, prefix, location })) => {
-            SecretSource::Aws { region, prefix, location }
-        }
+        Some(Source::Aws(wire::SecretsManager {
+            region,
+            prefix,
+            location,
+        })) => SecretSource::Aws {
+            region,
+            prefix,
+            location,
+        },
         None => return Err(malformed("unknown secrets provider")),
     };
     let others = message.other_sources.into_iter().map(from_wire);
     let others = others.map(|other| other.map(|other| (other.source, other.masked)));
     let other_sources = others.collect::<Result<_, _>>()?;
-    let wire::Secrets { names, masked, on_demand, .. } = message;
-    Ok(Secrets { names, on_demand, masked, source, other_sources })
+    let wire::Secrets {
+        names,
+        masked,
+        on_demand,
+        ..
+    } = message;
+    Ok(Secrets {
+        names,
+        on_demand,
+        masked,
+        source,
+        other_sources,
+    })
 }
 
 /// Checks names and sources.
@@ -72,8 +103,14 @@ pub(super) fn verify(secrets: &Secrets) -> Result<(), &'static str> {
     let mut sources = std::iter::once(&secrets.source)
         .chain(secrets.other_sources.iter().map(|(source, _)| source));
     let is_valid = sources.all(is_valid_source)
-        && secrets.all().all(|(_, name)| is_env_name(name) && !name.contains('\0'));
-    if is_valid { Ok(()) } else { Err("invalid secret name or provider") }
+        && secrets
+            .all()
+            .all(|(_, name)| is_env_name(name) && !name.contains('\0'));
+    if is_valid {
+        Ok(())
+    } else {
+        Err("invalid secret name or provider")
+    }
 }
 
 fn is_valid_source(source: &SecretSource) -> bool {
@@ -83,7 +120,11 @@ fn is_valid_source(source: &SecretSource) -> bool {
         SecretSource::Dotenv { file: text }
         | SecretSource::Files { folder: text }
         | SecretSource::Command { text } => vec![text],
-        SecretSource::Aws { region, prefix, location } => vec![region, prefix, location],
+        SecretSource::Aws {
+            region,
+            prefix,
+            location,
+        } => vec![region, prefix, location],
     };
     texts.iter().all(|text| !text.contains('\0'))
 }

@@ -91,7 +91,11 @@ impl Section {
 
     pub fn name(&self, node: NodeNo) -> &str {
         let index = node.0 as usize;
-        let start = if index == 0 { 0 } else { self.name_ends[index - 1] as usize };
+        let start = if index == 0 {
+            0
+        } else {
+            self.name_ends[index - 1] as usize
+        };
         &self.names[start..self.name_ends[index] as usize]
     }
 
@@ -115,13 +119,20 @@ impl Section {
 
     pub fn edges(&self, node: NodeNo) -> Edges<'_> {
         let range = self.edge_range(node);
-        Edges { kinds: &self.edge_kinds[range.clone()], targets: &self.targets[range] }
+        Edges {
+            kinds: &self.edge_kinds[range.clone()],
+            targets: &self.targets[range],
+        }
     }
 
     /// The range of the node's outgoing edges in the section's columns.
     pub(super) fn edge_range(&self, node: NodeNo) -> Range<usize> {
         let index = node.0 as usize;
-        let start = if index == 0 { 0 } else { self.edge_ends[index - 1] as usize };
+        let start = if index == 0 {
+            0
+        } else {
+            self.edge_ends[index - 1] as usize
+        };
         start..self.edge_ends[index] as usize
     }
 

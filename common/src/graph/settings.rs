@@ -91,8 +91,14 @@ pub enum AlertEvent {
 }
 
 impl AlertEvent {
-    pub const ALL: [AlertEvent; 6] =
-        [Self::Failure, Self::Recovery, Self::Late, Self::Missed, Self::Approval, Self::Success];
+    pub const ALL: [AlertEvent; 6] = [
+        Self::Failure,
+        Self::Recovery,
+        Self::Late,
+        Self::Missed,
+        Self::Approval,
+        Self::Success,
+    ];
 
     /// The keyword in pipeline files.
     pub fn as_str(self) -> &'static str {
@@ -111,13 +117,19 @@ impl AlertEvent {
 pub fn is_pipeline_name(name: &str) -> bool {
     name.len() <= PIPELINE_NAME_BYTES_MAX
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+        && name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
 }
 
 impl Partitioning {
     /// The parameters with the key, the start and the end of the partition.
     pub fn parameter_names(&self) -> [String; 3] {
-        [self.name.clone(), format!("{}_start", self.name), format!("{}_end", self.name)]
+        [
+            self.name.clone(),
+            format!("{}_start", self.name),
+            format!("{}_end", self.name),
+        ]
     }
 }
 
@@ -145,9 +157,15 @@ impl PipelineSettings {
 
     /// The schedule. Its time zone defaults to that of the partition.
     pub fn schedule(&self) -> Result<Option<Schedule>, Error> {
-        let Some(trigger) = &self.triggers.schedule else { return Ok(None) };
+        let Some(trigger) = &self.triggers.schedule else {
+            return Ok(None);
+        };
         let of_partition = || self.partition.as_ref().map(|it| it.time_zone.clone());
-        Schedule::new(&trigger.cron, trigger.time_zone.clone().or_else(of_partition)).map(Some)
+        Schedule::new(
+            &trigger.cron,
+            trigger.time_zone.clone().or_else(of_partition),
+        )
+        .map(Some)
     }
 
     /// The schedule on a cluster, whose coordinators may be in different time zones.
@@ -167,7 +185,12 @@ impl PipelineSettings {
     pub fn validate(&self) -> Result<(), Error> {
         self.schedule()?;
         self.calendar()?;
-        match self.triggers.success.iter().find(|name| !is_pipeline_name(name)) {
+        match self
+            .triggers
+            .success
+            .iter()
+            .find(|name| !is_pipeline_name(name))
+        {
             Some(name) => {
                 let message = format!("invalid pipeline name `{}`", sanitize(name));
                 Err(Error::new(Code::BadGraph, message).with_help(PIPELINE_NAME_RULE))
@@ -177,7 +200,11 @@ impl PipelineSettings {
     }
 
     pub(super) fn to_wire(&self) -> Option<wire::PipelineSettings> {
-        let Triggers { schedule, success, objects } = self.triggers.clone();
+        let Triggers {
+            schedule,
+            success,
+            objects,
+        } = self.triggers.clone();
         let rule = |rule: &AlertRule| wire::AlertRule {
             events: rule.events.iter().map(|event| *event as i32).collect(),
             notifier: rule.notifier.clone(),
@@ -227,34 +254,72 @@ impl PipelineSettings {
             },
             max_runs: message.max_runs,
             deadline: message.deadline_micros.map(Span),
-            notify: message.notify.into_iter().map(rule_from_wire).collect::<Result<_, _>>()?,
+            notify: message
+                .notify
+                .into_iter()
+                .map(rule_from_wire)
+                .collect::<Result<_, _>>()?,
         };
-        let Triggers { schedule, success, objects } = &settings.triggers;
+        let Triggers {
+            schedule,
+            success,
+            objects,
+        } = &settings.triggers;
         let catch_up = schedule.as_ref().and_then(|it| it.catch_up);
-        let spans = [settings.deadline, catch_up, objects.as_ref().map(|it| it.poll_interval)];
+        let spans = [
+            settings.deadline,
+            catch_up,
+            objects.as_ref().map(|it| it.poll_interval),
+        ];
         if settings.max_runs == Some(0) || spans.iter().flatten().any(|it| *it > TIME_LIMIT_MAX) {
             return Err(malformed("a setting of the pipeline is out of range"));
         }
         let is_canonical = !settings.is_empty()
             && success.is_sorted_by(|a, b| a < b)
-            && settings.notify.iter().all(|rule| rule.events.is_sorted_by(|a, b| a < b));
-        if is_canonical { Ok(settings) } else { Err(DecodeError::NotCanonical) }
+            && settings
+                .notify
+                .iter()
+                .all(|rule| rule.events.is_sorted_by(|a, b| a < b));
+        if is_canonical {
+            Ok(settings)
+        } else {
+            Err(DecodeError::NotCanonical)
+        }
     }
 }
 
 fn partitioning_from_wire(message: wire::Partitioning) -> Result<Partitioning, DecodeError> {
-    let period = Period::ALL.into_iter().find(|period| *period as i32 == message.period);
+    let period = Period::ALL
+        .into_iter()
+        .find(|period| *period as i32 == message.period);
     let period = period.ok_or_else(|| malformed("unknown partition period"))?;
     if !crate::parameter::is_name(&message.name) {
         return Err(malformed("invalid partition name"));
     }
-    let wire::Partitioning { name, first, time_zone, .. } = message;
-    Ok(Partitioning { name, period, first: PartitionNo(first), time_zone })
+    let wire::Partitioning {
+        name,
+        first,
+        time_zone,
+        ..
+    } = message;
+    Ok(Partitioning {
+        name,
+        period,
+        first: PartitionNo(first),
+        time_zone,
+    })
 }
 
 fn rule_from_wire(message: wire::AlertRule) -> Result<AlertRule, DecodeError> {
-    let event = |number: &i32| AlertEvent::ALL.into_iter().find(|event| *event as i32 == *number);
+    let event = |number: &i32| {
+        AlertEvent::ALL
+            .into_iter()
+            .find(|event| *event as i32 == *number)
+    };
     let events = message.events.iter().map(event).collect::<Option<_>>();
     let events = events.ok_or_else(|| malformed("unknown alert event"))?;
-    Ok(AlertRule { events, notifier: message.notifier })
+    Ok(AlertRule {
+        events,
+        notifier: message.notifier,
+    })
 }

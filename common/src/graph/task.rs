@@ -104,10 +104,12 @@ impl Task {
     /// All requirements on the worker. Secrets that workers provide count as labels.
     pub fn requirements(&self) -> Placement {
         let placement = match &self.secrets.source {
-            SecretSource::Files { folder } if folder.is_empty() => {
-                self.placement.with_secrets(SecretLocation::File, &self.secrets.names)
-            }
-            _ => self.placement.with_secrets(SecretLocation::Variable, &self.secrets.variables()),
+            SecretSource::Files { folder } if folder.is_empty() => self
+                .placement
+                .with_secrets(SecretLocation::File, &self.secrets.names),
+            _ => self
+                .placement
+                .with_secrets(SecretLocation::Variable, &self.secrets.variables()),
         };
         placement.with_lifetime(self.time_limit)
     }
@@ -146,7 +148,10 @@ impl Secrets {
 
     /// Every secret that is looked up for the task, with its source.
     pub fn all(&self) -> impl Iterator<Item = (&SecretSource, &String)> {
-        let primary = self.exposed().chain(&self.masked).map(|name| (&self.source, name));
+        let primary = self
+            .exposed()
+            .chain(&self.masked)
+            .map(|name| (&self.source, name));
         let others = self.other_sources.iter();
         primary
             .chain(others.flat_map(|(source, names)| names.iter().map(move |name| (source, name))))
@@ -155,9 +160,11 @@ impl Secrets {
     /// The worker's environment variables that hold the secrets; empty for other sources.
     pub fn variables(&self) -> Vec<String> {
         match &self.source {
-            SecretSource::Environment { prefix, suffix } => {
-                self.names.iter().map(|name| format!("{prefix}{name}{suffix}")).collect()
-            }
+            SecretSource::Environment { prefix, suffix } => self
+                .names
+                .iter()
+                .map(|name| format!("{prefix}{name}{suffix}"))
+                .collect(),
             _ => Vec::new(),
         }
     }
@@ -205,7 +212,10 @@ impl SecretSource {
 
 impl Default for SecretSource {
     fn default() -> Self {
-        SecretSource::Environment { prefix: String::new(), suffix: String::new() }
+        SecretSource::Environment {
+            prefix: String::new(),
+            suffix: String::new(),
+        }
     }
 }
 
@@ -221,7 +231,11 @@ pub struct Return {
 impl Return {
     /// An entry of `returns` that is only a name.
     pub fn named(name: &str) -> Self {
-        Return { name: name.to_owned(), kind: ReturnKind::Value, declared_type: ParameterKind::Any }
+        Return {
+            name: name.to_owned(),
+            kind: ReturnKind::Value,
+            declared_type: ParameterKind::Any,
+        }
     }
 }
 
@@ -294,21 +308,29 @@ pub struct PythonPin {
 impl PythonPin {
     pub fn is_valid(&self) -> bool {
         PythonEnvironment::is_version(&self.version)
-            && self.packages.iter().all(|(name, version)| Self::is_package(name, version))
+            && self
+                .packages
+                .iter()
+                .all(|(name, version)| Self::is_package(name, version))
     }
 
     /// Whether `name==version` means nothing else to an installer, such as an option or a URL.
     pub fn is_package(name: &str, version: &str) -> bool {
         let is_word = |text: &str, symbols: &[u8]| {
             text.starts_with(|first: char| first.is_ascii_alphanumeric())
-                && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || symbols.contains(&byte))
+                && text
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || symbols.contains(&byte))
         };
         is_word(name, b"-") && is_word(version, b".+!_")
     }
 
     /// The packages as lines of a requirements file.
     pub fn requirements(&self) -> Vec<String> {
-        self.packages.iter().map(|(name, version)| format!("{name}=={version}")).collect()
+        self.packages
+            .iter()
+            .map(|(name, version)| format!("{name}=={version}"))
+            .collect()
     }
 }
 
@@ -460,7 +482,9 @@ impl PythonFunction {
 
     /// Whether a text is a lambda expression: `lambda x: …`.
     pub fn is_lambda(text: &str) -> bool {
-        let rest = text.strip_prefix("lambda").filter(|rest| rest.contains(':'));
+        let rest = text
+            .strip_prefix("lambda")
+            .filter(|rest| rest.contains(':'));
         rest.is_some_and(|rest| !rest.starts_with(|c: char| c.is_alphanumeric() || c == '_'))
     }
 
@@ -468,7 +492,10 @@ impl PythonFunction {
     pub fn is_module(text: &str) -> bool {
         // A dynamic import also finds files that an `import` statement cannot name.
         let is_part = |name: &str| {
-            !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "_-".contains(c))
+            !name.is_empty()
+                && name
+                    .chars()
+                    .all(|c| c.is_alphanumeric() || "_-".contains(c))
         };
         text.split('.').all(is_part)
     }

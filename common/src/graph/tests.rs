@@ -8,7 +8,10 @@ use crate::value::Value;
 
 fn script(text: &str) -> Task {
     Task {
-        function: Function::Process(TaskCommand::Script { text: text.into(), shell: Shell::Sh }),
+        function: Function::Process(TaskCommand::Script {
+            text: text.into(),
+            shell: Shell::Sh,
+        }),
         max_attempts: 1,
         backoff: None,
         time_limit: None,
@@ -23,8 +26,15 @@ fn script(text: &str) -> Task {
 fn graph_of(fill: impl FnOnce(&mut SectionBuilder)) -> Graph {
     let mut section = SectionBuilder::default();
     fill(&mut section);
-    let graph = Graph { sections: vec![section.finish()], ..Graph::default() };
-    Graph { tasks: vec![script("true")], ..graph }.finish()
+    let graph = Graph {
+        sections: vec![section.finish()],
+        ..Graph::default()
+    };
+    Graph {
+        tasks: vec![script("true")],
+        ..graph
+    }
+    .finish()
 }
 
 /// A graph in which `m` maps over `list` with `work` inside.
@@ -61,12 +71,20 @@ fn map_graph() -> Graph {
 
 /// A random valid graph with chains, needs, handlers, terminals and nested maps.
 fn random_graph(random: &mut Random) -> Graph {
-    let mut graph = Graph { name: "any".into(), ..Graph::default() };
+    let mut graph = Graph {
+        name: "any".into(),
+        ..Graph::default()
+    };
     for task in 0..=random.below(3) {
         let mut task = script(&format!("echo {task}"));
         task.max_attempts = 1 + random.below(3);
-        task.time_limit = random.one_in(2).then(|| Span::from_secs(u64::from(task.max_attempts)));
-        task.backoff = random.one_in(2).then_some(Backoff { initial: Span(1), max: Span(300) });
+        task.time_limit = random
+            .one_in(2)
+            .then(|| Span::from_secs(u64::from(task.max_attempts)));
+        task.backoff = random.one_in(2).then_some(Backoff {
+            initial: Span(1),
+            max: Span(300),
+        });
         graph.tasks.push(task);
     }
     graph.tasks.push(Task {
@@ -107,7 +125,11 @@ fn fill_section(random: &mut Random, graph: &mut Graph, number: SectionNo, depth
             .then(|| random.below(chains.len() as u32) as usize);
         let node = section.node(&format!("s{index} ü"), kind, follows.is_none());
         if let Some(chain) = follows {
-            let edge_kind = if random.one_in(4) { EdgeKind::OnFailure } else { EdgeKind::Next };
+            let edge_kind = if random.one_in(4) {
+                EdgeKind::OnFailure
+            } else {
+                EdgeKind::Next
+            };
             section.edge(chains[chain], edge_kind, node);
             chains[chain] = node;
         } else {
@@ -164,7 +186,10 @@ fn corrupt_bytes_are_rejected_or_decode_to_a_valid_graph() {
             }
         }
     }
-    assert!(rejected > 1_000 && decoded > 100, "{rejected} rejected, {decoded} decoded");
+    assert!(
+        rejected > 1_000 && decoded > 100,
+        "{rejected} rejected, {decoded} decoded"
+    );
 }
 
 /// Decodes `bytes` in chunks of random length, and checks in steps of random size.
@@ -193,7 +218,10 @@ fn chunks_of_any_length_give_the_same_graph_or_the_same_error() {
         bytes[index] ^= 1 << random.below(8);
         let one_shot = decode(&bytes);
         rejected += u32::from(one_shot.is_err());
-        assert_eq!(assemble(&mut random, &bytes).map(|(graph, _)| graph), one_shot);
+        assert_eq!(
+            assemble(&mut random, &bytes).map(|(graph, _)| graph),
+            one_shot
+        );
     }
     assert!(rejected > 100, "{rejected} rejected");
 }
@@ -214,7 +242,10 @@ fn non_canonical_bytes_are_rejected() {
     let bytes = encode(&map_graph());
     // An unknown field, and the version written twice.
     for tail in [&[0x78, 1][..], &[0x08, 1][..]] {
-        assert_eq!(decode(&[&bytes, tail].concat()), Err(DecodeError::NotCanonical));
+        assert_eq!(
+            decode(&[&bytes, tail].concat()),
+            Err(DecodeError::NotCanonical)
+        );
     }
     assert_eq!(decode(&[0x08, 2]), Err(DecodeError::Newer { found: 2 }));
     assert!(matches!(decode(b"dag:\n"), Err(DecodeError::Malformed(_))));
@@ -234,7 +265,11 @@ fn paths_name_items_by_index() {
 fn assert_violation(node: u32, violation: NodeViolation, fill: impl FnOnce(&mut SectionBuilder)) {
     let (section, node) = (SectionNo(0), NodeNo(node));
     let graph = graph_of(fill);
-    let expected = VerifyError::Node { section, node, violation };
+    let expected = VerifyError::Node {
+        section,
+        node,
+        violation,
+    };
     assert_eq!(graph.verify(), Err(expected.clone()));
     assert_eq!(decode(&encode(&graph)), Err(DecodeError::Invalid(expected)));
 }
@@ -251,8 +286,12 @@ fn every_rule_of_a_section_is_checked() {
     use NodeNo as N;
     assert_violation(0, NodeViolation::Name, |s| stubs(s, &[("a.b", true)]));
     assert_violation(0, NodeViolation::Name, |s| stubs(s, &[("", true)]));
-    assert_violation(0, NodeViolation::Name, |s| stubs(s, &[("a\u{202e}b", true)]));
-    assert_violation(1, NodeViolation::DuplicateName, |s| stubs(s, &[("a", true), ("a", true)]));
+    assert_violation(0, NodeViolation::Name, |s| {
+        stubs(s, &[("a\u{202e}b", true)])
+    });
+    assert_violation(1, NodeViolation::DuplicateName, |s| {
+        stubs(s, &[("a", true), ("a", true)])
+    });
     assert_violation(0, NodeViolation::Reference, |s| {
         s.node("a", NodeKind::Task(TaskNo(1)), true);
     });
@@ -302,7 +341,10 @@ fn every_rule_of_a_section_is_checked() {
         s.node("fine", NodeKind::Success, false);
     });
     assert_eq!(two.verify(), Err(VerifyError::Terminals(SectionNo(0))));
-    assert_eq!(graph_of(|_| {}).verify(), Err(VerifyError::Empty(SectionNo(0))));
+    assert_eq!(
+        graph_of(|_| {}).verify(),
+        Err(VerifyError::Empty(SectionNo(0)))
+    );
     assert_eq!(Graph::default().verify(), Err(VerifyError::NoRoot));
 }
 
@@ -311,7 +353,10 @@ fn unreached_steps_and_shared_terminals_are_valid() {
     use EdgeKind::{Needs, Next, OnFailure};
     use NodeNo as N;
     let graph = graph_of(|s| {
-        stubs(s, &[("a", true), ("b", true), ("c", false), ("dead", false)]);
+        stubs(
+            s,
+            &[("a", true), ("b", true), ("c", false), ("dead", false)],
+        );
         s.node("success", NodeKind::Success, false);
         s.edge(N(0), Needs, N(1));
         s.edge(N(0), Next, N(2));
@@ -327,12 +372,30 @@ fn unreached_steps_and_shared_terminals_are_valid() {
 fn every_rule_of_the_tables_is_checked() {
     type Break = fn(&mut Graph);
     let breaks: &[(Break, &str)] = &[
-        (|g| g.tasks[0].max_attempts = 0, "task 0: the number of attempts is out of range"),
-        (|g| g.tasks[0].resources.cpu_millis = 0, "task 0: the CPU request is zero"),
-        (|g| g.tasks[0].time_limit = Some(Span(0)), "task 0: the timeout is zero"),
-        (|g| g.tasks[0] = script(" \n"), "task 0: the script is empty"),
-        (|g| g.tasks[0] = script(&"x".repeat(1 << 17)), "task 0: the script is too long"),
-        (|g| g.tasks[0] = script("a\0b"), "task 0: the script contains a NUL character"),
+        (
+            |g| g.tasks[0].max_attempts = 0,
+            "task 0: the number of attempts is out of range",
+        ),
+        (
+            |g| g.tasks[0].resources.cpu_millis = 0,
+            "task 0: the CPU request is zero",
+        ),
+        (
+            |g| g.tasks[0].time_limit = Some(Span(0)),
+            "task 0: the timeout is zero",
+        ),
+        (
+            |g| g.tasks[0] = script(" \n"),
+            "task 0: the script is empty",
+        ),
+        (
+            |g| g.tasks[0] = script(&"x".repeat(1 << 17)),
+            "task 0: the script is too long",
+        ),
+        (
+            |g| g.tasks[0] = script("a\0b"),
+            "task 0: the script contains a NUL character",
+        ),
         (
             |g| g.tasks[0].mutex = Some("db".into()),
             "task 0: the mutex name is invalid, or the task is not exclusive",
@@ -342,7 +405,10 @@ fn every_rule_of_the_tables_is_checked() {
             |g| g.parameters.push(g.parameters[0].clone()),
             "parameter 1: has the same name as another parameter",
         ),
-        (|g| g.parameters[0].name = "a=b".into(), "parameter 0: has an invalid name"),
+        (
+            |g| g.parameters[0].name = "a=b".into(),
+            "parameter 0: has an invalid name",
+        ),
         (
             |g| g.composites.push(g.composites[0].clone()),
             "composite 1 must be used by exactly one node",
@@ -351,12 +417,18 @@ fn every_rule_of_the_tables_is_checked() {
             |g| g.sections.push(g.sections[1].clone()),
             "section 2 must be used by exactly one node, in an earlier section",
         ),
-        (|g| g.sections.truncate(1), "composite 0: the body is missing"),
+        (
+            |g| g.sections.truncate(1),
+            "composite 0: the body is missing",
+        ),
     ];
     for (damage, expected) in breaks {
         let mut graph = map_graph();
         damage(&mut graph);
-        assert_eq!(graph.verify().map_err(|error| error.to_string()), Err((*expected).to_owned()));
+        assert_eq!(
+            graph.verify().map_err(|error| error.to_string()),
+            Err((*expected).to_owned())
+        );
     }
 }
 
@@ -368,7 +440,10 @@ fn descriptions_are_appended_to_the_bytes_and_verified() {
             node: NodeNo(node),
             text: text.to_owned(),
         };
-        Graph { step_descriptions: rows.iter().map(description).collect(), ..map_graph() }
+        Graph {
+            step_descriptions: rows.iter().map(description).collect(),
+            ..map_graph()
+        }
     };
     let graph = described(&[(0, 1, "map"), (1, 0, "work")]);
     assert!(encode(&graph).starts_with(&encode(&map_graph())));
@@ -387,7 +462,10 @@ fn descriptions_are_appended_to_the_bytes_and_verified() {
         (&[(0, 0, &long)], "is empty or too long"),
     ];
     for (rows, rule) in invalid {
-        let error = VerifyError::StepDescription { index: rows.len() - 1, rule };
+        let error = VerifyError::StepDescription {
+            index: rows.len() - 1,
+            rule,
+        };
         assert_eq!(decode(&encode(&described(rows))), Err(error.into()));
     }
 }
@@ -402,5 +480,8 @@ fn a_graph_with_too_many_patterns_can_be_read_but_not_run() {
 
     let mut assembler = GraphAssembler::default();
     assembler.push(&bytes).unwrap();
-    assert_eq!(assembler.check_runnable(u32::MAX), Err(DecodeError::TooManyPatterns));
+    assert_eq!(
+        assembler.check_runnable(u32::MAX),
+        Err(DecodeError::TooManyPatterns)
+    );
 }

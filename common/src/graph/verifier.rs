@@ -78,7 +78,9 @@ struct SectionTree {
 impl Graph {
     /// Checks everything that [`super::decode`] promises beyond canonical bytes.
     pub fn verify(&self) -> Result<(), VerifyError> {
-        Verifier::default().advance(self, &mut { u64::MAX }).map(|_| ())
+        Verifier::default()
+            .advance(self, &mut { u64::MAX })
+            .map(|_| ())
     }
 }
 
@@ -140,7 +142,11 @@ impl Verifier {
                         .map(|(_, parent_section, node)| (parent_section, node)),
                 });
                 self.section += 1;
-                if self.section < graph.sections.len() { Pass::Section } else { Pass::Tasks }
+                if self.section < graph.sections.len() {
+                    Pass::Section
+                } else {
+                    Pass::Tasks
+                }
             }
             Pass::Tasks => Pass::Tables,
             Pass::Tables | Pass::Done => Pass::Done,
@@ -164,7 +170,10 @@ impl Verifier {
             let bodies = graph.composites[index].sections();
             if bodies.iter().any(|body| body.0 as usize >= sections) {
                 let composite = CompositeNo(index as u32);
-                return Err(VerifyError::Composite { composite, rule: "the body is missing" });
+                return Err(VerifyError::Composite {
+                    composite,
+                    rule: "the body is missing",
+                });
             }
         }
         self.cursor = batch.end;
@@ -172,7 +181,10 @@ impl Verifier {
     }
 
     fn begin_section(&mut self, graph: &Graph) -> Result<bool, VerifyError> {
-        let (rows, number) = (&graph.sections[self.section], SectionNo(self.section as u32));
+        let (rows, number) = (
+            &graph.sections[self.section],
+            SectionNo(self.section as u32),
+        );
         rows.verify_columns(number)?;
         match self.tree.parents[self.section] {
             None => return Err(VerifyError::InvalidParent(number)),
@@ -198,10 +210,19 @@ impl Verifier {
         let section = SectionNo(self.section as u32);
         let rows = &graph.sections[self.section];
         loop {
-            let violation = |node, violation| Err(VerifyError::Node { section, node, violation });
+            let violation = |node, violation| {
+                Err(VerifyError::Node {
+                    section,
+                    node,
+                    violation,
+                })
+            };
             match self.walk.next(rows, None, budget) {
                 WalkStep::Node(node) => {
-                    if !rows.names.is_char_boundary(rows.name_ends[node.0 as usize] as usize) {
+                    if !rows
+                        .names
+                        .is_char_boundary(rows.name_ends[node.0 as usize] as usize)
+                    {
                         return Err(VerifyError::Columns(section));
                     }
                     let is_valid = match rows.kind(node) {
@@ -232,7 +253,13 @@ impl Verifier {
         let section = SectionNo(self.section as u32);
         let rows = &graph.sections[self.section];
         loop {
-            let to_error = |node| move |violation| VerifyError::Node { section, node, violation };
+            let to_error = |node| {
+                move |violation| VerifyError::Node {
+                    section,
+                    node,
+                    violation,
+                }
+            };
             match self.walk.next(rows, None, budget) {
                 WalkStep::Node(node) => {
                     self.scratch.check_row(rows, node).map_err(to_error(node))?;
@@ -258,13 +285,24 @@ impl Verifier {
         let batch = next_batch(&(self.cursor..rows.kinds.len()), *budget);
         *budget -= batch.len() as u64;
         self.cursor = batch.end;
-        self.scratch.names.compare(rows, batch.end.div_ceil(BUCKET_NAMES));
+        self.scratch
+            .names
+            .compare(rows, batch.end.div_ceil(BUCKET_NAMES));
         if batch.end < rows.kinds.len() {
             return Ok(false);
         }
         let (section, violation) = (SectionNo(self.section as u32), NodeViolation::DuplicateName);
-        let to_error = |node| Err(VerifyError::Node { section, node, violation });
-        self.scratch.names.first_duplicate().map_or(Ok(true), to_error)
+        let to_error = |node| {
+            Err(VerifyError::Node {
+                section,
+                node,
+                violation,
+            })
+        };
+        self.scratch
+            .names
+            .first_duplicate()
+            .map_or(Ok(true), to_error)
     }
 
     /// Follows the chains in order of rank, which an acyclic section has.
@@ -281,7 +319,11 @@ impl Verifier {
                 }
                 WalkStep::Edges(node, edges) => {
                     propagate_chain(rows, &mut scratch.chains, node, edges).map_err(
-                        |(node, violation)| VerifyError::Node { section, node, violation },
+                        |(node, violation)| VerifyError::Node {
+                            section,
+                            node,
+                            violation,
+                        },
                     )?
                 }
                 WalkStep::OutOfBudget => return Ok(false),
@@ -398,24 +440,34 @@ fn propagate_chain(
 fn verify_tables(graph: &Graph) -> Result<(), VerifyError> {
     for (index, composite) in graph.composites.iter().enumerate() {
         let composite_no = CompositeNo(index as u32);
-        verify_composite(composite)
-            .map_err(|rule| VerifyError::Composite { composite: composite_no, rule })?;
+        verify_composite(composite).map_err(|rule| VerifyError::Composite {
+            composite: composite_no,
+            rule,
+        })?;
     }
     let sections = graph.fail_fast.iter().map(|section| section.0 as usize);
-    if !graph.fail_fast.is_sorted_by(|previous, next| previous < next)
-        || sections.clone().any(|section| section >= graph.sections.len())
+    if !graph
+        .fail_fast
+        .is_sorted_by(|previous, next| previous < next)
+        || sections
+            .clone()
+            .any(|section| section >= graph.sections.len())
     {
         return Err(VerifyError::FailFast);
     }
     for (index, wait) in graph.waits.iter().enumerate() {
-        wait.verify().map_err(|rule| VerifyError::Wait { index, rule })?;
+        wait.verify()
+            .map_err(|rule| VerifyError::Wait { index, rule })?;
     }
     graph.verify_conditions()?;
     graph.verify_step_descriptions()?;
     let mut names = HashSet::new();
     for (index, parameter) in graph.parameters.iter().enumerate() {
         if !parameter::is_name(&parameter.name) {
-            return Err(VerifyError::Parameter { index, rule: "has an invalid name" });
+            return Err(VerifyError::Parameter {
+                index,
+                rule: "has an invalid name",
+            });
         }
         if !names.insert(parameter.name.as_str()) {
             return Err(VerifyError::Parameter {
@@ -424,7 +476,11 @@ fn verify_tables(graph: &Graph) -> Result<(), VerifyError> {
             });
         }
     }
-    if graph.time_limit == Some(Span(0)) { Err(VerifyError::TimeLimit) } else { Ok(()) }
+    if graph.time_limit == Some(Span(0)) {
+        Err(VerifyError::TimeLimit)
+    } else {
+        Ok(())
+    }
 }
 
 /// An iterator over all nodes of a section, each followed by its edges.

@@ -86,10 +86,17 @@ impl Wait {
     /// The keys of the step other than `with` and `show`, as a pipeline file has them.
     pub fn keys(&self) -> Vec<(&'static str, String)> {
         match self {
-            Wait::Approval { message, timeout, approvers, .. } => {
+            Wait::Approval {
+                message,
+                timeout,
+                approvers,
+                ..
+            } => {
                 let timeout = timeout.map(|timeout| ("timeout", timeout.to_exact_text()));
                 let role = approvers.role.map(|role| ("role", role.to_string()));
-                let second = approvers.second_person.then(|| ("second_person", true.to_string()));
+                let second = approvers
+                    .second_person
+                    .then(|| ("second_person", true.to_string()));
                 [Some(("message", message.clone())), timeout, role, second]
                     .into_iter()
                     .flatten()
@@ -137,33 +144,46 @@ impl Wait {
     /// All names that the step takes from its scope.
     pub fn referenced_names(&self) -> impl Iterator<Item = &str> {
         let text = self.template().map(|(_, text)| text);
-        let templates = text.into_iter().chain(self.show().iter().map(|entry| Template(entry)));
+        let templates = text
+            .into_iter()
+            .chain(self.show().iter().map(|entry| Template(entry)));
         let placeholders = templates.flat_map(Template::placeholders);
         let sources = self.arguments().iter().filter_map(StepArgument::source);
-        placeholders.map(|placeholder| placeholder.name()).chain(sources)
+        placeholders
+            .map(|placeholder| placeholder.name())
+            .chain(sources)
     }
 
     /// Reads the text of a [`Wait::Time`] after substitution.
     pub fn parse_time(text: &str) -> Result<WallTime, InvalidTime> {
         let time = text.trim().parse::<jiff::Timestamp>();
-        time.map(WallTime::from).map_err(|_| InvalidTime(sanitize(text)))
+        time.map(WallTime::from)
+            .map_err(|_| InvalidTime(sanitize(text)))
     }
 
     pub(super) fn verify(&self) -> Result<(), &'static str> {
-        if self.template().is_some_and(|(_, text)| text.0.len() > CONDITION_BYTES_MAX) {
+        if self
+            .template()
+            .is_some_and(|(_, text)| text.0.len() > CONDITION_BYTES_MAX)
+        {
             return Err("the text is too long");
         }
         if self.show().len() > SHOWN_FILES_MAX {
             return Err("`show` has too many entries");
         }
-        let mut patterns = self.show().iter().map(|entry| Template(entry).filled_with("x"));
+        let mut patterns = self
+            .show()
+            .iter()
+            .map(|entry| Template(entry).filled_with("x"));
         if patterns.any(|pattern| PathPattern::validate(&pattern).is_err()) {
             return Err("a pattern in `show` is malformed or not relative");
         }
         match self {
-            Wait::Duration(Span(0)) | Wait::Approval { timeout: Some(Span(0)), .. } => {
-                Err("the duration is zero")
-            }
+            Wait::Duration(Span(0))
+            | Wait::Approval {
+                timeout: Some(Span(0)),
+                ..
+            } => Err("the duration is zero"),
             Wait::Run { pipeline, .. } if !is_pipeline_name(pipeline) => {
                 Err("invalid pipeline name")
             }
@@ -174,18 +194,27 @@ impl Wait {
     pub(super) fn to_wire(&self) -> wire::WaitStep {
         use wire::wait_step::Event;
         let event = match self {
-            Wait::Approval { message, show, timeout, approvers } => {
-                Event::Approval(wire::ApprovalWait {
-                    message: message.clone(),
-                    show: show.clone(),
-                    role: approvers.role.map(|role| role.to_string()).unwrap_or_default(),
-                    second_person: approvers.second_person,
-                    timeout_micros: timeout.map(|timeout| timeout.0),
-                })
-            }
+            Wait::Approval {
+                message,
+                show,
+                timeout,
+                approvers,
+            } => Event::Approval(wire::ApprovalWait {
+                message: message.clone(),
+                show: show.clone(),
+                role: approvers
+                    .role
+                    .map(|role| role.to_string())
+                    .unwrap_or_default(),
+                second_person: approvers.second_person,
+                timeout_micros: timeout.map(|timeout| timeout.0),
+            }),
             Wait::Duration(span) => Event::DurationMicros(span.0),
             Wait::Time(time) => Event::Time(time.clone()),
-            Wait::Run { pipeline, arguments } => Event::Run(wire::ChildRun {
+            Wait::Run {
+                pipeline,
+                arguments,
+            } => Event::Run(wire::ChildRun {
                 pipeline: pipeline.clone(),
                 arguments: arguments.iter().map(argument_to_wire).collect(),
             }),
@@ -195,29 +224,48 @@ impl Wait {
 
     pub(super) fn from_wire(message: wire::WaitStep) -> Result<Wait, DecodeError> {
         use wire::wait_step::Event;
-        Ok(match message.event.ok_or_else(|| malformed("a step waits for an unknown event"))? {
-            Event::Approval(wire::ApprovalWait {
-                message,
-                show,
-                timeout_micros,
-                role,
-                second_person,
-            }) => {
-                let parse = || {
-                    Approvers::parse_role(&role)
-                        .ok_or_else(|| malformed("an approval requires an unknown role"))
-                };
-                let role = (!role.is_empty()).then(parse).transpose()?;
-                let approvers = Approvers { role, second_person };
-                Wait::Approval { message, show, timeout: timeout_micros.map(Span), approvers }
-            }
-            Event::DurationMicros(micros) => Wait::Duration(Span(micros)),
-            Event::Time(time) => Wait::Time(time),
-            Event::Run(wire::ChildRun { pipeline, arguments }) => {
-                let arguments = arguments.into_iter().map(argument_from_wire);
-                Wait::Run { pipeline, arguments: arguments.collect::<Result<_, _>>()? }
-            }
-        })
+        Ok(
+            match message
+                .event
+                .ok_or_else(|| malformed("a step waits for an unknown event"))?
+            {
+                Event::Approval(wire::ApprovalWait {
+                    message,
+                    show,
+                    timeout_micros,
+                    role,
+                    second_person,
+                }) => {
+                    let parse = || {
+                        Approvers::parse_role(&role)
+                            .ok_or_else(|| malformed("an approval requires an unknown role"))
+                    };
+                    let role = (!role.is_empty()).then(parse).transpose()?;
+                    let approvers = Approvers {
+                        role,
+                        second_person,
+                    };
+                    Wait::Approval {
+                        message,
+                        show,
+                        timeout: timeout_micros.map(Span),
+                        approvers,
+                    }
+                }
+                Event::DurationMicros(micros) => Wait::Duration(Span(micros)),
+                Event::Time(time) => Wait::Time(time),
+                Event::Run(wire::ChildRun {
+                    pipeline,
+                    arguments,
+                }) => {
+                    let arguments = arguments.into_iter().map(argument_from_wire);
+                    Wait::Run {
+                        pipeline,
+                        arguments: arguments.collect::<Result<_, _>>()?,
+                    }
+                }
+            },
+        )
     }
 }
 
@@ -228,15 +276,23 @@ impl PollPolicy {
     /// The keys of the step, as a pipeline file has them.
     pub fn keys(self) -> impl Iterator<Item = (&'static str, String)> {
         let spans = [("every", Some(self.every)), ("timeout", self.timeout)];
-        spans.into_iter().filter_map(|(key, span)| Some((key, span?.to_exact_text())))
+        spans
+            .into_iter()
+            .filter_map(|(key, span)| Some((key, span?.to_exact_text())))
     }
 
     pub(super) fn to_wire(self) -> wire::PollPolicy {
-        wire::PollPolicy { every_micros: self.every.0, timeout_micros: self.timeout.map(|it| it.0) }
+        wire::PollPolicy {
+            every_micros: self.every.0,
+            timeout_micros: self.timeout.map(|it| it.0),
+        }
     }
 
     pub(super) fn from_wire(message: wire::PollPolicy) -> Self {
-        PollPolicy { every: Span(message.every_micros), timeout: message.timeout_micros.map(Span) }
+        PollPolicy {
+            every: Span(message.every_micros),
+            timeout: message.timeout_micros.map(Span),
+        }
     }
 }
 
@@ -247,7 +303,11 @@ impl Graph {
             Wait::Run { pipeline, .. } => Some(pipeline),
             _ => None,
         });
-        names.collect::<BTreeSet<_>>().into_iter().cloned().collect()
+        names
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .cloned()
+            .collect()
     }
 }
 
@@ -278,14 +338,20 @@ mod tests {
 
     #[test]
     fn show_is_encoded_only_if_it_has_entries() {
-        assert_eq!(approval(&[]).to_wire().encode_to_vec(), b"\x0a\x05\x0a\x03ok?");
+        assert_eq!(
+            approval(&[]).to_wire().encode_to_vec(),
+            b"\x0a\x05\x0a\x03ok?"
+        );
         let wait = approval(&["out/${city}.png"]);
         assert_eq!(Wait::from_wire(wait.to_wire()).ok(), Some(wait));
     }
 
     #[test]
     fn show_is_verified() {
-        assert_eq!(approval(&["out/${city}/*.png"; SHOWN_FILES_MAX]).verify(), Ok(()));
+        assert_eq!(
+            approval(&["out/${city}/*.png"; SHOWN_FILES_MAX]).verify(),
+            Ok(())
+        );
         assert!(approval(&["a"; SHOWN_FILES_MAX + 1]).verify().is_err());
         for entry in ["", "/etc/passwd", "a/../../b", "[a"] {
             assert!(approval(&[entry]).verify().is_err(), "{entry}");

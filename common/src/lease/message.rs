@@ -223,7 +223,11 @@ pub struct ReturnedLease {
 
 impl ReturnedLease {
     pub fn new(fence: Fence, started: bool) -> Self {
-        ReturnedLease { fence, started, staging_failure: None }
+        ReturnedLease {
+            fence,
+            started,
+            staging_failure: None,
+        }
     }
 
     pub fn not_staged(fence: Fence, reason: &str) -> Self {
@@ -237,13 +241,19 @@ impl ReturnedLease {
     /// An upper bound of the size in the log.
     pub fn bytes(&self) -> usize {
         const FIXED: usize = 16;
-        FIXED + self.staging_failure.as_ref().map_or(0, |reason| reason.len())
+        FIXED
+            + self
+                .staging_failure
+                .as_ref()
+                .map_or(0, |reason| reason.len())
     }
 }
 
 /// Truncates a worker's reason to the length that the log allows.
 pub fn truncate_reason(reason: &str) -> &str {
-    let end = (0..=WORKER_REASON_BYTES_MAX).rev().find(|end| reason.is_char_boundary(*end));
+    let end = (0..=WORKER_REASON_BYTES_MAX)
+        .rev()
+        .find(|end| reason.is_char_boundary(*end));
     &reason[..end.unwrap_or(0)]
 }
 
@@ -259,7 +269,10 @@ impl ResidentFunction {
     /// None unless the trial's task has `reuse`.
     pub fn of(start: &StartTrial) -> Option<Self> {
         let path = start.task.resident_function()?.into();
-        Some(ResidentFunction { run: start.name.run, path })
+        Some(ResidentFunction {
+            run: start.name.run,
+            path,
+        })
     }
 }
 

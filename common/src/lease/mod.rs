@@ -17,10 +17,10 @@ use crate::time::Span;
 pub fn parse_lost_after(text: &str) -> Result<Span, &'static str> {
     match Span::parse(text) {
         None => Err("expected a duration such as 90s, 5m or 1h"),
-        Some(span) if span < LOST_AFTER_MIN => {
-            Err("must be at least 60s, so that a lost worker's exclusive steps stop before they \
-                 restart elsewhere")
-        }
+        Some(span) if span < LOST_AFTER_MIN => Err(
+            "must be at least 60s, so that a lost worker's exclusive steps stop before they \
+                 restart elsewhere",
+        ),
         Some(span) if span > TIME_LIMIT_MAX => Err("must be at most 366d"),
         Some(span) => Ok(span),
     }

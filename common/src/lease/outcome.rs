@@ -45,7 +45,16 @@ impl Outcome {
     /// Hashes the outcome, to distinguish it from another one under the same fence. The hash is not
     /// cryptographic: a worker trusted with the trial is trusted with its outcome, too.
     pub fn digest(&self) -> u64 {
-        let Outcome { fence, status, started_at, duration, outputs, log, last_lines, usage } = self;
+        let Outcome {
+            fence,
+            status,
+            started_at,
+            duration,
+            outputs,
+            log,
+            last_lines,
+            usage,
+        } = self;
         let (kind, detail) = match *status {
             TrialStatus::Succeeded => (0, 0),
             TrialStatus::Cancelled => (1, 0),
@@ -65,7 +74,15 @@ impl Outcome {
             hasher.write_text(key);
             hasher.write_text(value.raw_json());
         }
-        if let Some(LogRange { fence, segment, offset, length, dropped_bytes, .. }) = log {
+        if let Some(LogRange {
+            fence,
+            segment,
+            offset,
+            length,
+            dropped_bytes,
+            ..
+        }) = log
+        {
             hasher.write_words(&[
                 3,
                 fence.0,
@@ -204,19 +221,42 @@ mod tests {
             dropped_bytes: 4,
             ..LogRange::default()
         };
-        let ended = |status| Outcome { status, ..plain.clone() };
-        let wrote =
-            |outputs: &[OutputValue]| Outcome { outputs: outputs.to_vec(), ..plain.clone() };
+        let ended = |status| Outcome {
+            status,
+            ..plain.clone()
+        };
+        let wrote = |outputs: &[OutputValue]| Outcome {
+            outputs: outputs.to_vec(),
+            ..plain.clone()
+        };
         let (file, variable) = (OutputSource::File, OutputSource::Variable);
-        let logged = |range| Outcome { log: Some(range), ..plain.clone() };
-        let used = |usage| Outcome { usage: Some(usage), ..plain.clone() };
+        let logged = |range| Outcome {
+            log: Some(range),
+            ..plain.clone()
+        };
+        let used = |usage| Outcome {
+            usage: Some(usage),
+            ..plain.clone()
+        };
         let idle = ResourceUsage::default();
         let all = [
             plain.clone(),
-            Outcome { fence: Fence(8), ..plain.clone() },
-            Outcome { started_at: WallTime(6), ..plain.clone() },
-            Outcome { duration: Span(10), ..plain.clone() },
-            Outcome { last_lines: "oh".into(), ..plain.clone() },
+            Outcome {
+                fence: Fence(8),
+                ..plain.clone()
+            },
+            Outcome {
+                started_at: WallTime(6),
+                ..plain.clone()
+            },
+            Outcome {
+                duration: Span(10),
+                ..plain.clone()
+            },
+            Outcome {
+                last_lines: "oh".into(),
+                ..plain.clone()
+            },
             ended(TrialStatus::Cancelled),
             ended(TrialStatus::Failed(ExitReason::Code(1))),
             ended(TrialStatus::Failed(ExitReason::Code(2))),
@@ -228,10 +268,22 @@ mod tests {
             ended(TrialStatus::Failed(ExitReason::ProcessLimit)),
             ended(TrialStatus::Failed(ExitReason::OutOfDisk)),
             used(idle),
-            used(ResourceUsage { cpu_time: Span(1), ..idle }),
-            used(ResourceUsage { peak_memory: 1, ..idle }),
-            used(ResourceUsage { requested_cpu_millis: 1, ..idle }),
-            used(ResourceUsage { requested_memory: 1, ..idle }),
+            used(ResourceUsage {
+                cpu_time: Span(1),
+                ..idle
+            }),
+            used(ResourceUsage {
+                peak_memory: 1,
+                ..idle
+            }),
+            used(ResourceUsage {
+                requested_cpu_millis: 1,
+                ..idle
+            }),
+            used(ResourceUsage {
+                requested_memory: 1,
+                ..idle
+            }),
             wrote(&[output("x", "1", file)]),
             wrote(&[output("x", "1", variable)]),
             wrote(&[output("x", "12", file)]),
@@ -239,7 +291,10 @@ mod tests {
             wrote(&[output("x", "1", file), output("y", "1", file)]),
             wrote(&[output("x", "\"longer than a word\"", file)]),
             logged(range),
-            logged(LogRange { dropped_bytes: 5, ..range }),
+            logged(LogRange {
+                dropped_bytes: 5,
+                ..range
+            }),
         ];
         let digests: BTreeSet<u64> = all.iter().map(Outcome::digest).collect();
         assert_eq!(digests.len(), all.len());

@@ -61,9 +61,18 @@ pub struct ApprovalDecision {
 /// `approved by anna: looks good (2026-12-25T04:25:38.389Z)`
 impl fmt::Display for ApprovalDecision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ApprovalDecision { is_approved, user, comment, decided_at } = self;
+        let ApprovalDecision {
+            is_approved,
+            user,
+            comment,
+            decided_at,
+        } = self;
         let verb = if *is_approved { "approved" } else { "rejected" };
         let colon = if comment.is_empty() { "" } else { ": " };
-        write!(f, "{verb} by {user}{colon}{comment} ({})", decided_at.rfc3339())
+        write!(
+            f,
+            "{verb} by {user}{colon}{comment} ({})",
+            decided_at.rfc3339()
+        )
     }
 }

@@ -17,11 +17,16 @@ pub fn artifacts_in(values: &[(Arc<str>, Value)]) -> Vec<Artifact> {
     };
     let mut artifacts: Vec<_> = values.iter().filter_map(read).collect();
     artifacts.sort_by(|(a, _), (b, _)| a.cmp(b));
-    artifacts.into_iter().map(|(_, artifact)| artifact).collect()
+    artifacts
+        .into_iter()
+        .map(|(_, artifact)| artifact)
+        .collect()
 }
 
 pub fn has_tree(artifacts: &[Artifact]) -> bool {
-    artifacts.iter().any(|artifact| matches!(artifact, Artifact::Tree(_)))
+    artifacts
+        .iter()
+        .any(|artifact| matches!(artifact, Artifact::Tree(_)))
 }
 
 pub type FileVisitor<'a> = &'a mut dyn FnMut(&Path, &FileContent) -> Result<(), Error>;
@@ -57,7 +62,10 @@ pub trait ArtifactLister {
 /// Whether a listing is absent or unusable, as after an import without files. Readers then show the
 /// tree itself. Any other error may be transient.
 pub fn is_unavailable(error: &Error) -> bool {
-    matches!(error.code, Code::NotFound | Code::BadProject | Code::Damaged)
+    matches!(
+        error.code,
+        Code::NotFound | Code::BadProject | Code::Damaged
+    )
 }
 
 /// The lister where there is no catalog.
@@ -66,7 +74,10 @@ pub struct NoListings;
 
 impl NoListings {
     fn fail() -> Result<(), Error> {
-        Err(Error::new(Code::NotFound, "cannot list a directory: no catalog is available"))
+        Err(Error::new(
+            Code::NotFound,
+            "cannot list a directory: no catalog is available",
+        ))
     }
 }
 

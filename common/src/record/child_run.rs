@@ -21,7 +21,12 @@ pub fn reason(child: &RunId, status: RunStatus) -> String {
 
 /// The inverse of [`reason`].
 pub fn named_in(reason: &str) -> Option<RunId> {
-    let all = [RunStatus::Running, RunStatus::Succeeded, RunStatus::Failed, RunStatus::Cancelled];
+    let all = [
+        RunStatus::Running,
+        RunStatus::Succeeded,
+        RunStatus::Failed,
+        RunStatus::Cancelled,
+    ];
     all.into_iter().map(affixes).find_map(|(prefix, suffix)| {
         check_run_id(reason.strip_prefix(prefix)?.strip_suffix(suffix)?).ok()
     })

@@ -63,7 +63,12 @@ pub enum OutputComparison {
 
 impl ComparedRun {
     pub fn new(record: RunRecord, graph: Graph, code: Vec<CodeIdentity>) -> ComparedRun {
-        ComparedRun { record, graph, code, steps: BTreeMap::new() }
+        ComparedRun {
+            record,
+            graph,
+            code,
+            steps: BTreeMap::new(),
+        }
     }
 
     pub fn push(&mut self, entry: RunLogEntry) {
@@ -72,7 +77,8 @@ impl ComparedRun {
             RunLogEntry::Frame(_) => {}
             RunLogEntry::Repeated(repeated) => {
                 let nodes = repeated.unfold().flat_map(|(_, nodes)| nodes);
-                self.steps.extend(nodes.map(|node| (node.path.clone(), node)));
+                self.steps
+                    .extend(nodes.map(|node| (node.path.clone(), node)));
             }
         }
     }
@@ -96,7 +102,9 @@ impl DefinitionChange {
 
     /// Whether the key only says how a step is scheduled, and when it is stopped or repeated.
     pub fn is_policy(&self) -> bool {
-        self.key.as_deref().is_some_and(|key| POLICY_KEYS.contains(&key))
+        self.key
+            .as_deref()
+            .is_some_and(|key| POLICY_KEYS.contains(&key))
     }
 }
 
@@ -106,7 +114,11 @@ pub fn result_differences(
     (path, pair): StepPair<'_>,
     lister: &dyn ArtifactLister,
 ) -> Result<Vec<Difference>, Error> {
-    let varies = || sides.map(|side| varying_outputs(&side.graph, path)).concat();
+    let varies = || {
+        sides
+            .map(|side| varying_outputs(&side.graph, path))
+            .concat()
+    };
     let outputs = compare_step(pair, &varies, lister)?.into_iter();
     let differences = outputs.filter_map(|(name, output)| match output {
         OutputComparison::Different(values) => Some(Difference { name, values }),
@@ -123,11 +135,18 @@ pub fn compare_definitions(graphs: [&Graph; 2]) -> Vec<DefinitionChange> {
             let text =
                 |parts: &StepAttributes| parts.get("command").or(parts.get(KIND_KEY)).cloned();
             let values = [&left, &right].map(|steps| steps.get(step).and_then(text));
-            changes.push(DefinitionChange { step: step.clone(), key: None, values });
+            changes.push(DefinitionChange {
+                step: step.clone(),
+                key: None,
+                values,
+            });
             continue;
         };
         let keys = BTreeSet::from_iter(old.keys().chain(new.keys()));
-        for key in keys.into_iter().filter(|key| !OBSERVATION_KEYS.contains(&key.as_str())) {
+        for key in keys
+            .into_iter()
+            .filter(|key| !OBSERVATION_KEYS.contains(&key.as_str()))
+        {
             let values = [old, new].map(|side| side.get(key).cloned());
             if values[0] != values[1] && (key != ORDER_KEY || is_reordered(&values)) {
                 let (step, key) = (step.clone(), Some(key.clone()));
@@ -140,11 +159,16 @@ pub fn compare_definitions(graphs: [&Graph; 2]) -> Vec<DefinitionChange> {
 
 /// Whether the same steps are in a different order. New steps are reported separately.
 fn is_reordered(values: &[Option<String>; 2]) -> bool {
-    let names =
-        values.each_ref().map(|text| text.iter().flat_map(|list| list.split(", ")).collect());
+    let names = values
+        .each_ref()
+        .map(|text| text.iter().flat_map(|list| list.split(", ")).collect());
     let [left, right]: [Vec<&str>; 2] = names;
     let common = |names: &[&str], others: &[&str]| -> Vec<String> {
-        names.iter().filter(|name| others.contains(name)).map(|name| name.to_string()).collect()
+        names
+            .iter()
+            .filter(|name| others.contains(name))
+            .map(|name| name.to_string())
+            .collect()
     };
     common(&left, &right) != common(&right, &left)
 }
@@ -153,15 +177,23 @@ fn is_reordered(values: &[Option<String>; 2]) -> bool {
 pub fn wildcard_path(path: &str) -> String {
     let is_number = |key: &str| key.bytes().all(|byte| byte.is_ascii_digit());
     let parts = path.split('.').enumerate();
-    let parts =
-        parts.map(|(index, part)| if index % 2 == 1 && is_number(part) { "*" } else { part });
+    let parts = parts.map(|(index, part)| {
+        if index % 2 == 1 && is_number(part) {
+            "*"
+        } else {
+            part
+        }
+    });
     parts.collect::<Vec<_>>().join(".")
 }
 
 /// The digest of the container image in which a step ran.
 pub fn image_of(step: &NodeRecord) -> Option<String> {
     let key = OutputKind::CodeIdentity.key(code_identity::IMAGE);
-    step.outputs.iter().find(|(name, _)| *name == key).map(|(_, value)| value.unquoted())
+    step.outputs
+        .iter()
+        .find(|(name, _)| *name == key)
+        .map(|(_, value)| value.unquoted())
 }
 
 /// The outputs of one step by name.
@@ -174,7 +206,10 @@ pub fn compare_outputs(
     lister: &dyn ArtifactLister,
 ) -> Result<Vec<(Arc<str>, Outputs)>, Error> {
     let step = |(path, pair): StepPair<'_>| {
-        Ok((path.clone(), compare_step(pair, &|| varying_outputs(&left.graph, path), lister)?))
+        Ok((
+            path.clone(),
+            compare_step(pair, &|| varying_outputs(&left.graph, path), lister)?,
+        ))
     };
     pair_steps(left, right).into_iter().map(step).collect()
 }
@@ -188,7 +223,9 @@ fn compare_step(
 ) -> Result<Outputs, Error> {
     let [left, right] = pair.map(result_attributes);
     let varies = if left == right { Vec::new() } else { varies() };
-    let names = left.keys().chain(right.keys().filter(|name| !left.contains_key(*name)));
+    let names = left
+        .keys()
+        .chain(right.keys().filter(|name| !left.contains_key(*name)));
     let output = |name: &String| {
         let values = [&left, &right].map(|side| side.get(name).cloned());
         let output = if values[0] == values[1] {
@@ -205,7 +242,9 @@ fn compare_step(
         // A pattern such as `out/*` matches the name `out/`, but not every file below it.
         name.starts_with(FILE_PREFIX) && *output != OutputComparison::Same
     };
-    let Some(first) = outputs.iter().position(is_differing_artifact) else { return Ok(outputs) };
+    let Some(first) = outputs.iter().position(is_differing_artifact) else {
+        return Ok(outputs);
+    };
     let sides = pair.map(|node| node.map_or_else(Vec::new, |node| artifacts_in(&node.outputs)));
     if !sides.iter().any(|side| artifacts::has_tree(side)) {
         return Ok(outputs);
@@ -242,10 +281,16 @@ fn compare_files(
     })?;
     if unnamed != [0, 0] {
         let counts = unnamed.map(|count| (count > 0).then(|| display::format_count(count, "file")));
-        outputs.push(("other files that differ".to_owned(), OutputComparison::Different(counts)));
+        outputs.push((
+            "other files that differ".to_owned(),
+            OutputComparison::Different(counts),
+        ));
     }
     if varying > 0 {
-        outputs.push((display::format_count(varying, "file"), OutputComparison::Varies));
+        outputs.push((
+            display::format_count(varying, "file"),
+            OutputComparison::Varies,
+        ));
     }
     Ok(outputs)
 }
@@ -258,8 +303,13 @@ fn matches_any(outputs: &[PathPattern], name: &str) -> bool {
 
 /// The outputs of a step that its pipeline declares to vary.
 pub fn varying_outputs(graph: &Graph, path: &str) -> Vec<PathPattern> {
-    let texts = graph.task_at(path).into_iter().flat_map(|task| &task.varies);
-    texts.filter_map(|text| PathPattern::new(text).ok()).collect()
+    let texts = graph
+        .task_at(path)
+        .into_iter()
+        .flat_map(|task| &task.varies);
+    texts
+        .filter_map(|text| PathPattern::new(text).ok())
+        .collect()
 }
 
 /// A step by its path, in both runs.
@@ -268,16 +318,29 @@ pub type StepPair<'s> = (&'s Arc<str>, [Option<&'s NodeRecord>; 2]);
 /// The steps of two runs in causal order: each after those that can have affected it.
 pub fn pair_steps<'s>(left: &'s ComparedRun, right: &'s ComparedRun) -> Vec<StepPair<'s>> {
     let paths: BTreeSet<&Arc<str>> = left.steps.keys().chain(right.steps.keys()).collect();
-    let pairs =
-        paths.into_iter().map(|path| (path, [left, right].map(|side| side.steps.get(path))));
+    let pairs = paths
+        .into_iter()
+        .map(|path| (path, [left, right].map(|side| side.steps.get(path))));
     let mut pairs: Vec<_> = pairs.collect();
     pairs.sort_by_cached_key(|(path, pair)| {
         // The failure of any other step can cancel a step.
-        let is_cancelled = pair.iter().flatten().any(|node| node.status == NodeStatus::Cancelled);
+        let is_cancelled = pair
+            .iter()
+            .flatten()
+            .any(|node| node.status == NodeStatus::Cancelled);
         // A removed step can share its position with its successor, and then comes first.
-        let graph = if pair[1].is_some() { &right.graph } else { &left.graph };
+        let graph = if pair[1].is_some() {
+            &right.graph
+        } else {
+            &left.graph
+        };
         let ended = pair.iter().flatten().find_map(|node| node.end_index);
-        (is_cancelled, graph.causal_position(path), pair[1].is_some(), ended)
+        (
+            is_cancelled,
+            graph.causal_position(path),
+            pair[1].is_some(),
+            ended,
+        )
     });
     pairs
 }
@@ -289,7 +352,10 @@ pub fn describe_value(value: &Value) -> String {
     let described = data::replace_references(value, |it| Some(Value::text(&describe_content(it))));
     // Different objects can have the same view.
     let described = python_objects::replace_objects(&described, |view, object| {
-        let (view, hash) = (Value::from_raw_json(view).unquoted(), Digest::of(object.as_bytes()));
+        let (view, hash) = (
+            Value::from_raw_json(view).unquoted(),
+            Digest::of(object.as_bytes()),
+        );
         Value::text(&format!("{view} (object {hash:.12})"))
     });
     described.raw_json().to_owned()
@@ -297,7 +363,10 @@ pub fn describe_value(value: &Value) -> String {
 
 fn value_attributes(values: &[(Arc<str>, Value)], prefix: &str) -> Attributes {
     let mut attributes = Attributes::new();
-    for (name, value) in values.iter().filter(|(name, _)| OutputKind::Parameter.matches(name)) {
+    for (name, value) in values
+        .iter()
+        .filter(|(name, _)| OutputKind::Parameter.matches(name))
+    {
         attributes.insert(format!("{prefix}{name}"), describe_value(value));
     }
     for artifact in artifacts_in(values) {
@@ -307,7 +376,10 @@ fn value_attributes(values: &[(Arc<str>, Value)], prefix: &str) -> Attributes {
         }
         // Several patterns can match files of one directory.
         let name = format!("{FILE_PREFIX}{}", display::artifact_name(&artifact));
-        attributes.entry(name).and_modify(|all| all.extend([", ", &text])).or_insert(text);
+        attributes
+            .entry(name)
+            .and_modify(|all| all.extend([", ", &text]))
+            .or_insert(text);
     }
     attributes
 }
@@ -325,16 +397,24 @@ fn describe_content(reference: &DataRef) -> String {
 }
 
 fn result_attributes(node: Option<&NodeRecord>) -> Attributes {
-    let Some(node) = node else { return Attributes::new() };
+    let Some(node) = node else {
+        return Attributes::new();
+    };
     let mut attributes = value_attributes(&node.outputs, "output ");
     for (output, value) in &node.outputs {
         // A returned metric is a value, too.
         let is_metric_only = |name: &str| !attributes.contains_key(&format!("output {name}"));
-        if let Some(name) = OutputKind::Metric.name_in(output).filter(|name| is_metric_only(name)) {
+        if let Some(name) = OutputKind::Metric
+            .name_in(output)
+            .filter(|name| is_metric_only(name))
+        {
             attributes.insert(format!("metric {name}"), value.raw_json().to_owned());
         }
     }
-    attributes.insert("state".to_owned(), display::node_status_label(node.status).to_owned());
+    attributes.insert(
+        "state".to_owned(),
+        display::node_status_label(node.status).to_owned(),
+    );
     attributes
 }
 
@@ -352,15 +432,23 @@ mod tests {
             let found = result_differences([left, right], pair, &artifacts::NoListings).unwrap();
             Vec::from_iter(found.iter().map(|it| format!("{}: {}", pair.0, it.name)))
         };
-        pair_steps(left, right).into_iter().flat_map(describe).collect()
+        pair_steps(left, right)
+            .into_iter()
+            .flat_map(describe)
+            .collect()
     }
 
     fn compared_run(steps: &[(&str, u64, &str)]) -> ComparedRun {
-        let graph = Graph { sections: vec![Section::default()], ..Graph::default() };
+        let graph = Graph {
+            sections: vec![Section::default()],
+            ..Graph::default()
+        };
         let mut side = ComparedRun::new(fixture::record(), graph, Vec::new());
         for (path, ended, output) in steps {
-            let mut node =
-                NodeRecord { status: NodeStatus::Succeeded, ..fixture::plain_node(path) };
+            let mut node = NodeRecord {
+                status: NodeStatus::Succeeded,
+                ..fixture::plain_node(path)
+            };
             node.end_index = Some(LogIndex(*ended));
             node.outputs = vec![("rows".into(), Value::text(output))];
             side.push(RunLogEntry::Node(node));
@@ -372,16 +460,33 @@ mod tests {
     fn data_is_compared_by_content_and_not_by_location() {
         let side = |root: u8, hash: u8| {
             let (root, hash) = (Digest([root; 32]), Digest([hash; 32]));
-            let tree = TreeRef { root, hash, files: 2, size: 3 };
+            let tree = TreeRef {
+                root,
+                hash,
+                files: 2,
+                size: 3,
+            };
             let mut side = compared_run(&[("load", 1, "")]);
-            let output = ArtifactTree { base: "out".into(), tree, is_stored: true }.to_output(hash);
-            let data = DataRef::Dir { name: "raw".into(), tree }.to_value();
+            let output = ArtifactTree {
+                base: "out".into(),
+                tree,
+                is_stored: true,
+            }
+            .to_output(hash);
+            let data = DataRef::Dir {
+                name: "raw".into(),
+                tree,
+            }
+            .to_value();
             side.steps.get_mut("load").unwrap().outputs =
                 vec![("data".into(), data), (output.key, output.value)];
             side
         };
         assert!(differences(&side(1, 7), &side(2, 7)).is_empty());
-        assert_eq!(differences(&side(1, 7), &side(2, 8)), ["load: file out/", "load: output data"]);
+        assert_eq!(
+            differences(&side(1, 7), &side(2, 8)),
+            ["load: file out/", "load: output data"]
+        );
     }
 
     #[test]
@@ -389,14 +494,21 @@ mod tests {
         let left = compared_run(&[("z", 3, "1"), ("load", 4, "120"), ("a", 9, "5")]);
         let mut right = compared_run(&[("z", 3, "1"), ("load", 5, "118"), ("a", 8, "6")]);
         right.steps.get_mut("z").unwrap().status = NodeStatus::Cancelled;
-        assert_eq!(differences(&left, &right), ["load: output rows", "a: output rows", "z: state"]);
+        assert_eq!(
+            differences(&left, &right),
+            ["load: output rows", "a: output rows", "z: state"]
+        );
     }
 
     #[test]
     fn traces_cache_statuses_and_code_identities_are_not_results() {
         let left = compared_run(&[("load", 1, "")]);
         let mut right = left.clone();
-        let kinds = [OutputKind::Trace, OutputKind::CacheStatus, OutputKind::CodeIdentity];
+        let kinds = [
+            OutputKind::Trace,
+            OutputKind::CacheStatus,
+            OutputKind::CodeIdentity,
+        ];
         let outputs = &mut right.steps.get_mut("load").unwrap().outputs;
         outputs.extend(kinds.map(|kind| (kind.key(""), Value::text("x"))));
         assert!(differences(&left, &right).is_empty());

@@ -67,7 +67,11 @@ pub fn run_status_label(status: RunStatus) -> &'static str {
 }
 
 pub fn paused(by: &str) -> String {
-    if by.is_empty() { "paused".to_owned() } else { format!("paused by {by}") }
+    if by.is_empty() {
+        "paused".to_owned()
+    } else {
+        format!("paused by {by}")
+    }
 }
 
 /// The state of a run that waits for approvals, given the first such step and their total number.
@@ -106,9 +110,15 @@ pub fn format_cpus(millis: u64) -> String {
     let (integer, fraction) = (millis / 1_000, millis % 1_000);
     let number = match fraction {
         0 => integer.to_string(),
-        _ => format!("{integer}.{fraction:03}").trim_end_matches('0').to_owned(),
+        _ => format!("{integer}.{fraction:03}")
+            .trim_end_matches('0')
+            .to_owned(),
     };
-    if millis == 1_000 { "1 CPU".to_owned() } else { format!("{number} CPUs") }
+    if millis == 1_000 {
+        "1 CPU".to_owned()
+    } else {
+        format!("{number} CPUs")
+    }
 }
 
 /// Formats an amount of a resource besides CPUs: `2 GPUs`, `4.0 GB of memory`, `3 licences`.
@@ -123,13 +133,19 @@ pub fn format_amount(name: &str, amount: u64) -> String {
 /// Formats the requirements of a step: `1 CPU, 2 GPUs and zone=a`.
 pub fn format_requirements(cpu_millis: u32, placement: &Placement) -> String {
     let mut requirements = vec![format_cpus(u64::from(cpu_millis))];
-    requirements
-        .extend(placement.amounts.iter().map(|(name, amount)| format_amount(name, *amount)));
+    requirements.extend(
+        placement
+            .amounts
+            .iter()
+            .map(|(name, amount)| format_amount(name, *amount)),
+    );
     let labels = placement.requires.iter().filter(|(key, _)| key != LIFETIME);
-    requirements.extend(labels.map(|(key, value)| match SecretLocation::from_label(key) {
-        Some((_, secret)) => format!("the secret `{secret}`"),
-        None => format!("{key}={value}"),
-    }));
+    requirements.extend(
+        labels.map(|(key, value)| match SecretLocation::from_label(key) {
+            Some((_, secret)) => format!("the secret `{secret}`"),
+            None => format!("{key}={value}"),
+        }),
+    );
     match requirements.pop() {
         Some(last) if !requirements.is_empty() => format!("{} and {last}", requirements.join(", ")),
         last => last.unwrap_or_default(),
@@ -139,14 +155,21 @@ pub fn format_requirements(cpu_millis: u32, placement: &Placement) -> String {
 /// Formats a count with a noun whose plural ends in s: `1 step`, `2 steps`.
 pub fn format_count(count: u64, noun: &str) -> String {
     let suffix = if noun.ends_with("ch") { "es" } else { "s" };
-    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}{suffix}") }
+    if count == 1 {
+        format!("1 {noun}")
+    } else {
+        format!("{count} {noun}{suffix}")
+    }
 }
 
 /// How a step has failed: `exit 1`, `rejected by ann`.
 pub fn failure_reason(node: &NodeRecord) -> String {
     match node.attempts.last() {
         _ if !node.reason.is_empty() => node.reason.to_string(),
-        Some(AttemptRecord { reason: Some(reason), .. }) => exit_reason(*reason),
+        Some(AttemptRecord {
+            reason: Some(reason),
+            ..
+        }) => exit_reason(*reason),
         Some(last) => attempt_status(last.status).to_owned(),
         None => "failed".to_owned(),
     }
@@ -181,7 +204,10 @@ pub fn exit_reason(reason: ExitReason) -> String {
         ExitReason::NotStarted(ENOKEY) => "not started: cannot load a secret".to_owned(),
         ExitReason::NotStarted(ENODATA) => "not started: cannot get its inputs".to_owned(),
         ExitReason::NotStarted(errno) => {
-            format!("failed to start: {}", std::io::Error::from_raw_os_error(errno))
+            format!(
+                "failed to start: {}",
+                std::io::Error::from_raw_os_error(errno)
+            )
         }
         ExitReason::InvalidOutput => "invalid outputs".to_owned(),
         ExitReason::OutOfMemory => "killed: out of memory".to_owned(),
@@ -259,9 +285,17 @@ pub fn format_attempt_duration(status: AttemptStatus, duration: Span) -> Option<
 /// `in 2m10s to 5m00s, based on 12 earlier runs`
 pub fn format_eta(eta: Eta, now: WallTime) -> String {
     match eta {
-        Eta::Between { earliest, latest, runs } => {
+        Eta::Between {
+            earliest,
+            latest,
+            runs,
+        } => {
             let [first, last] = [earliest, latest].map(|at| format_span_short(at.since(now)));
-            let range = if first == last { first } else { format!("{first} to {last}") };
+            let range = if first == last {
+                first
+            } else {
+                format!("{first} to {last}")
+            };
             format!("in {range}, based on {runs} earlier runs")
         }
         Eta::Late { longest, runs } => {
@@ -341,7 +375,9 @@ pub fn format_data(reference: &DataRef) -> String {
 /// A value with a description in place of each reference to data, and views of objects.
 pub fn describe_references(value: &Value) -> Value {
     let value = python_objects::with_views(value);
-    data::replace_references(&value, |reference| Some(Value::text(&format_data(reference))))
+    data::replace_references(&value, |reference| {
+        Some(Value::text(&format_data(reference)))
+    })
 }
 
 /// Describes how much of an attempt's output is missing; empty if it is complete.
@@ -369,15 +405,30 @@ mod tests {
     #[test]
     fn sizes_are_human_readable() {
         let formatted = [1, 999, 1_000, 32_949_999, 2_500_000_000].map(format_bytes);
-        assert_eq!(formatted, ["1 byte", "999 bytes", "1.0 kB", "32.9 MB", "2.5 GB"]);
+        assert_eq!(
+            formatted,
+            ["1 byte", "999 bytes", "1.0 kB", "32.9 MB", "2.5 GB"]
+        );
     }
 
     #[test]
     fn references_to_data_are_described() {
         let hash = crate::ids::Digest([0xab; 32]);
         let dir = |files| {
-            let tree = TreeRef { root: Default::default(), hash, files, size: 2_000 };
-            describe_references(&DataRef::Dir { name: "raw".into(), tree }.to_value()).unquoted()
+            let tree = TreeRef {
+                root: Default::default(),
+                hash,
+                files,
+                size: 2_000,
+            };
+            describe_references(
+                &DataRef::Dir {
+                    name: "raw".into(),
+                    tree,
+                }
+                .to_value(),
+            )
+            .unquoted()
         };
         assert_eq!(dir(1), "raw/ (1 file, 2.0 kB, abababab)");
         assert_eq!(dir(999), "raw/ (999 files, 2.0 kB, abababab)");
@@ -393,7 +444,10 @@ mod tests {
         );
         assert_eq!(format_span(Span(9_299)), "0:00:00.009299");
         assert_eq!(format_span(Span::from_secs(3_661)), "1:01:01");
-        assert_eq!(format_span(Span::from_secs(2 * 86_400 + 5)), "2 days, 0:00:05");
+        assert_eq!(
+            format_span(Span::from_secs(2 * 86_400 + 5)),
+            "2 days, 0:00:05"
+        );
     }
 
     #[test]

@@ -32,8 +32,11 @@ impl AttemptRecord {
 /// line that is labelled as an error, and then the last line. A process that was killed had no
 /// chance to say why, so its ordinary output does not count.
 fn error_line(last_lines: &str, was_killed: bool) -> &str {
-    let lines =
-        || last_lines.lines().filter(|it| !it.trim().is_empty() && !it.starts_with(WARNING));
+    let lines = || {
+        last_lines
+            .lines()
+            .filter(|it| !it.trim().is_empty() && !it.starts_with(WARNING))
+    };
     // The rest of a long message, hints and buffered standard output can follow an exception.
     let (mut exception, mut is_in_traceback) = (None, false);
     for line in lines() {
@@ -44,9 +47,18 @@ fn error_line(last_lines: &str, was_killed: bool) -> &str {
         }
     }
     let last = lines().next_back();
-    let reported = || lines().rfind(|line| has_error_label(line)).or(last).filter(|_| !was_killed);
+    let reported = || {
+        lines()
+            .rfind(|line| has_error_label(line))
+            .or(last)
+            .filter(|_| !was_killed)
+    };
     let own_message = last.filter(|line| line.starts_with(OWN_MESSAGE));
-    exception.or(own_message).or_else(reported).unwrap_or_default().trim()
+    exception
+        .or(own_message)
+        .or_else(reported)
+        .unwrap_or_default()
+        .trim()
 }
 
 /// Whether a line has a log level such as `ERROR`, or a label such as `fatal:` or `TypeError:`.
@@ -64,7 +76,9 @@ fn has_error_label(line: &str) -> bool {
 
 /// Whether a line is the name of a class, with or without a message.
 fn is_exception(line: &str) -> bool {
-    let name = line.split_once(':').map_or(line.trim_end(), |(name, _)| name);
+    let name = line
+        .split_once(':')
+        .map_or(line.trim_end(), |(name, _)| name);
     let class = name.rsplit('.').next().unwrap_or_default();
     !name.contains(char::is_whitespace) && class.starts_with(char::is_uppercase)
 }
@@ -78,28 +92,49 @@ mod tests {
     #[test]
     fn a_labelled_line_is_preferred_to_what_follows_it() {
         for (error, rest) in [
-            ("psql:load.sql:3: ERROR:  no such table", "LINE 1: FROM orders\n     ^"),
+            (
+                "psql:load.sql:3: ERROR:  no such table",
+                "LINE 1: FROM orders\n     ^",
+            ),
             ("12:00:01 [ERROR] upload failed", "closing the connection"),
-            ("java.io.IOException: disk full", "\tat Main.main(Main.java:4)"),
-            ("TypeError: x is not a function", "    at main.js:1\n\nNode.js v20"),
+            (
+                "java.io.IOException: disk full",
+                "\tat Main.main(Main.java:4)",
+            ),
+            (
+                "TypeError: x is not a function",
+                "    at main.js:1\n\nNode.js v20",
+            ),
             ("fatal: not a git repository", "cleaned up without an error"),
         ] {
-            assert_eq!(error_line(&format!("ERROR: retrying\n{error}\n{rest}")), error);
+            assert_eq!(
+                error_line(&format!("ERROR: retrying\n{error}\n{rest}")),
+                error
+            );
         }
-        assert_eq!(error_line("ERROR: retrying\ndagmar: no output"), "dagmar: no output");
+        assert_eq!(
+            error_line("ERROR: retrying\ndagmar: no output"),
+            "dagmar: no output"
+        );
     }
 
     #[test]
     fn the_output_of_a_killed_process_is_not_its_error() {
         assert_eq!(super::error_line("ERROR: retrying\nepoch 3", true), "");
-        assert_eq!(super::error_line("epoch 3\ndagmar: too slow", true), "dagmar: too slow");
+        assert_eq!(
+            super::error_line("epoch 3\ndagmar: too slow", true),
+            "dagmar: too slow"
+        );
     }
 
     #[test]
     fn the_default_is_the_last_line_with_text() {
         assert_eq!(error_line(""), "");
         assert_eq!(error_line("loading\n  no such file \n \n"), "no such file");
-        assert_eq!(error_line("no such file\ndagmar: warning: slow"), "no such file");
+        assert_eq!(
+            error_line("no such file\ndagmar: warning: slow"),
+            "no such file"
+        );
         let own = "dagmar: cannot start this step: no plugin";
         assert_eq!(error_line(&format!("loading\n{own}")), own);
     }
@@ -107,12 +142,20 @@ mod tests {
     #[test]
     fn a_traceback_gives_its_exception() {
         let frame = "  File \"fit.py\", line 7, in fit\n    model.fit(x)\n    ^^^^^^^^^^^^\n";
-        for rest in ["", "\nSee https://example.org", "\nEpoch: 3", "\ndagmar: a hint"] {
+        for rest in [
+            "",
+            "\nSee https://example.org",
+            "\nEpoch: 3",
+            "\ndagmar: a hint",
+        ] {
             let text = format!("{frame}ValueError: X contains NaN.{rest}");
             assert_eq!(error_line(&text), "ValueError: X contains NaN.");
         }
         let chained = format!("{frame}KeyError: 'a'\n\nDuring handling:\n\n{frame}app.Stop\nbye");
         assert_eq!(error_line(&chained), "app.Stop");
-        assert_eq!(error_line(&format!("{frame}it was cut off")), "it was cut off");
+        assert_eq!(
+            error_line(&format!("{frame}it was cut off")),
+            "it was cut off"
+        );
     }
 }

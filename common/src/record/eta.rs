@@ -30,8 +30,11 @@ pub fn eta(run: &RunSummary, earlier: &[RunSummary], now: WallTime) -> Option<Et
         other.status == RunStatus::Succeeded && other.generation == 0 && other.run_id != run.run_id
     };
     let duration_of = |other: &RunSummary| Some(other.ended_at?.since(other.submitted_at));
-    let mut durations: Vec<Span> =
-        earlier.iter().filter(is_comparable).filter_map(duration_of).collect();
+    let mut durations: Vec<Span> = earlier
+        .iter()
+        .filter(is_comparable)
+        .filter_map(duration_of)
+        .collect();
     let runs = durations.len();
     if run.status != RunStatus::Running || run.generation > 0 || runs < RUNS_MIN {
         return None;
@@ -41,14 +44,16 @@ pub fn eta(run: &RunSummary, earlier: &[RunSummary], now: WallTime) -> Option<Et
     let elapsed = now.since(run.submitted_at);
     durations.retain(|duration| *duration > elapsed);
     let trimmed = durations.len() / TRIM_DIVISOR;
-    Some(match (durations.get(trimmed), durations.iter().nth_back(trimmed)) {
-        (Some(shortest), Some(longest)) => Eta::Between {
-            earliest: run.submitted_at.plus(*shortest),
-            latest: run.submitted_at.plus(*longest),
-            runs,
+    Some(
+        match (durations.get(trimmed), durations.iter().nth_back(trimmed)) {
+            (Some(shortest), Some(longest)) => Eta::Between {
+                earliest: run.submitted_at.plus(*shortest),
+                latest: run.submitted_at.plus(*longest),
+                runs,
+            },
+            _ => Eta::Late { longest, runs },
         },
-        _ => Eta::Late { longest, runs },
-    })
+    )
 }
 
 #[cfg(test)]
@@ -78,7 +83,9 @@ mod tests {
         earlier.push(run(98, RunStatus::Failed, Some(1)));
         let running = run(99, RunStatus::Running, None);
         match eta(&running, &earlier, WallTime(elapsed * SECOND))? {
-            Eta::Between { earliest, latest, .. } => Some((earliest.0 / SECOND, latest.0 / SECOND)),
+            Eta::Between {
+                earliest, latest, ..
+            } => Some((earliest.0 / SECOND, latest.0 / SECOND)),
             Eta::Late { longest, .. } => Some((longest.0 as i64 / SECOND, 0)),
         }
     }

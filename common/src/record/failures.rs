@@ -21,15 +21,22 @@ pub struct FailedStep {
 impl FailedStep {
     /// Whether a composite around it has succeeded nevertheless.
     pub fn is_tolerated(&self) -> bool {
-        self.frames.iter().any(|(_, composite)| *composite == NodeStatus::Succeeded)
+        self.frames
+            .iter()
+            .any(|(_, composite)| *composite == NodeStatus::Succeeded)
     }
 
     /// Whether the failure does not fail the run, as far as is known yet.
     pub fn is_handled(&self, graph: &Graph, index: &StepIndex<'_>) -> bool {
-        let composites = self.frames.iter().map(|(frame, status)| (frame.composite(), *status));
+        let composites = self
+            .frames
+            .iter()
+            .map(|(frame, status)| (frame.composite(), *status));
         let mut steps = composites.chain([(&*self.node.path, NodeStatus::Failed)]);
         let handles = |(path, status): (&str, NodeStatus)| {
-            let Some((section, node)) = index.locate(path) else { return false };
+            let Some((section, node)) = index.locate(path) else {
+                return false;
+            };
             let section = graph.section(section);
             let may_tolerate = matches!(section.kind(node), NodeKind::Composite(composite)
                 if graph.composite(composite).allowance().is_some());
@@ -42,11 +49,17 @@ impl FailedStep {
 /// Whether a node has an `on_failure` that does not lead to a `fail` terminal.
 fn recovers(section: &Section, node: NodeNo) -> bool {
     let follow = |node: NodeNo, kind: EdgeKind| {
-        section.edges(node).iter().find(|edge| edge.0 == kind).map(|(_, target)| target)
+        section
+            .edges(node)
+            .iter()
+            .find(|edge| edge.0 == kind)
+            .map(|(_, target)| target)
     };
     let handler = follow(node, EdgeKind::OnFailure);
     let chain = std::iter::successors(handler, |node| follow(*node, EdgeKind::Next));
-    chain.last().is_some_and(|last| section.kind(last) != NodeKind::Fail)
+    chain
+        .last()
+        .is_some_and(|last| section.kind(last) != NodeKind::Fail)
 }
 
 /// Finds the failed steps in the entries of a run log.
@@ -66,14 +79,24 @@ impl FailureFinder {
             RunLogEntry::Node(node) => self.push_node(node, 1, found),
             RunLogEntry::Frame(frame) => self.enter(frame.clone()),
             RunLogEntry::Repeated(repeated) => {
-                if repeated.nodes.iter().all(|node| node.status != NodeStatus::Failed) {
+                if repeated
+                    .nodes
+                    .iter()
+                    .all(|node| node.status != NodeStatus::Failed)
+                {
                     return;
                 }
                 let rest = u64::from(repeated.count).saturating_sub(UNFOLDED_FAILURES_MAX as u64);
                 for (number, (frame, nodes)) in (1..=UNFOLDED_FAILURES_MAX).zip(repeated.unfold()) {
                     self.enter(frame);
-                    let count = if number == UNFOLDED_FAILURES_MAX { 1 + rest } else { 1 };
-                    nodes.iter().for_each(|node| self.push_node(node, count, found));
+                    let count = if number == UNFOLDED_FAILURES_MAX {
+                        1 + rest
+                    } else {
+                        1
+                    };
+                    nodes
+                        .iter()
+                        .for_each(|node| self.push_node(node, count, found));
                 }
             }
         }
@@ -85,15 +108,22 @@ impl FailureFinder {
     }
 
     fn enter(&mut self, frame: FrameRecord) {
-        self.frames.retain(|(outer, _)| is_inside(&frame.path, &outer.path));
-        self.composites.retain(|(outer, _)| is_inside(&frame.path, outer));
-        let status = self.composites.last().map(|(_, status)| *status).unwrap_or_default();
+        self.frames
+            .retain(|(outer, _)| is_inside(&frame.path, &outer.path));
+        self.composites
+            .retain(|(outer, _)| is_inside(&frame.path, outer));
+        let status = self
+            .composites
+            .last()
+            .map(|(_, status)| *status)
+            .unwrap_or_default();
         self.frames.push((frame, status));
     }
 
     fn push_node(&mut self, node: &NodeRecord, count: u64, found: &mut dyn FnMut(FailedStep)) {
         if node.frame_count > 0 {
-            self.composites.retain(|(outer, _)| is_inside(&node.path, outer));
+            self.composites
+                .retain(|(outer, _)| is_inside(&node.path, outer));
             self.composites.push((node.path.clone(), node.status));
         }
         if node.status != NodeStatus::Failed {
@@ -104,8 +134,13 @@ impl FailureFinder {
         {
             found(composite);
         }
-        self.frames.retain(|(outer, _)| is_inside(&node.path, &outer.path));
-        let failure = FailedStep { node: node.clone(), frames: self.frames.clone(), count };
+        self.frames
+            .retain(|(outer, _)| is_inside(&node.path, &outer.path));
+        let failure = FailedStep {
+            node: node.clone(),
+            frames: self.frames.clone(),
+            count,
+        };
         if node.frame_count > 0 {
             self.unexplained = Some(failure);
         } else {
@@ -121,13 +156,19 @@ mod tests {
 
     fn find(entries: &[RunLogEntry]) -> Vec<FailedStep> {
         let (mut finder, mut found) = (FailureFinder::default(), Vec::new());
-        entries.iter().for_each(|entry| finder.push(entry, &mut |failure| found.push(failure)));
+        entries
+            .iter()
+            .for_each(|entry| finder.push(entry, &mut |failure| found.push(failure)));
         found.extend(finder.finish());
         found
     }
 
     fn failed(path: &str, frame_count: u32) -> NodeRecord {
-        NodeRecord { status: NodeStatus::Failed, frame_count, ..fixture::plain_node(path) }
+        NodeRecord {
+            status: NodeStatus::Failed,
+            frame_count,
+            ..fixture::plain_node(path)
+        }
     }
 
     #[test]
@@ -143,7 +184,10 @@ mod tests {
 
     #[test]
     fn equal_frames_are_all_counted() {
-        let map = NodeRecord { frame_count: 5_000, ..fixture::plain_node("m") };
+        let map = NodeRecord {
+            frame_count: 5_000,
+            ..fixture::plain_node("m")
+        };
         let repeated = RepeatedFrames {
             composite: "m".into(),
             first_index: 0,
@@ -153,8 +197,14 @@ mod tests {
             nodes: vec![failed("w", 0)],
         };
         let found = find(&[RunLogEntry::Node(map), RunLogEntry::Repeated(repeated)]);
-        assert_eq!((found.len(), &*found[1].node.path), (UNFOLDED_FAILURES_MAX, "m.1.w"));
-        assert_eq!(found.iter().map(|failure| failure.count).sum::<u64>(), 5_000);
+        assert_eq!(
+            (found.len(), &*found[1].node.path),
+            (UNFOLDED_FAILURES_MAX, "m.1.w")
+        );
+        assert_eq!(
+            found.iter().map(|failure| failure.count).sum::<u64>(),
+            5_000
+        );
         assert!(found.iter().all(FailedStep::is_tolerated));
     }
 }

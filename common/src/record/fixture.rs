@@ -17,7 +17,10 @@ use crate::value::Value;
 const SUBMIT_TIME: i64 = 1_763_640_131_869_129;
 
 fn values(pairs: &[(&str, &str)]) -> Vec<(Arc<str>, Value)> {
-    pairs.iter().map(|(name, value)| (Arc::from(*name), Value::infer(value))).collect()
+    pairs
+        .iter()
+        .map(|(name, value)| (Arc::from(*name), Value::infer(value)))
+        .collect()
 }
 
 pub fn record() -> RunRecord {
@@ -34,7 +37,10 @@ pub fn record() -> RunRecord {
         initial_parameters: values(&[("items", "[1,2]"), ("n", "4")]),
         final_parameters: values(&[("items", "[1,2]"), ("n", "5")]),
         context: RunContext {
-            submitter: Some(Submitter { name: "anna".to_owned(), role: "operator".to_owned() }),
+            submitter: Some(Submitter {
+                name: "anna".to_owned(),
+                role: "operator".to_owned(),
+            }),
             client_host: "here".to_owned(),
             pipeline_file: "hello.yaml".to_owned(),
             executor: Some(ExecutorConfig {
@@ -43,7 +49,12 @@ pub fn record() -> RunRecord {
             }),
             ..RunContext::default()
         },
-        counts: NodeCounts { succeeded: 2, failed: 2, skipped: 1, ..NodeCounts::default() },
+        counts: NodeCounts {
+            succeeded: 2,
+            failed: 2,
+            skipped: 1,
+            ..NodeCounts::default()
+        },
         first_index: LogIndex(2),
         last_index: LogIndex(9),
     }
@@ -66,7 +77,11 @@ pub fn manifest() -> ArchiveManifest {
     ArchiveManifest {
         record: record(),
         pipeline: "hello".to_owned(),
-        segments: vec![SegmentInfo { digest, bytes: 77, entries: 5 }],
+        segments: vec![SegmentInfo {
+            digest,
+            bytes: 77,
+            entries: 5,
+        }],
         logs: vec!["0".to_owned()],
         binary_version: "0.1.0".to_owned(),
     }
@@ -91,7 +106,11 @@ pub fn attempt(number: u32, reason: Option<ExitReason>) -> AttemptRecord {
     let failed = reason.is_some();
     AttemptRecord {
         number,
-        status: if failed { AttemptStatus::Failed } else { AttemptStatus::Succeeded },
+        status: if failed {
+            AttemptStatus::Failed
+        } else {
+            AttemptStatus::Succeeded
+        },
         reason,
         started_at: WallTime(SUBMIT_TIME + 1_000),
         duration: Span(9_299),
@@ -104,7 +123,11 @@ pub fn attempt(number: u32, reason: Option<ExitReason>) -> AttemptRecord {
             dropped_bytes: 0,
             ..LogRange::default()
         }),
-        last_lines: if failed { "no\u{1b}[2J good".into() } else { "".into() },
+        last_lines: if failed {
+            "no\u{1b}[2J good".into()
+        } else {
+            "".into()
+        },
         usage: Some(ResourceUsage {
             cpu_time: Span(4_200),
             peak_memory: 31_000_000,
@@ -120,7 +143,11 @@ pub fn attempt(number: u32, reason: Option<ExitReason>) -> AttemptRecord {
 /// A step, a map over two items of which one failed, and a step that was skipped.
 pub fn run_log() -> Vec<RunLogEntry> {
     let frame = |path: &str, label: &str, status| {
-        RunLogEntry::Frame(FrameRecord { path: path.into(), label: label.into(), status })
+        RunLogEntry::Frame(FrameRecord {
+            path: path.into(),
+            label: label.into(),
+            status,
+        })
     };
     let failed = NodeStatus::Failed;
     vec![
@@ -129,7 +156,11 @@ pub fn run_log() -> Vec<RunLogEntry> {
             outputs: values(&[("n", "5")]),
             ..plain_node("extract")
         }),
-        RunLogEntry::Node(NodeRecord { status: failed, frame_count: 2, ..plain_node("m") }),
+        RunLogEntry::Node(NodeRecord {
+            status: failed,
+            frame_count: 2,
+            ..plain_node("m")
+        }),
         frame("m.0", "1", NodeStatus::Succeeded),
         RunLogEntry::Node(plain_node("m.0.w")),
         frame("m.1", "2", failed),

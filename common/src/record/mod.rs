@@ -104,7 +104,12 @@ impl CodeIdentity {
     /// An identity that a worker determined for one step.
     pub fn from_worker(kind: &str, identifier: &str) -> Self {
         let (kind, identifier) = (kind.to_owned(), identifier.to_owned());
-        CodeIdentity { kind, identifier, dependable: true, ..CodeIdentity::default() }
+        CodeIdentity {
+            kind,
+            identifier,
+            dependable: true,
+            ..CodeIdentity::default()
+        }
     }
 }
 
@@ -229,7 +234,10 @@ impl NodeRecord {
         let attempt = attempt.map_or(self.attempts.last(), |number| self.attempt(number));
         // Results from `--use-cached` have no attempts, and match the first snapshot.
         let reused = (self.status == NodeStatus::Succeeded).then_some(WallTime(0));
-        context.snapshot_at(&self.path, attempt.map(|attempt| attempt.started_at).or(reused))
+        context.snapshot_at(
+            &self.path,
+            attempt.map(|attempt| attempt.started_at).or(reused),
+        )
     }
 
     /// The one of a run's `identities` that describes the code of an attempt.
@@ -240,11 +248,17 @@ impl NodeRecord {
         attempt: &AttemptRecord,
     ) -> Option<&'a CodeIdentity> {
         let snapshot = context.snapshot_at(&self.path, Some(attempt.started_at));
-        let candidates = || identities.iter().filter(|identity| identity.snapshot == snapshot);
+        let candidates = || {
+            identities
+                .iter()
+                .filter(|identity| identity.snapshot == snapshot)
+        };
         let is_running = attempt.status == AttemptStatus::Running;
         let end = attempt.started_at.plus(attempt.duration);
         // The clock of a worker may be behind that of the client.
-        candidates().rfind(|it| is_running || it.since < end).or_else(|| candidates().next())
+        candidates()
+            .rfind(|it| is_running || it.since < end)
+            .or_else(|| candidates().next())
     }
 
     /// The number of the last attempt; 0 if there was none.
@@ -255,7 +269,9 @@ impl NodeRecord {
     /// The attempt that led to the status. A skipped node has none: a retry skipped it, and its
     /// attempts are those of an earlier generation.
     pub fn deciding_attempt(&self) -> Option<&AttemptRecord> {
-        self.attempts.last().filter(|_| self.status != NodeStatus::Skipped)
+        self.attempts
+            .last()
+            .filter(|_| self.status != NodeStatus::Skipped)
     }
 
     /// How the node wrote an output.
@@ -270,7 +286,9 @@ impl NodeRecord {
     /// The attempt with this number. Lost attempts share their number with the repeated one; the
     /// last of them is returned.
     pub fn attempt(&self, number: u32) -> Option<&AttemptRecord> {
-        self.attempts.iter().rfind(|attempt| attempt.number == number)
+        self.attempts
+            .iter()
+            .rfind(|attempt| attempt.number == number)
     }
 }
 
@@ -298,7 +316,10 @@ pub struct AttemptRecord {
 
 impl AttemptRecord {
     pub fn parameter(&self, name: &str) -> Option<&Value> {
-        let index = self.parameters.binary_search_by(|(other, _)| (**other).cmp(name)).ok()?;
+        let index = self
+            .parameters
+            .binary_search_by(|(other, _)| (**other).cmp(name))
+            .ok()?;
         Some(&self.parameters[index].1)
     }
 }

@@ -29,13 +29,20 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
     let mut steps = BTreeMap::from([(String::new(), StepAttributes::new())]);
     let mut stack = vec![(SectionNo(0), String::new())];
     while let Some((number, prefix)) = stack.pop() {
-        let Some(section) = graph.sections.get(number.0 as usize) else { continue };
-        let mut nodes: Vec<NodeNo> =
-            section.nodes().filter(|node| !section.kind(*node).is_terminal()).collect();
+        let Some(section) = graph.sections.get(number.0 as usize) else {
+            continue;
+        };
+        let mut nodes: Vec<NodeNo> = section
+            .nodes()
+            .filter(|node| !section.kind(*node).is_terminal())
+            .collect();
         let mut needs: BTreeMap<NodeNo, Vec<String>> = BTreeMap::new();
         for node in section.nodes() {
             for (kind, target) in section.edges(node).iter() {
-                needs.entry(target).or_default().push(describe_edge(kind, section.name(node)));
+                needs
+                    .entry(target)
+                    .or_default()
+                    .push(describe_edge(kind, section.name(node)));
             }
         }
         for node in &nodes {
@@ -57,18 +64,24 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
                     add("fail_fast", composite.fail_fast.to_string());
                     describe_mode(&composite.mode, &mut add);
                     let has_names = !composite.branches().is_empty();
-                    let bodies = composite.sections().into_iter().zip(0..).map(|(body, frame)| {
-                        let key = composite.frame_key(frame, body);
-                        let is_number = key.bytes().all(|byte| byte.is_ascii_digit());
-                        let key = if is_number && !has_names { "*" } else { &key };
-                        (body, format!("{path}.{key}."))
-                    });
+                    let bodies = composite
+                        .sections()
+                        .into_iter()
+                        .zip(0..)
+                        .map(|(body, frame)| {
+                            let key = composite.frame_key(frame, body);
+                            let is_number = key.bytes().all(|byte| byte.is_ascii_digit());
+                            let key = if is_number && !has_names { "*" } else { &key };
+                            (body, format!("{path}.{key}."))
+                        });
                     stack.extend(bodies);
                 }
                 NodeKind::Wait(index) => {
                     let wait = graph.wait(index);
                     add(KIND_KEY, wait.type_name().to_owned());
-                    wait.keys().into_iter().for_each(|(key, text)| add(key, text));
+                    wait.keys()
+                        .into_iter()
+                        .for_each(|(key, text)| add(key, text));
                     add("show", wait.show().join(", "));
                     add("with", describe_arguments(wait.arguments()));
                 }
@@ -78,7 +91,9 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
         }
         nodes.sort_by_key(|node| section.rank(*node));
         let names: Vec<&str> = nodes.into_iter().map(|node| section.name(node)).collect();
-        let parent = steps.entry(prefix.trim_end_matches('.').to_owned()).or_default();
+        let parent = steps
+            .entry(prefix.trim_end_matches('.').to_owned())
+            .or_default();
         parent.insert(ORDER_KEY.to_owned(), names.join(", "));
         if let Some(limit) = graph.time_limit.filter(|_| number.0 == 0) {
             parent.insert("timeout".to_owned(), limit.to_exact_text());
@@ -95,19 +110,36 @@ pub fn step_settings(graph: &Graph, number: SectionNo, node: NodeNo) -> Vec<(Str
             settings.push((key.to_owned(), text));
         }
     };
-    let is_needed =
-        |other: &NodeNo| section.edges(*other).iter().any(|it| it == (EdgeKind::Needs, node));
-    let needs = section.nodes().filter(is_needed).map(|other| section.name(other));
+    let is_needed = |other: &NodeNo| {
+        section
+            .edges(*other)
+            .iter()
+            .any(|it| it == (EdgeKind::Needs, node))
+    };
+    let needs = section
+        .nodes()
+        .filter(is_needed)
+        .map(|other| section.name(other));
     add("needs", Vec::from_iter(needs).join(", "));
-    let handler = section.edges(node).iter().find(|(kind, _)| *kind == EdgeKind::OnFailure);
-    add("on_failure", handler.map_or("", |(_, target)| section.name(target)).to_owned());
+    let handler = section
+        .edges(node)
+        .iter()
+        .find(|(kind, _)| *kind == EdgeKind::OnFailure);
+    add(
+        "on_failure",
+        handler
+            .map_or("", |(_, target)| section.name(target))
+            .to_owned(),
+    );
     describe_condition(graph, number, node, &mut add);
     match section.kind(node) {
         NodeKind::Task(index) => task_settings(graph.task(index), &mut add),
         NodeKind::Composite(index) => composite_settings(graph.composite(index), &mut add),
         NodeKind::Wait(index) => {
             let wait = graph.wait(index);
-            wait.keys().into_iter().for_each(|(key, text)| add(key, text));
+            wait.keys()
+                .into_iter()
+                .for_each(|(key, text)| add(key, text));
             add("with", describe_arguments(wait.arguments()));
         }
         NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
@@ -116,25 +148,37 @@ pub fn step_settings(graph: &Graph, number: SectionNo, node: NodeNo) -> Vec<(Str
 }
 
 fn task_settings(task: &Task, add: &mut impl FnMut(&str, String)) {
-    let script = TaskCommand::Script { text: String::new(), shell: Shell::default() };
+    let script = TaskCommand::Script {
+        text: String::new(),
+        shell: Shell::default(),
+    };
     let mut defaults = StepAttributes::new();
-    let plain = Task { function: Function::Process(script), ..Task::default() };
-    describe_task(&plain, &mut |key, text| _ = defaults.insert(key.to_owned(), text));
-    describe_task(task, &mut |key, text| match key.split_once(' ').unwrap_or((key, "")) {
-        _ if defaults.get(key) == Some(&text) => {}
-        ("variable", PINNED_IMAGE_VARIABLE | PYTHON_PATH_VARIABLE) => {}
-        ("variable", name) => add(&format!("env.{name}"), text),
-        ("catalog", name) => add(&format!("catalog.{name}"), text),
-        ("poll", name) => add(name, text),
-        ("image", _) => add("container", text),
-        ("interpreter", _) => add("python", text),
-        ("returns", _) => {
-            add(key, Vec::from_iter(task.returns.iter().map(|it| &*it.name)).join(", "))
-        }
-        // These come from the configuration or the code, and a plugin's options may be private.
-        ("command" | "executor" | "get_secret" | "source", _) => {}
-        _ => add(key, text),
+    let plain = Task {
+        function: Function::Process(script),
+        ..Task::default()
+    };
+    describe_task(&plain, &mut |key, text| {
+        _ = defaults.insert(key.to_owned(), text)
     });
+    describe_task(
+        task,
+        &mut |key, text| match key.split_once(' ').unwrap_or((key, "")) {
+            _ if defaults.get(key) == Some(&text) => {}
+            ("variable", PINNED_IMAGE_VARIABLE | PYTHON_PATH_VARIABLE) => {}
+            ("variable", name) => add(&format!("env.{name}"), text),
+            ("catalog", name) => add(&format!("catalog.{name}"), text),
+            ("poll", name) => add(name, text),
+            ("image", _) => add("container", text),
+            ("interpreter", _) => add("python", text),
+            ("returns", _) => add(
+                key,
+                Vec::from_iter(task.returns.iter().map(|it| &*it.name)).join(", "),
+            ),
+            // These come from the configuration or the code, and a plugin's options may be private.
+            ("command" | "executor" | "get_secret" | "source", _) => {}
+            _ => add(key, text),
+        },
+    );
     add("pool", task.pool.clone().unwrap_or_default());
     add("mutex", task.mutex.clone().unwrap_or_default());
     add("keep", task.keep.join(", "));
@@ -143,7 +187,10 @@ fn task_settings(task: &Task, add: &mut impl FnMut(&str, String)) {
         add("priority", task.placement.priority.to_string());
     }
     let is_exclusive = task.guarantees.exclusive && task.mutex.is_none();
-    let flags = [("exclusive", is_exclusive), ("reuse", task.resident_function().is_some())];
+    let flags = [
+        ("exclusive", is_exclusive),
+        ("reuse", task.resident_function().is_some()),
+    ];
     flags
         .into_iter()
         .filter(|(_, is_set)| *is_set)
@@ -161,7 +208,13 @@ fn composite_settings(composite: &Composite, add: &mut impl FnMut(&str, String))
     {
         add("index_as", index_as.clone().unwrap_or_default());
     }
-    add("max_parallel", composite.max_parallel().map(|max| max.to_string()).unwrap_or_default());
+    add(
+        "max_parallel",
+        composite
+            .max_parallel()
+            .map(|max| max.to_string())
+            .unwrap_or_default(),
+    );
     if composite.fail_fast {
         add("fail_fast", "true".to_owned());
     }
@@ -181,7 +234,9 @@ fn describe_condition(
     node: NodeNo,
     add: &mut impl FnMut(&str, String),
 ) {
-    let Some(condition) = graph.condition(section, node) else { return };
+    let Some(condition) = graph.condition(section, node) else {
+        return;
+    };
     match &condition.when {
         None => add("enabled", "false".to_owned()),
         Some(when) => add("when", when.clone()),
@@ -201,30 +256,58 @@ fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
     }
     let environment = &task.environment;
     add("image", environment.container.clone().unwrap_or_default());
-    add("executor", environment.executor.as_ref().map(ToString::to_string).unwrap_or_default());
-    add("working_dir", environment.working_dir.clone().unwrap_or_default());
+    add(
+        "executor",
+        environment
+            .executor
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
+    );
+    add(
+        "working_dir",
+        environment.working_dir.clone().unwrap_or_default(),
+    );
     for (name, value) in &environment.env {
         add(&format!("variable {name}"), format!("{value:?}"));
     }
     if let Some(python) = &environment.python {
         let files = [&python.version, &python.requirements, &python.lockfile].map(String::as_str);
         let all = files.into_iter().filter(|text| !text.is_empty());
-        let all: Vec<&str> = all.chain(python.packages.iter().map(String::as_str)).collect();
+        let all: Vec<&str> = all
+            .chain(python.packages.iter().map(String::as_str))
+            .collect();
         add("python", all.join(", "));
     }
     let codes: Vec<String> = task.retry_on.iter().map(u8::to_string).collect();
-    let codes = if codes.is_empty() { codes } else { vec![format!("on {}", codes.join(", "))] };
-    let delay =
-        task.backoff.map(|backoff| format!("after {}", Span::to_exact_text(backoff.initial)));
+    let codes = if codes.is_empty() {
+        codes
+    } else {
+        vec![format!("on {}", codes.join(", "))]
+    };
+    let delay = task
+        .backoff
+        .map(|backoff| format!("after {}", Span::to_exact_text(backoff.initial)));
     let attempts = display::format_count(task.max_attempts.into(), "attempt");
     let retry: Vec<String> = [attempts].into_iter().chain(codes).chain(delay).collect();
     add("retry", retry.join(", "));
-    add("timeout", task.time_limit.map(Span::to_exact_text).unwrap_or_default());
-    add("resources", display::format_requirements(task.resources.cpu_millis, &task.placement));
+    add(
+        "timeout",
+        task.time_limit.map(Span::to_exact_text).unwrap_or_default(),
+    );
+    add(
+        "resources",
+        display::format_requirements(task.resources.cpu_millis, &task.placement),
+    );
     add("idempotent", (!task.guarantees.at_most_once).to_string());
     let returns = task.returns.iter().map(|value| {
-        format!("{} ({}, {:?})", value.name, value.kind.as_str(), value.declared_type)
-            .to_lowercase()
+        format!(
+            "{} ({}, {:?})",
+            value.name,
+            value.kind.as_str(),
+            value.declared_type
+        )
+        .to_lowercase()
     });
     add("returns", returns.collect::<Vec<_>>().join(", "));
     add("catalog get", task.catalog.get.join(", "));
@@ -234,7 +317,12 @@ fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
     if task.secrets.exposed().next().is_some() && task.secrets.source != SecretSource::default() {
         add("source of secrets", format!("{:?}", task.secrets.source));
     }
-    add("cache", task.cache.as_ref().map_or_else(|| "false".to_owned(), describe_cache));
+    add(
+        "cache",
+        task.cache
+            .as_ref()
+            .map_or_else(|| "false".to_owned(), describe_cache),
+    );
     add("trace", task.trace.to_string());
 }
 
@@ -246,7 +334,11 @@ fn describe_cache(cache: &CachePolicy) -> String {
         cache.ttl.map(|ttl| format!("ttl: {}", ttl.to_exact_text())),
     ];
     let options: Vec<String> = options.into_iter().flatten().collect();
-    if options.is_empty() { "true".to_owned() } else { format!("{{{}}}", options.join(", ")) }
+    if options.is_empty() {
+        "true".to_owned()
+    } else {
+        format!("{{{}}}", options.join(", "))
+    }
 }
 
 fn describe_function(function: &Function, add: &mut impl FnMut(&str, String)) {
@@ -264,11 +356,17 @@ fn describe_function(function: &Function, add: &mut impl FnMut(&str, String)) {
             text.clone()
         }
         Function::Process(TaskCommand::Python(python)) => {
-            add("interpreter", python.interpreter.clone().unwrap_or_default());
+            add(
+                "interpreter",
+                python.interpreter.clone().unwrap_or_default(),
+            );
             python.path.clone()
         }
         Function::Process(TaskCommand::Notebook(notebook)) => {
-            add("interpreter", notebook.interpreter.clone().unwrap_or_default());
+            add(
+                "interpreter",
+                notebook.interpreter.clone().unwrap_or_default(),
+            );
             notebook.path.clone()
         }
     };
@@ -282,16 +380,24 @@ fn describe_arguments(arguments: &[StepArgument]) -> String {
         }
         StepArgument::Parameter { name, from } => format!("{name}: ${from}"),
     };
-    arguments.iter().map(describe_argument).collect::<Vec<_>>().join(", ")
+    arguments
+        .iter()
+        .map(describe_argument)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
     let kind = match mode {
-        CompositeMode::Map { items, allowance, .. } => {
+        CompositeMode::Map {
+            items, allowance, ..
+        } => {
             match &items.source {
                 ItemSource::Parameter(name) => add("iterate_on", name.clone()),
                 ItemSource::Matrix(dimensions) => {
-                    let keys = dimensions.iter().map(|it| format!("{}: {}", it.key, it.values));
+                    let keys = dimensions
+                        .iter()
+                        .map(|it| format!("{}: {}", it.key, it.values));
                     add("matrix", keys.collect::<Vec<_>>().join(", "));
                 }
             }
@@ -299,7 +405,10 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
                 ("iterate_as", items.iterate_as.clone()),
                 ("glob", items.glob.clone()),
                 ("batch", items.batch.map(|size| size.to_string())),
-                ("allow_failures", allowance.as_ref().map(ToString::to_string)),
+                (
+                    "allow_failures",
+                    allowance.as_ref().map(ToString::to_string),
+                ),
             ];
             for (key, value) in options {
                 value.into_iter().for_each(|value| add(key, value));
@@ -311,7 +420,11 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
             add("with", describe_arguments(arguments));
             "nested"
         }
-        CompositeMode::Dynamic { parameter, arguments, .. } => {
+        CompositeMode::Dynamic {
+            parameter,
+            arguments,
+            ..
+        } => {
             add("parameter", parameter.clone());
             add("with", describe_arguments(arguments));
             "generated section"
@@ -320,7 +433,11 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
             add("parameter", parameter.clone());
             "conditional"
         }
-        CompositeMode::Loop { max_iterations, break_on, .. } => {
+        CompositeMode::Loop {
+            max_iterations,
+            break_on,
+            ..
+        } => {
             add("max_iterations", max_iterations.to_string());
             add("break_on", break_on.clone().unwrap_or_default());
             "loop"

@@ -17,7 +17,10 @@ pub struct TransferredSteps {
 impl TransferredSteps {
     /// Drops the locations of output. At the receiver, they would name the output of other runs.
     pub fn new(generation: u32, mut steps: Vec<NodeRecord>) -> TransferredSteps {
-        steps.iter_mut().flat_map(|step| &mut step.attempts).for_each(|it| it.log = None);
+        steps
+            .iter_mut()
+            .flat_map(|step| &mut step.attempts)
+            .for_each(|it| it.log = None);
         TransferredSteps { generation, steps }
     }
 }
@@ -62,6 +65,7 @@ impl RetrySelection {
 
     /// Whether a step, or a composite or item around it, is named.
     pub fn covers(&self, path: &str) -> bool {
-        self.named().is_some_and(|named| named.iter().any(|ancestor| is_inside(path, ancestor)))
+        self.named()
+            .is_some_and(|named| named.iter().any(|ancestor| is_inside(path, ancestor)))
     }
 }

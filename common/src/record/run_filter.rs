@@ -66,7 +66,9 @@ impl ListRunsQuery {
     fn matches_search(&self, run: &RunSummary) -> bool {
         let search = self.search.to_lowercase();
         let texts = [run.run_id.as_str(), &run.pipeline, &run.tag, &run.partition];
-        texts.iter().any(|text| text.to_lowercase().contains(&search))
+        texts
+            .iter()
+            .any(|text| text.to_lowercase().contains(&search))
     }
 
     /// Whether a run with this status can match.
@@ -76,7 +78,11 @@ impl ListRunsQuery {
     }
 
     pub fn admits_ended_runs(&self) -> bool {
-        let ended = [RunStatus::Succeeded, RunStatus::Failed, RunStatus::Cancelled];
+        let ended = [
+            RunStatus::Succeeded,
+            RunStatus::Failed,
+            RunStatus::Cancelled,
+        ];
         ended.into_iter().any(|status| self.admits(status))
     }
 }
@@ -89,11 +95,19 @@ mod tests {
     #[test]
     fn a_retried_run_matches_its_first_submit_time() {
         let run = RunSummary::of(&fixture::record(), "p");
-        let run =
-            RunSummary { first_submitted_at: Some(WallTime(2)), submitted_at: WallTime(5), ..run };
+        let run = RunSummary {
+            first_submitted_at: Some(WallTime(2)),
+            submitted_at: WallTime(5),
+            ..run
+        };
         let is_found = |at| {
             let (since, until) = (Some(WallTime(at)), Some(WallTime(at + 1)));
-            ListRunsQuery { since, until, ..ListRunsQuery::default() }.matches(&run)
+            ListRunsQuery {
+                since,
+                until,
+                ..ListRunsQuery::default()
+            }
+            .matches(&run)
         };
         assert_eq!([2, 3, 5].map(is_found), [true, false, true]);
     }

@@ -44,8 +44,10 @@ impl RunSummary {
     }
 
     pub fn of(record: &RunRecord, pipeline: &str) -> Self {
-        let (deployment, partition) =
-            (record.context.deployment.as_ref(), record.context.partition.as_ref());
+        let (deployment, partition) = (
+            record.context.deployment.as_ref(),
+            record.context.partition.as_ref(),
+        );
         RunSummary {
             run_id: record.run_id.clone(),
             tag: record.tag.clone(),
@@ -106,7 +108,9 @@ pub struct FrameRecord {
 impl FrameRecord {
     /// The path of its composite.
     pub fn composite(&self) -> &str {
-        self.path.rsplit_once('.').map_or("", |(composite, _)| composite)
+        self.path
+            .rsplit_once('.')
+            .map_or("", |(composite, _)| composite)
     }
 }
 
@@ -123,7 +127,11 @@ impl FrameCounts {
     /// Continues with the frames of this composite.
     pub fn open(&mut self, composite: &NodeRecord) {
         let (counted, remaining) = (self.counts(), composite.frame_count);
-        *self = FrameCounts { counted, composite: composite.status, remaining };
+        *self = FrameCounts {
+            counted,
+            composite: composite.status,
+            remaining,
+        };
     }
 
     /// Returns how many of the frames count. That of a reducer, which follows the items, does not.
@@ -164,7 +172,10 @@ impl RepeatedFrames {
     /// index and their labels.
     pub fn is_valid(&self) -> bool {
         self.count <= FOLDED_FRAMES_MAX
-            && self.first_index.checked_add(self.count.saturating_sub(1)).is_some()
+            && self
+                .first_index
+                .checked_add(self.count.saturating_sub(1))
+                .is_some()
             && (self.labels.is_empty() || self.labels.len() == self.count as usize)
     }
 
@@ -177,8 +188,19 @@ impl RepeatedFrames {
                 ..node.clone()
             });
             let nodes = nodes.collect();
-            let label = self.labels.get(index as usize).cloned().unwrap_or_else(|| "".into());
-            (FrameRecord { path, label, status: self.status }, nodes)
+            let label = self
+                .labels
+                .get(index as usize)
+                .cloned()
+                .unwrap_or_else(|| "".into());
+            (
+                FrameRecord {
+                    path,
+                    label,
+                    status: self.status,
+                },
+                nodes,
+            )
         })
     }
 }
@@ -188,7 +210,9 @@ pub fn unfold<E>(
     entry: RunLogEntry,
     visit: &mut dyn FnMut(RunLogEntry) -> Result<(), E>,
 ) -> Result<(), E> {
-    let RunLogEntry::Repeated(repeated) = entry else { return visit(entry) };
+    let RunLogEntry::Repeated(repeated) = entry else {
+        return visit(entry);
+    };
     for (frame, nodes) in repeated.unfold() {
         visit(RunLogEntry::Frame(frame))?;
         for node in nodes {
@@ -236,12 +260,24 @@ impl FrameFolder {
 
     pub fn finish(&mut self, out: &mut Vec<RunLogEntry>) {
         self.close_frame(out);
-        out.extend(self.repeated.take().map(unfold_single).into_iter().flatten());
+        out.extend(
+            self.repeated
+                .take()
+                .map(unfold_single)
+                .into_iter()
+                .flatten(),
+        );
     }
 
     /// Gives up folding the open frame, because it holds a composite.
     fn spill(&mut self, out: &mut Vec<RunLogEntry>) {
-        out.extend(self.repeated.take().map(unfold_single).into_iter().flatten());
+        out.extend(
+            self.repeated
+                .take()
+                .map(unfold_single)
+                .into_iter()
+                .flatten(),
+        );
         if let Some((frame, nodes)) = self.frame.take() {
             out.push(RunLogEntry::Frame(frame));
             out.extend(nodes.into_iter().map(RunLogEntry::Node));
@@ -249,7 +285,9 @@ impl FrameFolder {
     }
 
     fn close_frame(&mut self, out: &mut Vec<RunLogEntry>) {
-        let Some((frame, mut nodes)) = self.frame.take() else { return };
+        let Some((frame, mut nodes)) = self.frame.take() else {
+            return;
+        };
         if let Some(repeated) = &mut self.repeated
             && continues_fold(repeated, &frame, &mut nodes)
         {
@@ -277,7 +315,13 @@ impl FrameFolder {
                 return;
             }
         }
-        out.extend(self.repeated.replace(next).map(unfold_single).into_iter().flatten());
+        out.extend(
+            self.repeated
+                .replace(next)
+                .map(unfold_single)
+                .into_iter()
+                .flatten(),
+        );
     }
 }
 
@@ -288,8 +332,13 @@ fn continues_fold(
     frame: &FrameRecord,
     nodes: &mut [NodeRecord],
 ) -> bool {
-    let key = frame.path.strip_prefix(&*repeated.composite).and_then(|rest| rest.strip_prefix('.'));
-    let number = key.filter(|key| !key.starts_with(['0', '+'])).and_then(|key| key.parse().ok());
+    let key = frame
+        .path
+        .strip_prefix(&*repeated.composite)
+        .and_then(|rest| rest.strip_prefix('.'));
+    let number = key
+        .filter(|key| !key.starts_with(['0', '+']))
+        .and_then(|key| key.parse().ok());
     let is_same = |(node, expected): (&mut NodeRecord, &NodeRecord)| {
         let path = std::mem::replace(&mut node.path, expected.path.clone());
         let is_same = node == expected && path[frame.path.len() + 1..] == *expected.path;
@@ -316,7 +365,10 @@ fn unfold_single(repeated: RepeatedFrames) -> Vec<RunLogEntry> {
 }
 
 fn is_in_frame(node: &NodeRecord, frame: &FrameRecord) -> bool {
-    node.path.strip_prefix(&*frame.path).and_then(|rest| rest.strip_prefix('.')).is_some()
+    node.path
+        .strip_prefix(&*frame.path)
+        .and_then(|rest| rest.strip_prefix('.'))
+        .is_some()
 }
 
 /// Converts a frame to a folded entry of one; None if its key is not a number, or if a node has
@@ -327,9 +379,15 @@ fn fold(frame: &FrameRecord, nodes: &[NodeRecord]) -> Option<RepeatedFrames> {
     }
     let (composite, key) = frame.path.rsplit_once('.')?;
     // A branch can be named like a number, and its name must survive.
-    let first: u32 = key.parse().ok().filter(|number: &u32| number.to_string() == key)?;
+    let first: u32 = key
+        .parse()
+        .ok()
+        .filter(|number: &u32| number.to_string() == key)?;
     let name = |node: &NodeRecord| Arc::from(&node.path[frame.path.len() + 1..]);
-    let nodes = nodes.iter().map(|node| NodeRecord { path: name(node), ..node.clone() });
+    let nodes = nodes.iter().map(|node| NodeRecord {
+        path: name(node),
+        ..node.clone()
+    });
     Some(RepeatedFrames {
         composite: composite.into(),
         first_index: first,

@@ -34,12 +34,18 @@ impl Submission {
     /// The submission of a recorded run under its own id, without what its coordinator added.
     pub fn from_record(record: RunRecord, graph: Bytes, request: RequestId) -> Submission {
         let mut context = record.context;
-        (context.submitter, context.first_submitter, context.deployment) = (None, None, None);
+        (
+            context.submitter,
+            context.first_submitter,
+            context.deployment,
+        ) = (None, None, None);
         (context.fresh_directory, context.reproduction) = (None, None);
         context.other_initiators.clear();
         context.clear_snapshot_overrides();
         // They concern the attempts of the recorded run.
-        context.code_identities.retain(|identity| !identity.is_change);
+        context
+            .code_identities
+            .retain(|identity| !identity.is_change);
         if record.generation == 0 {
             context.first_submit_time = Some(record.submitted_at);
         }

@@ -24,7 +24,9 @@ impl SuccessMark {
     }
 
     pub fn find(outputs: &[(Arc<str>, Value)]) -> Option<SuccessMark> {
-        let (_, value) = outputs.iter().find(|(key, _)| OutputKind::SuccessMark.matches(key))?;
+        let (_, value) = outputs
+            .iter()
+            .find(|(key, _)| OutputKind::SuccessMark.matches(key))?;
         let mark = value.to_json();
         Some(SuccessMark {
             user: mark["by"].as_str()?.to_owned(),
@@ -37,7 +39,15 @@ impl SuccessMark {
 /// `marked as succeeded by anna: loaded by hand (2026-12-25T04:25:38.389Z)`
 impl fmt::Display for SuccessMark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let SuccessMark { user, reason, marked_at } = self;
-        write!(f, "marked as succeeded by {user}: {reason} ({})", marked_at.rfc3339())
+        let SuccessMark {
+            user,
+            reason,
+            marked_at,
+        } = self;
+        write!(
+            f,
+            "marked as succeeded by {user}: {reason} ({})",
+            marked_at.rfc3339()
+        )
     }
 }

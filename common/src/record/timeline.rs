@@ -93,18 +93,31 @@ pub fn timeline<E>(
     builder.compute_ready_times();
     builder.mark_critical_path();
     let rows = builder.rows.into_iter().zip(builder.is_candidate);
-    let mut rows: Vec<_> = rows.filter_map(|(row, is_kept)| is_kept.then_some(row)).collect();
+    let mut rows: Vec<_> = rows
+        .filter_map(|(row, is_kept)| is_kept.then_some(row))
+        .collect();
     if query.failed_first {
         rows.sort_by_cached_key(|row| (row.status != NodeStatus::Failed, !row.is_critical));
-        rows = rows.into_iter().skip(query.offset).take(query.limit).collect();
+        rows = rows
+            .into_iter()
+            .skip(query.offset)
+            .take(query.limit)
+            .collect();
     }
-    Ok(Timeline { rows, total: builder.total as u64 })
+    Ok(Timeline {
+        rows,
+        total: builder.total as u64,
+    })
 }
 
 /// The start of a retry: older attempts belong to an earlier generation. The first generation has
 /// no such limit, since the clocks of workers differ.
 fn generation_start(record: &RunRecord) -> WallTime {
-    if record.generation == 0 { WallTime(i64::MIN) } else { record.submitted_at }
+    if record.generation == 0 {
+        WallTime(i64::MIN)
+    } else {
+        record.submitted_at
+    }
 }
 
 /// Builds the rows of one part of a run from its entries.
@@ -163,14 +176,20 @@ impl<'a> TimelineBuilder<'a> {
         let mut composite = None;
         let mut offset = 0;
         while let Some(level) = levels.last_mut().filter(|_| offset < path.len()) {
-            let (name, rest) = path[offset..].split_once('.').unwrap_or((&path[offset..], ""));
+            let (name, rest) = path[offset..]
+                .split_once('.')
+                .unwrap_or((&path[offset..], ""));
             let Some(node) = level.node(name) else { break };
-            let NodeKind::Composite(number) = level.section.kind(node) else { break };
+            let NodeKind::Composite(number) = level.section.kind(node) else {
+                break;
+            };
             (level.composite_node, composite) = (Some(node), Some(number));
             let key = rest.split('.').next().filter(|key| !key.is_empty());
             let Some(key) = key else { break };
             // The newest section counts, if steps generate them.
-            let Some((_, body)) = graph.composite(number).frames_with_key(key).pop() else { break };
+            let Some((_, body)) = graph.composite(number).frames_with_key(key).pop() else {
+                break;
+            };
             offset += name.len() + 1 + key.len();
             level.iteration = graph.composite(number).is_loop().then_some(&path[..offset]);
             levels.push(Level::new(graph, body, &path[..offset]));
@@ -195,9 +214,11 @@ impl<'a> TimelineBuilder<'a> {
 
     fn push(&mut self, entry: RunLogEntry) {
         let (path, started_at, end) = match &entry {
-            RunLogEntry::Node(node) => {
-                (node.path.clone(), start_time(node, self.generation_start), end_time(node))
-            }
+            RunLogEntry::Node(node) => (
+                node.path.clone(),
+                start_time(node, self.generation_start),
+                end_time(node),
+            ),
             RunLogEntry::Frame(frame) => (frame.path.clone(), None, None),
             RunLogEntry::Repeated(_) => return,
         };
@@ -242,7 +263,10 @@ impl<'a> TimelineBuilder<'a> {
             return;
         }
         self.is_candidate.push(is_candidate);
-        let place = self.levels.last().and_then(|level| Some((level, level.current?)));
+        let place = self
+            .levels
+            .last()
+            .and_then(|level| Some((level, level.current?)));
         self.nodes.push(place.map(|(_, node)| node));
         self.rows.push(match entry {
             RunLogEntry::Node(node) => {
@@ -254,7 +278,13 @@ impl<'a> TimelineBuilder<'a> {
             }
             RunLogEntry::Frame(frame) => {
                 let (label, status, kind) = (frame.label, frame.status, StepKind::Frame);
-                TimelineRow { path: frame.path, label, status, kind, ..TimelineRow::default() }
+                TimelineRow {
+                    path: frame.path,
+                    label,
+                    status,
+                    kind,
+                    ..TimelineRow::default()
+                }
             }
             RunLogEntry::Repeated(_) => return,
         });
@@ -300,7 +330,9 @@ impl<'a> TimelineBuilder<'a> {
             match level.composite_node {
                 Some(node) => {
                     let node_ready = ready[node.0 as usize];
-                    start = level.iteration_ready.map_or(node_ready, |ready| ready.max(node_ready));
+                    start = level
+                        .iteration_ready
+                        .map_or(node_ready, |ready| ready.max(node_ready));
                 }
                 None => {
                     for (row, node) in self.rows.iter_mut().zip(&self.nodes) {
@@ -323,9 +355,13 @@ impl<'a> TimelineBuilder<'a> {
             // Until a worker reports when an attempt started, assume that it started when it was
             // ready.
             let assumed_start = row.ready_at.unwrap_or(self.submitted_at);
-            let unknown = row.attempts.iter_mut().map(|attempt| &mut attempt.started_at);
-            for started_at in
-                unknown.chain(&mut row.started_at).filter(|started_at| started_at.0 <= 0)
+            let unknown = row
+                .attempts
+                .iter_mut()
+                .map(|attempt| &mut attempt.started_at);
+            for started_at in unknown
+                .chain(&mut row.started_at)
+                .filter(|started_at| started_at.0 <= 0)
             {
                 *started_at = assumed_start;
             }
@@ -372,19 +408,28 @@ impl<'a> Level<'a> {
         if next.0 < self.section.len() && self.section.name(next) == name {
             return Some(next);
         }
-        let named = || self.section.nodes().map(|node| (self.section.name(node), node)).collect();
+        let named = || {
+            self.section
+                .nodes()
+                .map(|node| (self.section.name(node), node))
+                .collect()
+        };
         self.nodes.get_or_init(named).get(name).copied()
     }
 
     /// The end of a step that has waited without a process.
     fn decided_at(&self, node: NodeNo, ready: WallTime) -> Option<WallTime> {
         let is_wait = matches!(self.section.kind(node), NodeKind::Wait(_));
-        self.ends[node.0 as usize].filter(|_| is_wait).map(|end| end.max(ready))
+        self.ends[node.0 as usize]
+            .filter(|_| is_wait)
+            .map(|end| end.max(ready))
     }
 
     /// Records the end of a node, or of a step inside it.
     fn record_end(&mut self, path: &str, end: Option<WallTime>) {
-        let Some(relative_path) = strip_ancestor(path, self.path) else { return };
+        let Some(relative_path) = strip_ancestor(path, self.path) else {
+            return;
+        };
         if !relative_path.contains('.') {
             self.current = self.node(relative_path);
         }
@@ -422,7 +467,9 @@ impl<'a> Level<'a> {
     /// Whether a frame of `composite_node` runs alone: an iteration, or that of a reducer.
     fn is_sequential(&self, key: &str) -> bool {
         let kind = self.composite_node.map(|node| self.section.kind(node));
-        let Some(NodeKind::Composite(composite)) = kind else { return false };
+        let Some(NodeKind::Composite(composite)) = kind else {
+            return false;
+        };
         let composite = self.graph.composite(composite);
         composite.is_loop() || (composite.is_map() && key.parse::<u32>().is_err())
     }
@@ -435,12 +482,20 @@ impl<'a> Level<'a> {
     /// The time from which each node could run. A node without attempts ends when it starts.
     fn ready_times(&self, start: WallTime) -> Vec<WallTime> {
         let mut ready = vec![start; self.ends.len()];
-        let mut pending_edges: Vec<u32> =
-            self.section.nodes().map(|node| self.section.incoming(node)).collect();
-        let heads = self.section.nodes().filter(|node| pending_edges[node.0 as usize] == 0);
+        let mut pending_edges: Vec<u32> = self
+            .section
+            .nodes()
+            .map(|node| self.section.incoming(node))
+            .collect();
+        let heads = self
+            .section
+            .nodes()
+            .filter(|node| pending_edges[node.0 as usize] == 0);
         let mut next: Vec<NodeNo> = heads.collect();
         let ends_section = |node: &NodeNo| {
-            self.graph.condition(self.number, *node).is_some_and(|condition| condition.ends_section)
+            self.graph
+                .condition(self.number, *node)
+                .is_some_and(|condition| condition.ends_section)
         };
         let all = self.section.nodes().filter(|node| !ends_section(node));
         let last = all.filter_map(|node| self.ends[node.0 as usize]).max();
@@ -487,7 +542,10 @@ fn node_row(node: NodeRecord, generation_start: WallTime) -> TimelineRow {
 
 /// The first attempt of this generation, or of all if the step kept its result.
 fn start_time(node: &NodeRecord, generation_start: WallTime) -> Option<WallTime> {
-    let current = node.attempts.iter().find(|attempt| attempt.started_at >= generation_start);
+    let current = node
+        .attempts
+        .iter()
+        .find(|attempt| attempt.started_at >= generation_start);
     let has_result = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
     let reused = node.attempts.first().filter(|_| has_result);
     current.or(reused).map(|first| first.started_at)

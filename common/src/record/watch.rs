@@ -115,7 +115,13 @@ impl Explanation {
     /// An explanation without details.
     pub fn new(path: impl Into<Arc<str>>, message: impl Into<String>) -> Self {
         let (path, message) = (path.into(), message.into());
-        Explanation { path, message, details: Vec::new(), awaiting_approval: false, approval: None }
+        Explanation {
+            path,
+            message,
+            details: Vec::new(),
+            awaiting_approval: false,
+            approval: None,
+        }
     }
 }
 
@@ -168,12 +174,26 @@ impl LogText<&[u8]> {
     pub fn skip(self, skipped: usize) -> Option<Self> {
         let bytes = self.bytes.get(skipped..).filter(|rest| !rest.is_empty())?;
         let omitted_bytes = if skipped == 0 { self.omitted_bytes } else { 0 };
-        Some(LogText { omitted_bytes, bytes, ..self })
+        Some(LogText {
+            omitted_bytes,
+            bytes,
+            ..self
+        })
     }
 
     pub fn to_vec(self) -> LogText<Vec<u8>> {
-        let LogText { stream, at, omitted_bytes, bytes } = self;
-        LogText { stream, at, omitted_bytes, bytes: bytes.to_vec() }
+        let LogText {
+            stream,
+            at,
+            omitted_bytes,
+            bytes,
+        } = self;
+        LogText {
+            stream,
+            at,
+            omitted_bytes,
+            bytes: bytes.to_vec(),
+        }
     }
 }
 

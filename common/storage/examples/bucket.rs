@@ -33,10 +33,14 @@ async fn main() -> BenchResult {
 
 async fn measure(root: &Path, bucket: &str, files: u32) -> BenchResult {
     let options = object_store::ClientOptions::new().with_allow_http(true);
-    let baseline =
-        AmazonS3Builder::from_env().with_bucket_name(bucket).with_client_options(options);
+    let baseline = AmazonS3Builder::from_env()
+        .with_bucket_name(bucket)
+        .with_client_options(options);
     let baseline: Arc<dyn ObjectStore> = Arc::new(baseline.build()?);
-    println!("{:>10} {:>10} {:>6}   {:>10} {:>10} {:>6}", "put", "bare", "", "get", "bare", "");
+    println!(
+        "{:>10} {:>10} {:>6}   {:>10} {:>10} {:>6}",
+        "put", "bare", "", "get", "bare", ""
+    );
     for round in 0..ROUNDS {
         // Alternate, so that other load on the machine affects both equally.
         let source = populated_store(&root.join(format!("here-{round}")), files, round)?;
@@ -47,7 +51,9 @@ async fn measure(root: &Path, bucket: &str, files: u32) -> BenchResult {
         shared.upload(store, blobs).await?;
         let put = started_at.elapsed();
         let started_at = Instant::now();
-        let transfers = blobs.iter().map(|blob| (baseline.clone(), key(blob), store.path(*blob)));
+        let transfers = blobs
+            .iter()
+            .map(|blob| (baseline.clone(), key(blob), store.path(*blob)));
         run_concurrently(transfers, put_baseline).await?;
         let baseline_put = started_at.elapsed();
 
@@ -57,11 +63,13 @@ async fn measure(root: &Path, bucket: &str, files: u32) -> BenchResult {
         let get = started_at.elapsed();
         let copies = directory(root, &format!("copies-{round}"))?;
         let started_at = Instant::now();
-        let transfers =
-            blobs.iter().map(|blob| (baseline.clone(), key(blob), copies.join(blob.to_string())));
+        let transfers = blobs
+            .iter()
+            .map(|blob| (baseline.clone(), key(blob), copies.join(blob.to_string())));
         run_concurrently(transfers, get_baseline).await?;
-        let (baseline_get, rate) =
-            (started_at.elapsed(), |took: Duration| f64::from(files) / took.as_secs_f64());
+        let (baseline_get, rate) = (started_at.elapsed(), |took: Duration| {
+            f64::from(files) / took.as_secs_f64()
+        });
         println!(
             "{:>8.0}/s {:>8.0}/s {:>4.2} x   {:>8.0}/s {:>8.0}/s {:>4.2} x",
             rate(put),

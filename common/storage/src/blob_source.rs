@@ -48,9 +48,10 @@ pub trait BlobSource {
     fn read_blob(&self, blob: Digest) -> Result<Vec<u8>, Error> {
         let read = regular_file::read(self.open_for_loading(blob)?, VALUES_BYTES_MAX as u64);
         read.map_err(|error| match error.kind() {
-            ErrorKind::FileTooLarge => {
-                Error::new(Code::BadProject, format!("blob {blob} is too large for a value"))
-            }
+            ErrorKind::FileTooLarge => Error::new(
+                Code::BadProject,
+                format!("blob {blob} is too large for a value"),
+            ),
             _ => Error::storage("read", Path::new(&blob.to_string()), &error),
         })
     }
@@ -64,7 +65,10 @@ pub trait BlobSource {
                 .as_ref()
                 .and_then(HostEnvironment::from_json)),
             Err(error)
-                if matches!(error.code, Code::NotFound | Code::Damaged | Code::BadProject) =>
+                if matches!(
+                    error.code,
+                    Code::NotFound | Code::Damaged | Code::BadProject
+                ) =>
             {
                 Ok(None)
             }
@@ -85,9 +89,14 @@ pub trait BlobSource {
 
     /// Writes objects of users' buckets to files. Only sources that may read such buckets do.
     fn download(&self, downloads: &[Download]) -> Result<(), Error> {
-        let Some(Download { object, .. }) = downloads.first() else { return Ok(()) };
-        Err(Error::new(Code::NotFound, format!("{} is not in the catalog", object.url))
-            .with_detail("inputs in buckets are pinned, not copied"))
+        let Some(Download { object, .. }) = downloads.first() else {
+            return Ok(());
+        };
+        Err(Error::new(
+            Code::NotFound,
+            format!("{} is not in the catalog", object.url),
+        )
+        .with_detail("inputs in buckets are pinned, not copied"))
     }
 }
 
@@ -109,6 +118,9 @@ pub struct NoBlobs;
 
 impl BlobSource for NoBlobs {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
-        Err(Error::new(Code::NotFound, format!("cannot read blob {blob}: no catalog is available")))
+        Err(Error::new(
+            Code::NotFound,
+            format!("cannot read blob {blob}: no catalog is available"),
+        ))
     }
 }

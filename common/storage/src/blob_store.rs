@@ -122,21 +122,34 @@ impl BlobStore {
             if entry.file_type().is_ok_and(|kind| kind.is_symlink()) {
                 return Err(Error::symlink_in_state(&entry.path()));
             }
-            let is_staging = entry.file_name().to_string_lossy().starts_with(STAGING_PREFIX);
+            let is_staging = entry
+                .file_name()
+                .to_string_lossy()
+                .starts_with(STAGING_PREFIX);
             // A live writer holds a lock on its directory.
             if is_staging && lock(&entry.path()).is_ok_and(|lock| lock.is_some()) {
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
         let (verified, pinned) = Default::default();
-        Ok(BlobStore { root: root.to_owned(), cache: None, verified, pinned })
+        Ok(BlobStore {
+            root: root.to_owned(),
+            cache: None,
+            verified,
+            pinned,
+        })
     }
 
     /// Opens a cache, which evicts the least recently used blobs beyond `bytes_max`.
     pub fn open_cache(root: &Path, bytes_max: u64) -> Result<BlobStore, Error> {
-        let cache =
-            Some(CacheLimit { bytes_max: bytes_max.into(), added_bytes: AtomicU64::new(0) });
-        Ok(BlobStore { cache, ..BlobStore::open(root)? })
+        let cache = Some(CacheLimit {
+            bytes_max: bytes_max.into(),
+            added_bytes: AtomicU64::new(0),
+        });
+        Ok(BlobStore {
+            cache,
+            ..BlobStore::open(root)?
+        })
     }
 
     pub fn root(&self) -> &Path {
@@ -165,8 +178,12 @@ impl BlobStore {
 
     /// Restarts the retention period of a blob. Returns false if the blob does not exist.
     pub fn renew(&self, blob: Digest) -> bool {
-        let Ok(file) = File::open(self.path(blob)) else { return false };
-        let was_verified = file.metadata().is_ok_and(|metadata| self.is_verified(blob, &metadata));
+        let Ok(file) = File::open(self.path(blob)) else {
+            return false;
+        };
+        let was_verified = file
+            .metadata()
+            .is_ok_and(|metadata| self.is_verified(blob, &metadata));
         let is_renewed = file.set_modified(SystemTime::now()).is_ok();
         if was_verified && let Ok(metadata) = file.metadata() {
             self.mark_verified(blob, &metadata);
@@ -182,12 +199,17 @@ impl BlobStore {
     pub fn list(&self) -> Result<Vec<Digest>, Error> {
         let entries =
             fs::read_dir(&self.root).map_err(|it| Error::storage("read", &self.root, &it))?;
-        Ok(entries.flatten().filter_map(|it| Digest::from_hex(it.file_name().to_str()?)).collect())
+        Ok(entries
+            .flatten()
+            .filter_map(|it| Digest::from_hex(it.file_name().to_str()?))
+            .collect())
     }
 
     /// When a blob was last stored or renewed; None if it does not exist.
     pub fn last_used(&self, blob: Digest) -> Option<SystemTime> {
-        fs::metadata(self.path(blob)).and_then(|metadata| metadata.modified()).ok()
+        fs::metadata(self.path(blob))
+            .and_then(|metadata| metadata.modified())
+            .ok()
     }
 
     /// The blobs that have not been stored or renewed since `time`.
@@ -205,7 +227,9 @@ impl BlobStore {
 
     /// Missing blobs are ignored.
     pub fn remove(&self, blobs: &[Digest]) -> Result<(), Error> {
-        blobs.iter().try_for_each(|blob| files::remove_if_exists(&self.path(*blob)))
+        blobs
+            .iter()
+            .try_for_each(|blob| files::remove_if_exists(&self.path(*blob)))
     }
 
     /// Opens a blob, and verifies it unless its file is known to be intact. A corrupt blob is
@@ -221,7 +245,10 @@ impl BlobStore {
             file.rewind().map_err(to_error)?;
         }
         self.mark_verified(blob, &metadata);
-        let age = metadata.modified().ok().and_then(|modified| modified.elapsed().ok());
+        let age = metadata
+            .modified()
+            .ok()
+            .and_then(|modified| modified.elapsed().ok());
         if age.is_some_and(|age| age > TOUCH_INTERVAL) {
             self.touch(blob);
         }
@@ -233,7 +260,9 @@ impl BlobStore {
     }
 
     fn is_verified(&self, blob: Digest, metadata: &fs::Metadata) -> bool {
-        self.verified().get(&blob).is_some_and(|stamp| stamp.has_same_content(&Stamp::of(metadata)))
+        self.verified()
+            .get(&blob)
+            .is_some_and(|stamp| stamp.has_same_content(&Stamp::of(metadata)))
     }
 
     fn mark_verified(&self, blob: Digest, metadata: &fs::Metadata) {
@@ -247,7 +276,8 @@ impl BlobStore {
     pub fn content(&self, blob: Digest) -> Result<Vec<u8>, Error> {
         let mut content = Vec::new();
         let read = self.read(blob)?.read_to_end(&mut content);
-        read.map(|_| content).map_err(|error| self.read_error(blob, &error))
+        read.map(|_| content)
+            .map_err(|error| self.read_error(blob, &error))
     }
 
     pub fn writer(&self) -> Result<BlobWriter<'_>, Error> {
@@ -302,7 +332,9 @@ impl BlobStore {
     /// Keeps this process from evicting blobs, also those that it has yet to commit.
     pub fn pin(&self, blobs: Vec<Digest>) -> PinnedBlobs<'_> {
         let mut pinned = self.pinned();
-        blobs.iter().for_each(|blob| *pinned.entry(*blob).or_default() += 1);
+        blobs
+            .iter()
+            .for_each(|blob| *pinned.entry(*blob).or_default() += 1);
         PinnedBlobs { store: self, blobs }
     }
 
@@ -313,11 +345,21 @@ impl BlobStore {
     /// Returns false if the blob is pinned.
     fn evict_blob(&self, blob: Digest) -> Result<bool, Error> {
         let pinned = self.pinned();
-        if pinned.contains_key(&blob) { Ok(false) } else { self.remove(&[blob]).map(|()| true) }
+        if pinned.contains_key(&blob) {
+            Ok(false)
+        } else {
+            self.remove(&[blob]).map(|()| true)
+        }
     }
 
     fn record_growth(&self, bytes: u64) {
-        let Some(CacheLimit { bytes_max, added_bytes }) = &self.cache else { return };
+        let Some(CacheLimit {
+            bytes_max,
+            added_bytes,
+        }) = &self.cache
+        else {
+            return;
+        };
         let bytes_max = bytes_max.load(Ordering::Relaxed);
         if added_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > bytes_max / SCANS_PER_FILL {
             added_bytes.store(0, Ordering::Relaxed);
@@ -330,8 +372,14 @@ impl BlobStore {
 
     /// Changes the limit of a cache, and evicts what exceeds it.
     pub fn resize(&self, bytes_max: u64) -> Result<(), Error> {
-        self.cache.iter().for_each(|cache| cache.bytes_max.store(bytes_max, Ordering::Relaxed));
-        self.evict_except(|total| total.saturating_sub(bytes_max), &HashMap::new(), true)
+        self.cache
+            .iter()
+            .for_each(|cache| cache.bytes_max.store(bytes_max, Ordering::Relaxed));
+        self.evict_except(
+            |total| total.saturating_sub(bytes_max),
+            &HashMap::new(),
+            true,
+        )
     }
 
     /// Evicts up to `bytes` from a cache, least recently used first. Unless `is_idle`, recently
@@ -355,7 +403,11 @@ impl BlobStore {
         if self.cache.is_none() {
             return Ok(());
         }
-        let min_age = if is_idle { Duration::ZERO } else { MIN_CACHE_AGE };
+        let min_age = if is_idle {
+            Duration::ZERO
+        } else {
+            MIN_CACHE_AGE
+        };
         self.shrink(excess, min_age, needed)
     }
 
@@ -367,7 +419,11 @@ impl BlobStore {
         needed: &HashMap<Digest, u64>,
     ) -> Result<(), Error> {
         let (mut blobs, mut total) = (Vec::new(), 0);
-        for blob in self.list()?.into_iter().filter(|blob| !needed.contains_key(blob)) {
+        for blob in self
+            .list()?
+            .into_iter()
+            .filter(|blob| !needed.contains_key(blob))
+        {
             // Another thread may have evicted it.
             if let Ok(metadata) = fs::metadata(self.path(blob))
                 && let Ok(used) = metadata.modified()
@@ -485,7 +541,12 @@ impl BlobWriter<'_> {
             files::remove_if_exists(&path)?;
         }
         let file = File::create(&path).map_err(|e| Error::storage("create", &path, &e))?;
-        Ok(PartialBlob { blob, path, file, hash: Sha256::new() })
+        Ok(PartialBlob {
+            blob,
+            path,
+            file,
+            hash: Sha256::new(),
+        })
     }
 
     /// Stages a link to an intact blob of the store. The commit then covers it like a new one: it is
@@ -593,7 +654,9 @@ impl BlobWriter<'_> {
                 let adopted = self.adopted.get(&found.inode);
                 if adopted.is_some_and(|it| (it.size, it.modified) != (found.size, found.modified))
                 {
-                    return Err(io::Error::other("the file changed while it was being stored"));
+                    return Err(io::Error::other(
+                        "the file changed while it was being stored",
+                    ));
                 }
                 file.set_modified(SystemTime::now())?;
                 fs::rename(&staged, &path)?;
@@ -620,14 +683,21 @@ impl BlobWriter<'_> {
 
     /// The files of the complete blobs, for callers that sync them before the commit.
     pub fn staged_paths(&self) -> Vec<PathBuf> {
-        self.complete.iter().map(|blob| self.staged_path(*blob)).collect()
+        self.complete
+            .iter()
+            .map(|blob| self.staged_path(*blob))
+            .collect()
     }
 }
 
 impl BlobSink for BlobWriter<'_> {
     /// A corrupt blob counts as missing, so storing it again repairs it.
     fn missing(&mut self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
-        Ok(blobs.iter().copied().filter(|blob| !self.reuse(*blob)).collect())
+        Ok(blobs
+            .iter()
+            .copied()
+            .filter(|blob| !self.reuse(*blob))
+            .collect())
     }
 
     fn put_bytes(&mut self, blob: Digest, bytes: Vec<u8>) -> Result<(), Error> {
@@ -688,7 +758,10 @@ mod tests {
         writer.append(one, b"one ", false).unwrap();
         writer.append(one, b"and two", true).unwrap();
         writer.append(two, b"", true).unwrap();
-        assert_eq!((writer.staged_paths().len(), store.contains(one)), (2, false));
+        assert_eq!(
+            (writer.staged_paths().len(), store.contains(one)),
+            (2, false)
+        );
         writer.commit().unwrap();
         assert_eq!(content(&store, one), Ok("one and two".to_owned()));
         assert_eq!(content(&store, two), Ok(String::new()));
@@ -732,7 +805,8 @@ mod tests {
         assert_eq!(presence(), [true; 4], "all of them are in use");
         for (blob, hours) in blobs.iter().zip([2, 3, 1, 0]) {
             let file = File::open(store.path(*blob)).unwrap();
-            file.set_modified(SystemTime::now() - Duration::from_secs(hours * 3_600)).unwrap();
+            file.set_modified(SystemTime::now() - Duration::from_secs(hours * 3_600))
+                .unwrap();
         }
         store.touch(blobs[1]);
         store.record_growth(40);
@@ -740,7 +814,11 @@ mod tests {
 
         let needed = HashMap::from([(blobs[1], 40)]);
         store.make_room(41, &needed).unwrap();
-        assert_eq!(presence(), [false, true, false, true], "evicting would not have been enough");
+        assert_eq!(
+            presence(),
+            [false, true, false, true],
+            "evicting would not have been enough"
+        );
         store.make_room(40, &needed).unwrap();
         assert_eq!(presence(), [false, true, false, false]);
     }
@@ -777,7 +855,10 @@ mod tests {
         assert_eq!(writer.staged_paths().len(), 2);
         store.remove(&[written, queried]).unwrap();
         writer.commit_durably().unwrap();
-        assert_eq!([written, queried].map(|blob| content(&store, blob).unwrap()), ["one", "two"]);
+        assert_eq!(
+            [written, queried].map(|blob| content(&store, blob).unwrap()),
+            ["one", "two"]
+        );
     }
 
     #[test]
@@ -797,11 +878,17 @@ mod tests {
         let store = BlobStore::open(dir.path()).unwrap();
         let (one, two) = (Digest::of(b"one"), Digest::of(b"two"));
         let mut writer = store.writer().unwrap();
-        assert_eq!(writer.append(one, b"two", true).unwrap_err().code, Code::Damaged);
+        assert_eq!(
+            writer.append(one, b"two", true).unwrap_err().code,
+            Code::Damaged
+        );
         writer.commit().unwrap();
         let mut writer = store.writer().unwrap();
         writer.append(one, b"o", false).unwrap();
-        assert_eq!(writer.append(two, b"two", true).unwrap_err().code, Code::Damaged);
+        assert_eq!(
+            writer.append(two, b"two", true).unwrap_err().code,
+            Code::Damaged
+        );
         let mut writer = store.writer().unwrap();
         writer.append(one, b"o", false).unwrap();
         assert_eq!(writer.commit().unwrap_err().code, Code::Damaged);
@@ -832,7 +919,9 @@ mod tests {
         let mut still_open = File::create(&from).unwrap();
         still_open.write_all(b"text").unwrap();
         let mut writer = store.writer().unwrap();
-        let (blob, _) = writer.adopt_file(File::open(&from).unwrap(), &from).unwrap();
+        let (blob, _) = writer
+            .adopt_file(File::open(&from).unwrap(), &from)
+            .unwrap();
         still_open.write_all(b" and more").unwrap();
         assert!(writer.commit().is_err() && !store.contains(blob));
     }

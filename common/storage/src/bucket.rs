@@ -26,7 +26,10 @@ pub fn is_url(text: &str) -> bool {
 
 /// Its thread serves the connections, while callers write what they receive.
 fn runtime() -> Result<Runtime, Error> {
-    let built = Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let built = Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build();
     built.map_err(|error| Error::new(Code::Internal, format!("cannot start a runtime: {error}")))
 }
 

@@ -70,7 +70,10 @@ fn load_up_to(source: &dyn BlobSource, root: Digest, files_max: usize) -> Result
         }
         let location = entry.content().map(|content| &content.location);
         if matches!(location, Some(FileLocation::Bucket(_))) {
-            return Err(invalid(format!("`{}` is in a bucket", display_path(&entry.path))));
+            return Err(invalid(format!(
+                "`{}` is in a bucket",
+                display_path(&entry.path)
+            )));
         }
         Ok(())
     })
@@ -79,21 +82,31 @@ fn load_up_to(source: &dyn BlobSource, root: Digest, files_max: usize) -> Result
 /// Writes a project into a new directory.
 pub fn unpack(source: &dyn BlobSource, snapshot: &Tree, into: &Path) -> Result<(), Error> {
     let modified = Some(time_at(PROJECT_FILE_MTIME));
-    Unpacker { modified, ..Unpacker::new(source, Existing::ReplaceAll) }.unpack(snapshot, into)
+    Unpacker {
+        modified,
+        ..Unpacker::new(source, Existing::ReplaceAll)
+    }
+    .unpack(snapshot, into)
 }
 
 /// Whether `copy` is the unmodified project file `path`. The content is compared too, because a
 /// step can copy another file over it along with its mtime.
 pub fn is_unmodified_copy(snapshot: &Tree, path: &Path, copy: &Path) -> bool {
-    let Some(content) = snapshot.get(path).and_then(|entry| entry.content()) else { return false };
+    let Some(content) = snapshot.get(path).and_then(|entry| entry.content()) else {
+        return false;
+    };
     fs::metadata(copy).is_ok_and(|metadata| has_mtime(&metadata, PROJECT_FILE_MTIME))
-        && regular_file::open(copy).and_then(hash).is_ok_and(|found| found == content.hash)
+        && regular_file::open(copy)
+            .and_then(hash)
+            .is_ok_and(|found| found == content.hash)
 }
 
 /// Rejects a project that is too large to copy for each step, and lists its largest files.
 pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<(), Error> {
     let mut files: Vec<(&Path, u64)> = files.collect();
-    let bytes = files.iter().fold(0_u64, |sum, (_, size)| sum.saturating_add(*size));
+    let bytes = files
+        .iter()
+        .fold(0_u64, |sum, (_, size)| sum.saturating_add(*size));
     if files.len() <= PROJECT_FILES_MAX && bytes <= PROJECT_BYTES_MAX {
         return Ok(());
     }
@@ -107,7 +120,9 @@ pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<()
     );
     let limit = describe(PROJECT_FILES_MAX, PROJECT_BYTES_MAX);
     let error = Error::new(Code::BadProject, message)
-        .with_detail(format!("each step gets a copy of the project, so the limit is {limit}"))
+        .with_detail(format!(
+            "each step gets a copy of the project, so the limit is {limit}"
+        ))
         .with_help("add files that no step needs to .gitignore")
         .with_help(
             "outside a git repository, exclude a directory by adding a .gitignore that contains *",
@@ -135,7 +150,9 @@ pub fn is_unmodified_input(metadata: &fs::Metadata) -> bool {
 }
 
 fn has_mtime(metadata: &fs::Metadata, seconds: u64) -> bool {
-    metadata.modified().is_ok_and(|modified| modified == time_at(seconds))
+    metadata
+        .modified()
+        .is_ok_and(|modified| modified == time_at(seconds))
 }
 
 fn time_at(seconds: u64) -> SystemTime {
@@ -156,15 +173,23 @@ pub struct SnapshotTexts<'a> {
 
 impl<'a> SnapshotTexts<'a> {
     pub fn new(source: &'a dyn BlobSource, snapshot: &Tree) -> Self {
-        let files = snapshot.files().map(|(_, content)| (content.hash, content.clone()));
-        SnapshotTexts { source, files: files.collect() }
+        let files = snapshot
+            .files()
+            .map(|(_, content)| (content.hash, content.clone()));
+        SnapshotTexts {
+            source,
+            files: files.collect(),
+        }
     }
 
     /// Skips the snapshots that are unavailable, as after an import without files.
     pub fn load(source: &'a dyn BlobSource, roots: impl IntoIterator<Item = Digest>) -> Self {
         let snapshots = roots.into_iter().filter_map(|root| load(source, root).ok());
         let files = snapshots.flat_map(|snapshot| SnapshotTexts::new(source, &snapshot).files);
-        SnapshotTexts { source, files: files.collect() }
+        SnapshotTexts {
+            source,
+            files: files.collect(),
+        }
     }
 
     /// None for a file that is binary, large or not stored.
@@ -199,15 +224,24 @@ mod tests {
             let path = dir.path().join(name);
             fs::write(&path, text).unwrap();
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
-            writer.add_file(name.into(), File::open(path).unwrap()).unwrap();
+            writer
+                .add_file(name.into(), File::open(path).unwrap())
+                .unwrap();
         }
-        let root = writer.finish(&mut |_| unreachable!()).unwrap().reference.root;
+        let root = writer
+            .finish(&mut |_| unreachable!())
+            .unwrap()
+            .reference
+            .root;
         sink.commit().unwrap();
 
         let (snapshot, project) = (load(&store, root).unwrap(), dir.path().join("project"));
         unpack(&store, &snapshot, &project).unwrap();
         let script = project.join("run.sh");
-        assert_ne!(fs::metadata(&script).unwrap().permissions().mode() & 0o100, 0);
+        assert_ne!(
+            fs::metadata(&script).unwrap().permissions().mode() & 0o100,
+            0
+        );
         assert!(is_unmodified_copy(&snapshot, Path::new("run.sh"), &script));
         assert!(!is_unmodified_copy(&snapshot, Path::new("a.csv"), &script));
         fs::write(&script, "changed").unwrap();
@@ -215,7 +249,10 @@ mod tests {
 
         let table = Digest::of(b"1,2\n");
         assert!(!store.contains(table));
-        assert_eq!(SnapshotTexts::load(&store, [root]).read(table).as_deref(), Some("1,2\n"));
+        assert_eq!(
+            SnapshotTexts::load(&store, [root]).read(table).as_deref(),
+            Some("1,2\n")
+        );
     }
 
     #[test]
@@ -224,12 +261,22 @@ mod tests {
         let store = BlobStore::open(dir.path()).unwrap();
         let load_files = |count: usize, size| {
             let (hash, location) = (Digest::of(b"x"), FileLocation::Blob);
-            let content = FileContent { hash, size, is_executable: false, location };
+            let content = FileContent {
+                hash,
+                size,
+                is_executable: false,
+                location,
+            };
             let entries = (0..count).map(|n| Entry::file(n.to_string(), content.clone()));
             let mut sink = store.writer().unwrap();
-            let stored = Tree::new(entries.collect()).unwrap().store_listing(&mut sink).unwrap();
+            let stored = Tree::new(entries.collect())
+                .unwrap()
+                .store_listing(&mut sink)
+                .unwrap();
             sink.commit().unwrap();
-            load_within_limits(&store, stored.reference.root).map(drop).map_err(|error| error.code)
+            load_within_limits(&store, stored.reference.root)
+                .map(drop)
+                .map_err(|error| error.code)
         };
         assert_eq!(load_files(PROJECT_FILES_MAX, 1), Ok(()));
         assert_eq!(load_files(PROJECT_FILES_MAX + 1, 1), Err(Code::BadProject));
@@ -245,7 +292,15 @@ mod tests {
         sink.commit().unwrap();
         let entry = |name: &str, location| {
             let hash = Digest::of(name.as_bytes());
-            Entry::file(name, FileContent { hash, size: 1, is_executable: false, location })
+            Entry::file(
+                name,
+                FileContent {
+                    hash,
+                    size: 1,
+                    is_executable: false,
+                    location,
+                },
+            )
         };
         let recorded = ["a", "b"].map(|name| entry(name, FileLocation::Unstored));
         let available = with_available_files(&store, Tree::new(recorded.into()).unwrap()).unwrap();

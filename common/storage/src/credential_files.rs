@@ -29,8 +29,17 @@ const CREDENTIAL_FILES: [&str; 3] = [
     "{token.json,token.pickle,profiles.yml,*.key}",
 ];
 /// The extensions of the files that are searched for a password.
-const CONFIGURATION_EXTENSIONS: [&str; 9] =
-    ["yaml", "yml", "json", "toml", "ini", "cfg", "conf", "cnf", "properties"];
+const CONFIGURATION_EXTENSIONS: [&str; 9] = [
+    "yaml",
+    "yml",
+    "json",
+    "toml",
+    "ini",
+    "cfg",
+    "conf",
+    "cnf",
+    "properties",
+];
 /// The last words of the keys whose values are credentials.
 const PASSWORD_KEYS: [&str; 14] = [
     "password",
@@ -51,7 +60,10 @@ const PASSWORD_KEYS: [&str; 14] = [
 /// Other keys that end with `token` may be those of a tokenizer, whose values are short.
 const TOKEN_BYTES_MIN: usize = 16;
 /// Exceptions to [`CREDENTIALS`]: templates and public keys.
-const PUBLIC: [&str; 2] = ["*.{example,sample,template,dist,pub}", "{example,sample}.env"];
+const PUBLIC: [&str; 2] = [
+    "*.{example,sample,template,dist,pub}",
+    "{example,sample}.env",
+];
 /// Larger files are not searched for a key or a token.
 pub const SEARCHED_BYTES_MAX: u64 = 32 << 10;
 
@@ -85,8 +97,10 @@ pub fn is_private_state(path: &Path) -> bool {
 fn glob_set(patterns: &[&str]) -> GlobSet {
     let globs = patterns.iter().map(|pattern| {
         let pattern = format!("**/{pattern}");
-        let glob =
-            GlobBuilder::new(&pattern).literal_separator(true).case_insensitive(true).build();
+        let glob = GlobBuilder::new(&pattern)
+            .literal_separator(true)
+            .case_insensitive(true)
+            .build();
         glob.expect("the patterns are valid")
     });
     GlobSet::new(globs).expect("the patterns are valid")
@@ -94,7 +108,9 @@ fn glob_set(patterns: &[&str]) -> GlobSet {
 
 fn read_small(path: &Path) -> Option<String> {
     let is_small = |found: fs::Metadata| found.is_file() && found.len() <= SEARCHED_BYTES_MAX;
-    fs::symlink_metadata(path).is_ok_and(is_small).then(|| fs::read_to_string(path).ok())?
+    fs::symlink_metadata(path)
+        .is_ok_and(is_small)
+        .then(|| fs::read_to_string(path).ok())?
 }
 
 /// Whether a file is a small configuration file with a password. This is a guess, so it never
@@ -107,12 +123,16 @@ pub fn has_password(path: &Path) -> bool {
 pub fn is_password_text(path: &Path, text: &str) -> bool {
     is_configuration(path)
         && text.len() as u64 <= SEARCHED_BYTES_MAX
-        && text.lines().any(|line| assigns_password(line) || has_url_with_password(line))
+        && text
+            .lines()
+            .any(|line| assigns_password(line) || has_url_with_password(line))
 }
 
 fn is_configuration(path: &Path) -> bool {
     let is_known = |found: &OsStr| {
-        CONFIGURATION_EXTENSIONS.iter().any(|known| found.eq_ignore_ascii_case(known))
+        CONFIGURATION_EXTENSIONS
+            .iter()
+            .any(|known| found.eq_ignore_ascii_case(known))
     };
     path.extension().is_some_and(is_known)
 }
@@ -123,7 +143,8 @@ fn assigns_password(line: &str) -> bool {
         let is_in_key = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
         let key = snake_case(&before[before.trim_end_matches(is_in_key).len()..]);
         let ends_with = |word: &str| {
-            key.strip_suffix(word).is_some_and(|rest| rest.is_empty() || rest.ends_with('_'))
+            key.strip_suffix(word)
+                .is_some_and(|rest| rest.is_empty() || rest.ends_with('_'))
         };
         let bytes_min = if key == "token" || PASSWORD_KEYS.into_iter().any(ends_with) {
             1
@@ -138,7 +159,10 @@ fn assigns_password(line: &str) -> bool {
             return false;
         }
         let rest = rest.trim_start_matches(['"', '\'']);
-        let value = rest.split(['"', '\'', ',', '}', ' ']).next().unwrap_or_default();
+        let value = rest
+            .split(['"', '\'', ',', '}', ' '])
+            .next()
+            .unwrap_or_default();
         value.len() >= bytes_min && is_literal(value)
     })
 }
@@ -151,7 +175,11 @@ fn snake_case(key: &str) -> String {
             words.push('_');
         }
         follows_lowercase = character.is_ascii_lowercase();
-        words.push(if character == '-' { '_' } else { character.to_ascii_lowercase() });
+        words.push(if character == '-' {
+            '_'
+        } else {
+            character.to_ascii_lowercase()
+        });
     }
     words
 }
@@ -159,7 +187,9 @@ fn snake_case(key: &str) -> String {
 fn has_url_with_password(line: &str) -> bool {
     line.split("://").skip(1).any(|rest| {
         let authority = rest.split(['/', ' ', '"', '\'']).next().unwrap_or_default();
-        let user = authority.rsplit_once('@').and_then(|(user, _)| user.split_once(':'));
+        let user = authority
+            .rsplit_once('@')
+            .and_then(|(user, _)| user.split_once(':'));
         user.is_some_and(|(_, password)| is_literal(password))
     })
 }
@@ -168,15 +198,22 @@ fn has_url_with_password(line: &str) -> bool {
 fn is_literal(value: &str) -> bool {
     let keywords = ["", "~", "null", "none", "true", "false", "???"];
     !value.starts_with(['$', '{', '[', '<', '%', '!', '#'])
-        && !keywords.iter().any(|keyword| value.eq_ignore_ascii_case(keyword))
+        && !keywords
+            .iter()
+            .any(|keyword| value.eq_ignore_ascii_case(keyword))
 }
 
 /// Whether a text contains a PEM private key, possibly inside JSON, or is a Dagmar token.
 pub fn is_credential_text(text: &str) -> bool {
     // Code that only mentions the header has no line break after it.
     let mut after_headers = text.split("PRIVATE KEY-----").skip(1);
-    after_headers.any(|rest| ["\n", "\r\n", "\\n"].iter().any(|end| rest.starts_with(end)))
-        || ["dagmar1.", "dagmar-program."].iter().any(|prefix| text.starts_with(prefix))
+    after_headers.any(|rest| {
+        ["\n", "\r\n", "\\n"]
+            .iter()
+            .any(|end| rest.starts_with(end))
+    }) || ["dagmar1.", "dagmar-program."]
+        .iter()
+        .any(|prefix| text.starts_with(prefix))
 }
 
 #[cfg(test)]
@@ -231,7 +268,11 @@ mod tests {
         let scratch = TempDir::new().unwrap();
         let root = scratch.path();
         fs::write(root.join("grafana"), "dagmar-program.viewer.1").unwrap();
-        fs::write(root.join("env.py"), "HEADER = '-----BEGIN PRIVATE KEY-----'\n").unwrap();
+        fs::write(
+            root.join("env.py"),
+            "HEADER = '-----BEGIN PRIVATE KEY-----'\n",
+        )
+        .unwrap();
         fs::write(root.join("deploy_key"), "-----BEGIN EC PRIVATE KEY-----\n").unwrap();
         fs::write(root.join("ca.pem"), "-----BEGIN CERTIFICATE-----\n").unwrap();
         let private = ".env a/.env.local prod.env a/b/.netrc keys/id_ed25519 a/.aws/credentials \

@@ -49,11 +49,19 @@ impl Disk {
         // File systems without a fixed capacity report a total of zero.
         let free = |total: u64, free: u64| if total == 0 { u64::MAX } else { free };
         let free = Footprint {
-            bytes: free(stats.f_blocks, stats.f_bavail.saturating_mul(stats.f_frsize)),
+            bytes: free(
+                stats.f_blocks,
+                stats.f_bavail.saturating_mul(stats.f_frsize),
+            ),
             inodes: free(stats.f_files, stats.f_favail),
         };
         let total_bytes = stats.f_blocks.saturating_mul(stats.f_frsize);
-        Ok(Disk { dir: dir.to_owned(), device, total_bytes, free })
+        Ok(Disk {
+            dir: dir.to_owned(),
+            device,
+            total_bytes,
+            free,
+        })
     }
 
     pub fn is_same(&self, other: &Disk) -> bool {
@@ -64,13 +72,19 @@ impl Disk {
         let (needed, free) = if needed.bytes > self.free.bytes {
             (format_bytes(needed.bytes), format_bytes(self.free.bytes))
         } else if needed.inodes > self.free.inodes {
-            (format_count(needed.inodes, "inode"), format_count(self.free.inodes, "inode"))
+            (
+                format_count(needed.inodes, "inode"),
+                format_count(self.free.inodes, "inode"),
+            )
         } else {
             return Ok(());
         };
-        Err(Error::new(Code::Storage, format!("needs {needed} for inputs, {free} free"))
-            .with_detail(format!("on the disk of {}", self.dir.display()))
-            .with_help("free up space, or run the step on a larger disk"))
+        Err(Error::new(
+            Code::Storage,
+            format!("needs {needed} for inputs, {free} free"),
+        )
+        .with_detail(format!("on the disk of {}", self.dir.display()))
+        .with_help("free up space, or run the step on a larger disk"))
     }
 }
 
@@ -80,12 +94,28 @@ mod tests {
 
     #[test]
     fn both_bytes_and_inodes_must_fit() {
-        let free = Footprint { bytes: 12_000_000_000, inodes: 5 };
-        let disk = Disk { dir: "/data".into(), device: 1, total_bytes: 1 << 40, free };
-        let check =
-            |bytes, inodes| disk.check(Footprint { bytes, inodes }).map_err(|it| it.message);
+        let free = Footprint {
+            bytes: 12_000_000_000,
+            inodes: 5,
+        };
+        let disk = Disk {
+            dir: "/data".into(),
+            device: 1,
+            total_bytes: 1 << 40,
+            free,
+        };
+        let check = |bytes, inodes| {
+            disk.check(Footprint { bytes, inodes })
+                .map_err(|it| it.message)
+        };
         assert_eq!(check(free.bytes, 5), Ok(()));
-        assert_eq!(check(40_000_000_000, 1).unwrap_err(), "needs 40.0 GB for inputs, 12.0 GB free");
-        assert_eq!(check(0, 6).unwrap_err(), "needs 6 inodes for inputs, 5 inodes free");
+        assert_eq!(
+            check(40_000_000_000, 1).unwrap_err(),
+            "needs 40.0 GB for inputs, 12.0 GB free"
+        );
+        assert_eq!(
+            check(0, 6).unwrap_err(),
+            "needs 6 inodes for inputs, 5 inodes free"
+        );
     }
 }

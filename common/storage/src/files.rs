@@ -47,12 +47,21 @@ impl AtomicFile {
 
     fn with_mode(path: &Path, mode: u32) -> io::Result<Self> {
         // `tempfile_in` would replace the OS error with one that names the temporary file.
-        let open = |temp: &Path| File::options().write(true).create_new(true).mode(mode).open(temp);
+        let open = |temp: &Path| {
+            File::options()
+                .write(true)
+                .create_new(true)
+                .mode(mode)
+                .open(temp)
+        };
         let temp = tempfile::Builder::new()
             .prefix(TEMP_PREFIX)
             .suffix(TEMP_SUFFIX)
             .make_in(parent(path), open)?;
-        Ok(Self { temp, target: path.to_owned() })
+        Ok(Self {
+            temp,
+            target: path.to_owned(),
+        })
     }
 
     /// Creates, fills and commits a file in one step, and returns it still open for writing.
@@ -78,7 +87,9 @@ impl AtomicFile {
 
     /// Moves the file to its path, or fails with [`ErrorKind::AlreadyExists`].
     pub fn commit_new(self, durability: Durability) -> io::Result<File> {
-        self.finish(durability, |temp, target| Ok(temp.persist_noclobber(target)?))
+        self.finish(durability, |temp, target| {
+            Ok(temp.persist_noclobber(target)?)
+        })
     }
 
     fn finish(
@@ -99,17 +110,23 @@ impl AtomicFile {
 
 /// Replaces a file atomically, without an fsync.
 pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Error> {
-    AtomicFile::write(path, bytes, Durability::None).map(drop).map_err(write_error(path))
+    AtomicFile::write(path, bytes, Durability::None)
+        .map(drop)
+        .map_err(write_error(path))
 }
 
 /// Replaces a file atomically, so that the new content survives a power failure.
 pub fn replace_durably(path: &Path, bytes: &[u8]) -> Result<(), Error> {
-    AtomicFile::write(path, bytes, Durability::Full).map(drop).map_err(write_error(path))
+    AtomicFile::write(path, bytes, Durability::Full)
+        .map(drop)
+        .map_err(write_error(path))
 }
 
 /// Writes a new file into a directory that has no readers yet. [`sync_all`] makes it durable.
 pub fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Error> {
-    File::create_new(path).and_then(|mut file| file.write_all(bytes)).map_err(write_error(path))
+    File::create_new(path)
+        .and_then(|mut file| file.write_all(bytes))
+        .map_err(write_error(path))
 }
 
 fn write_error(path: &Path) -> impl Fn(io::Error) -> Error {
@@ -147,7 +164,9 @@ pub fn sync_all(paths: &[PathBuf]) -> Result<(), Error> {
                 }
             }
             threads.into_iter().try_for_each(|thread| {
-                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                thread
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             })
         })
     })
@@ -159,7 +178,9 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
 }
 
 fn parent(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }
 
 /// Creates a directory and its missing parents, which only their owner can enter.
@@ -171,7 +192,10 @@ pub fn create_private_dir(path: &Path) -> Result<(), Error> {
 /// Creates a temporary directory that only its owner can enter.
 pub fn private_temp_dir() -> Result<TempDir, Error> {
     let permissions = Permissions::from_mode(0o700);
-    let created = tempfile::Builder::new().prefix("dagmar-").permissions(permissions).tempdir();
+    let created = tempfile::Builder::new()
+        .prefix("dagmar-")
+        .permissions(permissions)
+        .tempdir();
     created.map_err(|error| Error::storage("write to", &tempfile::env::temp_dir(), &error))
 }
 
@@ -202,11 +226,18 @@ pub fn remove_if_exists(path: &Path) -> Result<(), Error> {
 /// Dagmar creates no links in its own state, and following one could overwrite or delete files
 /// anywhere.
 pub fn refuse_links(root: &Path, enter: impl Fn(&[&str]) -> bool) -> Result<(), Error> {
-    let entries = WalkDir::new(root).follow_root_links(false).into_iter().filter_entry(|entry| {
-        let relative = entry.path().strip_prefix(root).unwrap_or(entry.path());
-        let components = relative.iter().map(|name| name.to_str().unwrap_or_default());
-        entry.depth() == 0 || !entry.file_type().is_dir() || enter(&components.collect::<Vec<_>>())
-    });
+    let entries = WalkDir::new(root)
+        .follow_root_links(false)
+        .into_iter()
+        .filter_entry(|entry| {
+            let relative = entry.path().strip_prefix(root).unwrap_or(entry.path());
+            let components = relative
+                .iter()
+                .map(|name| name.to_str().unwrap_or_default());
+            entry.depth() == 0
+                || !entry.file_type().is_dir()
+                || enter(&components.collect::<Vec<_>>())
+        });
     // Errors are skipped, because other processes add and remove entries during the search.
     let link = entries.flatten().find(|entry| entry.path_is_symlink());
     link.map_or(Ok(()), |link| Err(Error::symlink_in_state(link.path())))
@@ -215,7 +246,9 @@ pub fn refuse_links(root: &Path, enter: impl Fn(&[&str]) -> bool) -> Result<(), 
 /// The error of a walk from `root`, with the path that could not be read.
 pub fn walk_error(root: &Path, error: walkdir::Error) -> Error {
     let path = error.path().unwrap_or(root).to_owned();
-    let cause = error.into_io_error().unwrap_or_else(|| io::Error::other("symbolic link loop"));
+    let cause = error
+        .into_io_error()
+        .unwrap_or_else(|| io::Error::other("symbolic link loop"));
     Error::storage("read", &path, &cause)
 }
 
@@ -249,7 +282,10 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let path = dir.path().join("file");
         replace(&path, b"first").unwrap();
-        let error = AtomicFile::create(&path).unwrap().commit_new(Durability::None).unwrap_err();
+        let error = AtomicFile::create(&path)
+            .unwrap()
+            .commit_new(Durability::None)
+            .unwrap_err();
         assert_eq!(error.kind(), ErrorKind::AlreadyExists);
         assert_eq!(fs::read(&path).unwrap(), b"first");
         assert_eq!(entry_count(&dir), 1);
@@ -262,7 +298,10 @@ mod tests {
         let mode = |file: &File| file.metadata().unwrap().mode() & 0o777;
         let default = mode(&File::create(&path).unwrap());
         assert_eq!(mode(AtomicFile::create(&path).unwrap().as_file()), default);
-        assert_eq!(mode(AtomicFile::create_private(&path).unwrap().as_file()), 0o600);
+        assert_eq!(
+            mode(AtomicFile::create_private(&path).unwrap().as_file()),
+            0o600
+        );
     }
 
     #[test]

@@ -13,7 +13,9 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 
 pub fn is_ignored_dir(directory: &Path) -> bool {
     let file = regular_file::open(&directory.join(FILE_NAME));
-    let text = file.and_then(|file| regular_file::read(file, FILE_BYTES_MAX)).unwrap_or_default();
+    let text = file
+        .and_then(|file| regular_file::read(file, FILE_BYTES_MAX))
+        .unwrap_or_default();
     let text = String::from_utf8(text).unwrap_or_default();
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let is_comment = |line: &str| line.starts_with('#');
@@ -23,7 +25,11 @@ pub fn is_ignored_dir(directory: &Path) -> bool {
 /// Marks a directory as ignored, unless it has files: it could then be the project itself.
 pub fn ignore_if_empty(directory: &Path) -> io::Result<()> {
     let is_new = fs::read_dir(directory)?.next().is_none();
-    if is_new { fs::write(directory.join(FILE_NAME), "*\n") } else { Ok(()) }
+    if is_new {
+        fs::write(directory.join(FILE_NAME), "*\n")
+    } else {
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -38,7 +44,11 @@ mod tests {
         assert!(!is_ignored_dir(dir.path()));
         ignore_if_empty(dir.path()).unwrap();
         assert!(is_ignored_dir(dir.path()));
-        for (text, expected) in [("# by a tool\n*\n", true), ("*\n!*.py\n", false), ("", false)] {
+        for (text, expected) in [
+            ("# by a tool\n*\n", true),
+            ("*\n!*.py\n", false),
+            ("", false),
+        ] {
             fs::write(dir.path().join(FILE_NAME), text).unwrap();
             ignore_if_empty(dir.path()).unwrap();
             assert_eq!(is_ignored_dir(dir.path()), expected, "{text:?}");

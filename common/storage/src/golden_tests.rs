@@ -44,13 +44,20 @@ fn key() -> StepKey {
     ];
     let salt = Salt([1; 32]);
     let hashes = (0_u8..).map(|byte| salt.hash(&[byte]));
-    StepKey { parts: parts.into_iter().zip(hashes).collect(), salt: salt.id() }
+    StepKey {
+        parts: parts.into_iter().zip(hashes).collect(),
+        salt: salt.id(),
+    }
 }
 
 fn inputs() -> Vec<Input> {
     let states = [
         FileState::Absent,
-        FileState::File { hash: digest(1), size: 300, is_executable: true },
+        FileState::File {
+            hash: digest(1),
+            size: 300,
+            is_executable: true,
+        },
         FileState::Credential(digest(2)),
         FileState::Directory,
         FileState::Link(b"target".to_vec()),
@@ -60,7 +67,12 @@ fn inputs() -> Vec<Input> {
     let listing = |filter| {
         let names = vec![EntryName::new("data".as_ref(), true)];
         let ignored = vec![EntryName::new("out".as_ref(), false)];
-        Observation::Listing(Listing { names, ignored, filter, may_be_absent: true })
+        Observation::Listing(Listing {
+            names,
+            ignored,
+            filter,
+            may_be_absent: true,
+        })
     };
     let others = [
         Observation::AbsentOrEmpty,
@@ -71,7 +83,12 @@ fn inputs() -> Vec<Input> {
         Observation::AbsentOrOwn(digest(4)),
     ];
     let observations = states.into_iter().map(Observation::State).chain(others);
-    observations.map(|observed| Input { path: TracedPath::new("in"), observed }).collect()
+    observations
+        .map(|observed| Input {
+            path: TracedPath::new("in"),
+            observed,
+        })
+        .collect()
 }
 
 /// The fingerprint of a module with one task.
@@ -80,9 +97,18 @@ fn code() -> TracedCode {
     let (project, hashes) = (tempfile::tempdir().unwrap(), FileHashes::default());
     std::fs::write(project.path().join("flow.py"), source).unwrap();
     let observed = Observation::Module(Digest::of(source.as_bytes()));
-    let inputs = Vec::from([Input { path: TracedPath::new("flow.py"), observed }]);
-    let entry = EntryPoints { function: Some("train".into()), called: ["train".to_owned()].into() };
-    let view = LiveFiles { project: project.path(), hashes: &hashes };
+    let inputs = Vec::from([Input {
+        path: TracedPath::new("flow.py"),
+        observed,
+    }]);
+    let entry = EntryPoints {
+        function: Some("train".into()),
+        called: ["train".to_owned()].into(),
+    };
+    let view = LiveFiles {
+        project: project.path(),
+        hashes: &hashes,
+    };
     TracedCode::of(entry, &inputs, &view, |_| false)
 }
 
@@ -94,7 +120,11 @@ fn a_trace_is_stable() {
         inputs: inputs(),
         shared_inputs: Some(digest(5)),
         code: code(),
-        writes: vec![Write { path: path(), state: FileState::Directory, mode: 0o750 }],
+        writes: vec![Write {
+            path: path(),
+            state: FileState::Directory,
+            mode: 0o750,
+        }],
         written_files: Some(digest(6)),
         input_files: Some(digest(7)),
         connections: vec!["192.0.2.1:443".into()],
@@ -132,7 +162,10 @@ fn a_cache_entry_and_its_key_are_stable() {
         selectors: key().digest(|_| true),
     };
     let selectors = vec![Selector(key().parts.into_keys().collect())];
-    let entry = CacheEntry { results: vec![result], selectors };
+    let entry = CacheEntry {
+        results: vec![result],
+        selectors,
+    };
     let golden = frozen("cache-entry-v1.bin", &entry.to_bytes());
     assert_eq!(CacheEntry::from_bytes(&golden), Some(entry));
 }

@@ -56,7 +56,11 @@ impl FileStamp {
     pub fn if_settled(self, now: SystemTime) -> FileStamp {
         let latest = u64::try_from(self.modified.max(self.changed)).unwrap_or_default();
         let settled_at = SystemTime::UNIX_EPOCH + Duration::from_nanos(latest) + SETTLING_TIME;
-        if settled_at < now { self } else { FileStamp::default() }
+        if settled_at < now {
+            self
+        } else {
+            FileStamp::default()
+        }
     }
 }
 
@@ -88,25 +92,38 @@ impl KnownFiles {
     }
 
     pub fn hash(&self, stamp: FileStamp) -> Option<Digest> {
-        let index = self.files.binary_search_by_key(&stamp, |record| record.stamp).ok()?;
+        let index = self
+            .files
+            .binary_search_by_key(&stamp, |record| record.stamp)
+            .ok()?;
         (stamp != FileStamp::default()).then(|| self.files[index].hash)
     }
 
     /// The hashes and places of packed files, for `TreeWriter::reuse`.
     pub fn packed(&self) -> impl Iterator<Item = FileContent> {
-        self.files.iter().filter_map(|Record { stamp, hash, slot }| {
-            let (pack, offset) = (*slot)?;
-            let pack = self.packs.get(pack as usize)?.clone();
-            let location = FileLocation::Packed { pack, offset };
-            Some(FileContent { hash: *hash, size: stamp.size, is_executable: false, location })
-        })
+        self.files
+            .iter()
+            .filter_map(|Record { stamp, hash, slot }| {
+                let (pack, offset) = (*slot)?;
+                let pack = self.packs.get(pack as usize)?.clone();
+                let location = FileLocation::Packed { pack, offset };
+                Some(FileContent {
+                    hash: *hash,
+                    size: stamp.size,
+                    is_executable: false,
+                    location,
+                })
+            })
     }
 
     /// The sizes of all packs, and of the files that are not packed.
     pub fn blob_sizes(&self) -> HashMap<Digest, u64> {
         let whole = self.files.iter().filter(|record| record.slot.is_none());
         let packs = self.packs.iter().map(|pack| (pack.blob, pack.size.into()));
-        whole.map(|record| (record.hash, record.stamp.size)).chain(packs).collect()
+        whole
+            .map(|record| (record.hash, record.stamp.size))
+            .chain(packs)
+            .collect()
     }
 }
 
@@ -120,18 +137,26 @@ impl HashMemo {
     /// The memo for the canonical path `source`, in a directory that holds only memos.
     pub fn new(directory: &Path, source: &Path) -> HashMemo {
         let name = Digest::of(source.as_os_str().as_bytes()).to_string();
-        HashMemo { path: files::create_private_dir(directory).ok().map(|()| directory.join(name)) }
+        HashMemo {
+            path: files::create_private_dir(directory)
+                .ok()
+                .map(|()| directory.join(name)),
+        }
     }
 
     pub fn load(&self) -> KnownFiles {
         let mut known = KnownFiles::default();
-        let Some(Ok(file)) = self.path.as_ref().map(File::open) else { return known };
+        let Some(Ok(file)) = self.path.as_ref().map(File::open) else {
+            return known;
+        };
         let mut reader = BufReader::new(file);
         while let Some(Block { packs, files }) = Block::read(&mut reader) {
             let first_pack = known.packs.len() as u32;
             known.packs.extend(packs.into_iter().map(Arc::new));
             known.files.extend(files.into_iter().map(|record| {
-                let slot = record.slot.map(|(pack, at)| (first_pack.saturating_add(pack), at));
+                let slot = record
+                    .slot
+                    .map(|(pack, at)| (first_pack.saturating_add(pack), at));
                 Record { slot, ..record }
             }));
         }
@@ -141,9 +166,22 @@ impl HashMemo {
 
     /// Remembers one hash at once, so that it survives an interruption.
     pub fn append(&self, stamp: FileStamp, hash: Digest) {
-        let block = Block { packs: Vec::new(), files: vec![Record { stamp, hash, slot: None }] };
+        let block = Block {
+            packs: Vec::new(),
+            files: vec![Record {
+                stamp,
+                hash,
+                slot: None,
+            }],
+        };
         self.write_with(|path| {
-            block.write(&File::options().append(true).create(true).mode(0o600).open(path)?)
+            block.write(
+                &File::options()
+                    .append(true)
+                    .create(true)
+                    .mode(0o600)
+                    .open(path)?,
+            )
         });
     }
 
@@ -171,7 +209,12 @@ impl HashMemo {
 fn remove_expired(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        if entry.metadata()?.modified()?.elapsed().is_ok_and(|age| age > RETENTION) {
+        if entry
+            .metadata()?
+            .modified()?
+            .elapsed()
+            .is_ok_and(|age| age > RETENTION)
+        {
             fs::remove_file(entry.path())?;
         }
     }
@@ -181,13 +224,26 @@ fn remove_expired(directory: &Path) -> io::Result<()> {
 impl Block {
     fn of<'a>(contents: impl Iterator<Item = (FileStamp, &'a FileContent)>) -> Block {
         let (mut block, mut indices) = (Block::default(), HashMap::new());
-        for (stamp, FileContent { hash, size, location, .. }) in contents {
+        for (
+            stamp,
+            FileContent {
+                hash,
+                size,
+                location,
+                ..
+            },
+        ) in contents
+        {
             let place = match location {
                 FileLocation::Packed { pack, offset } => Some((**pack, *offset)),
                 // It was alone in its pack.
-                FileLocation::Blob if *size <= PACKED_FILE_BYTES_MAX => {
-                    Some((Pack { blob: *hash, size: *size as u32 }, 0))
-                }
+                FileLocation::Blob if *size <= PACKED_FILE_BYTES_MAX => Some((
+                    Pack {
+                        blob: *hash,
+                        size: *size as u32,
+                    },
+                    0,
+                )),
                 _ => None,
             };
             let slot = place.map(|(pack, offset)| {
@@ -197,7 +253,11 @@ impl Block {
                 });
                 (*index, offset)
             });
-            block.files.push(Record { stamp, hash: *hash, slot });
+            block.files.push(Record {
+                stamp,
+                hash: *hash,
+                slot,
+            });
         }
         block
     }
@@ -207,7 +267,12 @@ impl Block {
         reader.read_exact(&mut length).ok()?;
         let mut bytes = vec![0; u32::from_le_bytes(length).min(BLOCK_BYTES_MAX) as usize];
         reader.read_exact(&mut bytes).ok()?;
-        encoding::decode(envelope::open(EnvelopeKind::HashMemo, VERSION, &bytes).ok()?.1).ok()
+        encoding::decode(
+            envelope::open(EnvelopeKind::HashMemo, VERSION, &bytes)
+                .ok()?
+                .1,
+        )
+        .ok()
     }
 
     /// In one write, so that the blocks of two processes do not interleave.
@@ -226,14 +291,30 @@ mod tests {
     use super::*;
 
     fn stamp(inode: u64) -> FileStamp {
-        FileStamp { inode, size: 1, modified: 5_000_000_000, changed: 7_000_000_000 }
+        FileStamp {
+            inode,
+            size: 1,
+            modified: 5_000_000_000,
+            changed: 7_000_000_000,
+        }
     }
 
     fn packed(number: u32) -> FileContent {
-        let pack = Arc::new(Pack { blob: Digest::of(&(number / 100).to_le_bytes()), size: 100 });
-        let location = FileLocation::Packed { pack, offset: number % 100 };
+        let pack = Arc::new(Pack {
+            blob: Digest::of(&(number / 100).to_le_bytes()),
+            size: 100,
+        });
+        let location = FileLocation::Packed {
+            pack,
+            offset: number % 100,
+        };
         let hash = Digest::of(&number.to_be_bytes());
-        FileContent { hash, size: 1, is_executable: false, location }
+        FileContent {
+            hash,
+            size: 1,
+            is_executable: false,
+            location,
+        }
     }
 
     #[test]
@@ -247,7 +328,13 @@ mod tests {
         assert_eq!(known.packed().collect::<Vec<_>>(), contents);
         assert_eq!(known.hash(stamp(0)), Some(Digest::of(b"large")));
         assert_eq!(known.hash(stamp(3)), Some(contents[2].hash));
-        assert_eq!(known.hash(FileStamp { changed: 8, ..stamp(3) }), None);
+        assert_eq!(
+            known.hash(FileStamp {
+                changed: 8,
+                ..stamp(3)
+            }),
+            None
+        );
     }
 
     #[test]
@@ -255,9 +342,15 @@ mod tests {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         assert_eq!(stamp(1).if_settled(at(10)), stamp(1));
         let dir = TempDir::new().unwrap();
-        let (memo, young) = (HashMemo::new(dir.path(), dir.path()), stamp(1).if_settled(at(8)));
+        let (memo, young) = (
+            HashMemo::new(dir.path(), dir.path()),
+            stamp(1).if_settled(at(8)),
+        );
         memo.append(young, Digest::of(b"x"));
-        assert_eq!([young, stamp(1)].map(|stamp| memo.load().hash(stamp)), [None, None]);
+        assert_eq!(
+            [young, stamp(1)].map(|stamp| memo.load().hash(stamp)),
+            [None, None]
+        );
     }
 
     #[test]

@@ -16,8 +16,12 @@ pub struct StoredItems<'a>(pub &'a dyn BlobSource);
 
 impl ItemCatalog for StoredItems<'_> {
     fn large_value(&self, text: Digest) -> Result<String, Error> {
-        String::from_utf8(self.0.read_blob(text)?)
-            .map_err(|_| Error::new(Code::Damaged, format!("the value {text} is not valid UTF-8")))
+        String::from_utf8(self.0.read_blob(text)?).map_err(|_| {
+            Error::new(
+                Code::Damaged,
+                format!("the value {text} is not valid UTF-8"),
+            )
+        })
     }
 
     /// Holds one leaf of the listing at a time. Only a link needs all of it.
@@ -37,7 +41,9 @@ impl ItemCatalog for StoredItems<'_> {
                     if whole.is_none() {
                         whole = Some(Tree::load(self.0, reference)?);
                     }
-                    whole.as_ref().and_then(|tree| tree.resolve_file(&entry.path))
+                    whole
+                        .as_ref()
+                        .and_then(|tree| tree.resolve_file(&entry.path))
                 }
                 EntryKind::EmptyDir => None,
             };
@@ -59,11 +65,22 @@ mod tests {
 
     #[test]
     fn files_and_links_to_files_are_listed_in_order() {
-        let entry = |path: &str, kind| Entry { path: Path::new(path).into(), kind };
+        let entry = |path: &str, kind| Entry {
+            path: Path::new(path).into(),
+            kind,
+        };
         let link = |path, target: &str| entry(path, EntryKind::Link(Path::new(target).into()));
         let file = |path: &str, size| {
             let (hash, location) = (Digest::of(path.as_bytes()), FileLocation::Blob);
-            Entry::file(path, FileContent { hash, size, is_executable: false, location })
+            Entry::file(
+                path,
+                FileContent {
+                    hash,
+                    size,
+                    is_executable: false,
+                    location,
+                },
+            )
         };
         let entries = vec![
             file("z.txt", 1),
@@ -76,7 +93,11 @@ mod tests {
         let dir = tempfile::TempDir::new().unwrap();
         let store = BlobStore::open(dir.path()).unwrap();
         let mut sink = store.writer().unwrap();
-        let tree = Tree::new(entries).unwrap().store_listing(&mut sink).unwrap().reference;
+        let tree = Tree::new(entries)
+            .unwrap()
+            .store_listing(&mut sink)
+            .unwrap()
+            .reference;
         sink.commit().unwrap();
 
         let list = |pattern: &str| {
@@ -103,11 +124,15 @@ mod tests {
         impl BlobSource for Huge {
             fn open_blob(&self, _: Digest) -> Result<std::fs::File, Error> {
                 let file = tempfile::tempfile().unwrap();
-                file.set_len(dagmar_common::limits::VALUES_BYTES_MAX as u64 + 1).unwrap();
+                file.set_len(dagmar_common::limits::VALUES_BYTES_MAX as u64 + 1)
+                    .unwrap();
                 Ok(file)
             }
         }
         let read = StoredItems(&Huge).large_value(Digest::default());
-        assert_eq!(read.map(|text| text.len()).unwrap_err().code, Code::BadProject);
+        assert_eq!(
+            read.map(|text| text.len()).unwrap_err().code,
+            Code::BadProject
+        );
     }
 }

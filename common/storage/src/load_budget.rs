@@ -90,8 +90,14 @@ impl Drop for Turn {
 impl Load {
     /// Without a budget, nothing is counted.
     pub fn start(budget: Option<&Arc<LoadBudget>>) -> Load {
-        let reservation = budget.map(|budget| Reservation { budget: budget.clone(), bytes: 0 });
-        Load { reservation, turn: None }
+        let reservation = budget.map(|budget| Reservation {
+            budget: budget.clone(),
+            bytes: 0,
+        });
+        Load {
+            reservation,
+            turn: None,
+        }
     }
 
     /// Reserves a multiple of the size of a file that is about to be read.
@@ -110,7 +116,11 @@ impl Load {
 
     /// Reserves more memory. The error is transient if it would fit once others have released theirs.
     pub fn grow(&mut self, bytes: usize) -> Result<(), Error> {
-        let Some(Reservation { budget, bytes: reserved }) = &mut self.reservation else {
+        let Some(Reservation {
+            budget,
+            bytes: reserved,
+        }) = &mut self.reservation
+        else {
             return Ok(());
         };
         let total = reserved.saturating_add(bytes);
@@ -121,7 +131,9 @@ impl Load {
         let needs_turn = total > SMALL_LOAD_BYTES_MAX;
         let this_thread = thread::current().id();
         let must_wait = |usage: &mut Usage| {
-            let is_turn_taken = usage.large_loader.is_some_and(|loader| loader != this_thread);
+            let is_turn_taken = usage
+                .large_loader
+                .is_some_and(|loader| loader != this_thread);
             (needs_turn && is_turn_taken) || usage.bytes + bytes > budget.bytes_max
         };
         let (mut usage, wait) = budget
@@ -142,7 +154,9 @@ impl Load {
     }
 
     pub fn finish(self) -> Charge {
-        Charge { _reservation: self.reservation.map(Arc::new) }
+        Charge {
+            _reservation: self.reservation.map(Arc::new),
+        }
     }
 }
 

@@ -25,15 +25,20 @@ pub fn is_prerelease_file(file: &Path) -> bool {
     let mut bytes = Vec::new();
     // Opening a FIFO would block.
     file.is_file()
-        && File::open(file).and_then(|file| file.take(PROBED_BYTES).read_to_end(&mut bytes)).is_ok()
+        && File::open(file)
+            .and_then(|file| file.take(PROBED_BYTES).read_to_end(&mut bytes))
+            .is_ok()
         && is_prerelease(&bytes)
 }
 
 /// The error for `subject`, such as "the backup FILE".
 pub fn error(subject: &str) -> Error {
-    Error::new(Code::Older, format!("{subject} was written by a pre-release build of Dagmar"))
-        .with_detail("this version cannot read that format; nothing was changed")
-        .with_help("read it with the build that wrote it")
+    Error::new(
+        Code::Older,
+        format!("{subject} was written by a pre-release build of Dagmar"),
+    )
+    .with_detail("this version cannot read that format; nothing was changed")
+    .with_help("read it with the build that wrote it")
 }
 
 /// Refuses a directory if a pre-release build wrote one of these files in it.
@@ -41,11 +46,17 @@ pub fn check_directory(
     directory: &Path,
     files: impl IntoIterator<Item = PathBuf>,
 ) -> Result<(), Error> {
-    let Some(file) = files.into_iter().find(|file| is_prerelease_file(file)) else { return Ok(()) };
+    let Some(file) = files.into_iter().find(|file| is_prerelease_file(file)) else {
+        return Ok(());
+    };
     let name = directory.display().to_string();
-    let (from, to) =
-        (shell_quote(&name), shell_quote(&format!("{}.old", name.trim_end_matches('/'))));
+    let (from, to) = (
+        shell_quote(&name),
+        shell_quote(&format!("{}.old", name.trim_end_matches('/'))),
+    );
     Err(error(&name)
         .at(file.display().to_string())
-        .with_help(format!("mv {from} {to}    to keep the old data and start from scratch")))
+        .with_help(format!(
+            "mv {from} {to}    to keep the old data and start from scratch"
+        )))
 }

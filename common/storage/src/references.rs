@@ -36,9 +36,12 @@ impl BlobUse {
         let FileContent { hash, size, .. } = *content;
         match &content.location {
             FileLocation::Blob => Some(BlobUse::Whole(hash)),
-            FileLocation::Packed { pack, offset } => {
-                Some(BlobUse::Member { pack: **pack, offset: *offset, hash, size })
-            }
+            FileLocation::Packed { pack, offset } => Some(BlobUse::Member {
+                pack: **pack,
+                offset: *offset,
+                hash,
+                size,
+            }),
             FileLocation::Bucket(_) | FileLocation::Unstored => None,
         }
     }
@@ -84,11 +87,12 @@ struct HashOnly {
 
 impl HashOnly {
     fn add_inputs(&mut self, inputs: &[Input]) {
-        self.files.extend(inputs.iter().filter_map(|input| match &input.observed {
-            Observation::State(state) => state.hash(),
-            Observation::Module(hash) => Some(*hash),
-            _ => None,
-        }));
+        self.files
+            .extend(inputs.iter().filter_map(|input| match &input.observed {
+                Observation::State(state) => state.hash(),
+                Observation::Module(hash) => Some(*hash),
+                _ => None,
+            }));
     }
 }
 
@@ -117,21 +121,31 @@ impl<'a> References<'a> {
 
     /// The hashes that were collected since the last call.
     pub fn take_hash_only(&mut self) -> HashSet<Digest> {
-        self.hash_only.as_mut().map(|it| std::mem::take(&mut it.files)).unwrap_or_default()
+        self.hash_only
+            .as_mut()
+            .map(|it| std::mem::take(&mut it.files))
+            .unwrap_or_default()
     }
 
     /// Visits the tree of a code snapshot.
     pub fn snapshot(&mut self, root: Digest) -> Result<(), Error> {
         self.tree(root)?;
-        let Some(hash_only) = &mut self.hash_only else { return Ok(()) };
+        let Some(hash_only) = &mut self.hash_only else {
+            return Ok(());
+        };
         if !hash_only.followed_snapshots.insert(root) {
             return Ok(());
         }
-        ignore_unreachable(tree::for_each_entry(self.source, root, Path::new(""), &mut |entry| {
-            let unstored = entry.content().filter(|content| !content.is_available());
-            hash_only.files.extend(unstored.map(|content| content.hash));
-            Ok(())
-        }))
+        ignore_unreachable(tree::for_each_entry(
+            self.source,
+            root,
+            Path::new(""),
+            &mut |entry| {
+                let unstored = entry.content().filter(|content| !content.is_available());
+                hash_only.files.extend(unstored.map(|content| content.hash));
+                Ok(())
+            },
+        ))
     }
 
     /// Visits a blob whose references the caller follows.
@@ -140,7 +154,9 @@ impl<'a> References<'a> {
     }
 
     pub fn values(&mut self, values: &[(Arc<str>, Value)]) -> Result<(), Error> {
-        values.iter().try_for_each(|(key, value)| self.value(key, value))
+        values
+            .iter()
+            .try_for_each(|(key, value)| self.value(key, value))
     }
 
     /// Visits what a parameter or an output refers to.
@@ -185,7 +201,10 @@ impl<'a> References<'a> {
         ignore_unreachable(Trace::load(self.source, blob).and_then(|trace| {
             if let Some(hash_only) = &mut self.hash_only {
                 hash_only.add_inputs(&trace.inputs);
-                if trace.shared_inputs.is_some_and(|it| hash_only.followed_inputs.insert(it)) {
+                if trace
+                    .shared_inputs
+                    .is_some_and(|it| hash_only.followed_inputs.insert(it))
+                {
                     let shared = trace.load_shared_inputs(self.source);
                     ignore_unreachable(shared.map(|shared| hash_only.add_inputs(&shared.0)))?;
                 }
@@ -207,10 +226,12 @@ impl<'a> References<'a> {
     /// Visits the results that a reproduction replays.
     pub fn recorded_results(&mut self, blob: Digest) -> Result<(), Error> {
         (self.visit)(BlobUse::Whole(blob));
-        ignore_unreachable(RecordedResults::load(self.source, blob).and_then(|results| {
-            let mut outputs = results.steps.values().flat_map(|step| &step.outputs);
-            outputs.try_for_each(|output| self.value(&output.key, &output.value))
-        }))
+        ignore_unreachable(
+            RecordedResults::load(self.source, blob).and_then(|results| {
+                let mut outputs = results.steps.values().flat_map(|step| &step.outputs);
+                outputs.try_for_each(|output| self.value(&output.key, &output.value))
+            }),
+        )
     }
 
     fn file(&mut self, content: &FileContent) {
@@ -231,7 +252,9 @@ impl<'a> References<'a> {
     }
 
     fn large_value(&self, blob: Digest) -> Result<Value, Error> {
-        Ok(Value::from_raw_json(String::from_utf8_lossy(&self.source.read_blob(blob)?)))
+        Ok(Value::from_raw_json(String::from_utf8_lossy(
+            &self.source.read_blob(blob)?,
+        )))
     }
 
     /// Visits the data in a value, and returns its large values.
@@ -287,9 +310,16 @@ impl BlobUses {
     pub fn insert(&mut self, used: BlobUse) {
         match used {
             BlobUse::Whole(blob) => self.whole.insert(blob),
-            BlobUse::Member { pack, offset, hash, size } => {
-                self.packs.entry(pack).or_default().insert(PackMember { offset, size, hash })
-            }
+            BlobUse::Member {
+                pack,
+                offset,
+                hash,
+                size,
+            } => self
+                .packs
+                .entry(pack)
+                .or_default()
+                .insert(PackMember { offset, size, hash }),
         };
     }
 
@@ -310,7 +340,8 @@ impl BlobUses {
 
     /// The hashes of all blobs and packed files.
     pub fn contents(&self) -> impl Iterator<Item = Digest> {
-        self.whole().chain(self.packs.values().flatten().map(|member| member.hash))
+        self.whole()
+            .chain(self.packs.values().flatten().map(|member| member.hash))
     }
 
     /// The blobs that nothing else can stand in for.
@@ -373,7 +404,12 @@ impl BlobUses {
         }
         let missing = find_missing(&probes)?;
         let unpacked = selected()
-            .filter(|(_, members)| ends(members).iter().flatten().any(|it| !missing.contains(it)))
+            .filter(|(_, members)| {
+                ends(members)
+                    .iter()
+                    .flatten()
+                    .any(|it| !missing.contains(it))
+            })
             .map(|(pack, members)| (pack.blob, members.iter().map(|it| it.hash).collect()));
         Ok(unpacked.collect())
     }
@@ -384,7 +420,10 @@ impl BlobUses {
         self,
         has_pack: impl Fn(Digest) -> bool,
     ) -> (BTreeSet<Digest>, impl Iterator<Item = FileContent>) {
-        let BlobUses { whole: mut blobs, mut packs } = self;
+        let BlobUses {
+            whole: mut blobs,
+            mut packs,
+        } = self;
         packs.retain(|pack, members| {
             let end = members.iter().try_fold(0, |end: u64, member| {
                 let start = u64::from(member.offset);
@@ -396,10 +435,20 @@ impl BlobUses {
         });
         let files = packs.into_iter().flat_map(|(pack, members)| {
             let pack = Arc::new(pack);
-            members.into_iter().map(move |PackMember { offset, size, hash }| {
-                let location = FileLocation::Packed { pack: pack.clone(), offset };
-                FileContent { hash, size, is_executable: false, location }
-            })
+            members
+                .into_iter()
+                .map(move |PackMember { offset, size, hash }| {
+                    let location = FileLocation::Packed {
+                        pack: pack.clone(),
+                        offset,
+                    };
+                    FileContent {
+                        hash,
+                        size,
+                        is_executable: false,
+                        location,
+                    }
+                })
         });
         (blobs, files)
     }
@@ -414,22 +463,43 @@ mod tests {
 
     /// Uses some of the three files of a pack.
     fn uses(indices: &[u32]) -> BlobUses {
-        let (mut uses, pack) = (BlobUses::default(), Pack { blob: PACK, size: 30 });
+        let (mut uses, pack) = (
+            BlobUses::default(),
+            Pack {
+                blob: PACK,
+                size: 30,
+            },
+        );
         for index in indices {
             let hash = FILES[*index as usize];
-            uses.insert(BlobUse::Member { pack, offset: index * 10, hash, size: 10 });
+            uses.insert(BlobUse::Member {
+                pack,
+                offset: index * 10,
+                hash,
+                size: 10,
+            });
         }
         uses
     }
 
     fn store_with(held: &[Digest]) -> impl Fn(&[Digest]) -> Result<HashSet<Digest>, Error> {
-        move |blobs| Ok(blobs.iter().copied().filter(|blob| !held.contains(blob)).collect())
+        move |blobs| {
+            Ok(blobs
+                .iter()
+                .copied()
+                .filter(|blob| !held.contains(blob))
+                .collect())
+        }
     }
 
     #[test]
     fn a_pack_or_all_of_its_used_files_satisfy_a_use() {
-        let is_satisfied =
-            |held: &[Digest]| uses(&[0, 2]).unsatisfied(&store_with(held)).unwrap().is_empty();
+        let is_satisfied = |held: &[Digest]| {
+            uses(&[0, 2])
+                .unsatisfied(&store_with(held))
+                .unwrap()
+                .is_empty()
+        };
         assert!(is_satisfied(&[PACK]) && is_satisfied(&[FILES[0], FILES[2]]));
         assert!(!is_satisfied(&[]) && !is_satisfied(&FILES[..2]) && !is_satisfied(&FILES[1..]));
     }

@@ -9,7 +9,9 @@ use rustix::fs::{CWD, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, fstatfs, ope
 use rustix::io::Errno;
 
 /// Flags with which opening a named pipe or a terminal returns at once and has no effect.
-pub const FLAGS: OFlags = OFlags::CLOEXEC.union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
+pub const FLAGS: OFlags = OFlags::CLOEXEC
+    .union(OFlags::NONBLOCK)
+    .union(OFlags::NOCTTY);
 
 /// Opens a regular file for reading.
 pub fn open(path: &Path) -> io::Result<File> {

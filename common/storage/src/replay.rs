@@ -82,21 +82,32 @@ impl ReplayStatus {
     /// `from` refers to the step of the original, as in `etl-7/load`.
     pub fn to_output(&self, from: String) -> OutputValue {
         let hit = CacheStatus::Hit { from }.to_output();
-        let ReplayStatus { is_recorded, changes, unrestored } = self;
+        let ReplayStatus {
+            is_recorded,
+            changes,
+            unrestored,
+        } = self;
         let mut json = hit.value.to_json();
         json[STATUS_KEY] =
             json!({ "recorded": is_recorded, "changes": changes, "unrestored": unrestored });
-        OutputValue { value: Value::from_json(&json), ..hit }
+        OutputValue {
+            value: Value::from_json(&json),
+            ..hit
+        }
     }
 
     /// The status among the outputs of a step.
     pub fn find(outputs: &[(Arc<str>, Value)]) -> Option<ReplayStatus> {
-        let (_, value) = outputs.iter().find(|(key, _)| OutputKind::CacheStatus.matches(key))?;
+        let (_, value) = outputs
+            .iter()
+            .find(|(key, _)| OutputKind::CacheStatus.matches(key))?;
         let json = value.to_json();
         let status = json.get(STATUS_KEY)?;
         let texts = |key: &str| {
             let items = status[key].as_array().into_iter().flatten();
-            items.filter_map(|item| item.as_str().map(str::to_owned)).collect()
+            items
+                .filter_map(|item| item.as_str().map(str::to_owned))
+                .collect()
         };
         Some(ReplayStatus {
             is_recorded: status["recorded"] == true,
@@ -113,8 +124,14 @@ mod tests {
     #[test]
     fn a_replay_is_a_cache_hit_but_a_cache_hit_is_no_replay() {
         let changes = vec!["parameter rate changed".to_owned()];
-        let status = ReplayStatus { is_recorded: true, changes, unrestored: Vec::new() };
-        let hit = CacheStatus::Hit { from: "r/a".to_owned() };
+        let status = ReplayStatus {
+            is_recorded: true,
+            changes,
+            unrestored: Vec::new(),
+        };
+        let hit = CacheStatus::Hit {
+            from: "r/a".to_owned(),
+        };
         let recorded = |output: OutputValue| [(output.key, output.value)];
 
         let replayed = recorded(status.to_output("r/a".to_owned()));

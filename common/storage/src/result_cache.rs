@@ -60,7 +60,12 @@ pub struct ResultCache {
 impl CacheEntry {
     /// None if the bytes are damaged.
     pub fn from_bytes(bytes: &[u8]) -> Option<CacheEntry> {
-        encoding::decode(envelope::open(EnvelopeKind::CacheEntry, VERSION, bytes).ok()?.1).ok()
+        encoding::decode(
+            envelope::open(EnvelopeKind::CacheEntry, VERSION, bytes)
+                .ok()?
+                .1,
+        )
+        .ok()
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
@@ -72,7 +77,9 @@ impl CacheEntry {
     /// This entry, followed by as much of an older one as fits.
     #[must_use]
     pub fn before(mut self, mut older: CacheEntry) -> CacheEntry {
-        older.results.retain(|old| self.results.iter().all(|new| new.trace != old.trace));
+        older
+            .results
+            .retain(|old| self.results.iter().all(|new| new.trace != old.trace));
         older.selectors.retain(|old| !self.selectors.contains(old));
         self.results.append(&mut older.results);
         self.selectors.append(&mut older.selectors);
@@ -97,7 +104,9 @@ impl CacheEntry {
             live.map(|result| (result.trace, result.selectors)).unzip();
         let prune = |(key, mut entry): (Digest, CacheEntry)| {
             let count = entry.results.len();
-            entry.results.retain(|result| traces.contains(&result.trace));
+            entry
+                .results
+                .retain(|result| traces.contains(&result.trace));
             entry.selectors.retain(|_| selectors.contains(&key));
             (entry.results.len() < count || entry.is_empty()).then_some((key, entry))
         };
@@ -115,13 +124,17 @@ impl CachedResult {
 impl ResultCache {
     /// The cache next to a blob store. Its directory is created by the first write.
     pub fn next_to(store: &Path) -> ResultCache {
-        ResultCache { directory: store.with_file_name(DIRECTORY) }
+        ResultCache {
+            directory: store.with_file_name(DIRECTORY),
+        }
     }
 
     /// A missing or damaged entry is empty.
     pub fn read(&self, key: Digest) -> Result<CacheEntry, Error> {
         let bytes = files::read_if_exists(&self.path(key))?;
-        Ok(bytes.and_then(|bytes| CacheEntry::from_bytes(&bytes)).unwrap_or_default())
+        Ok(bytes
+            .and_then(|bytes| CacheEntry::from_bytes(&bytes))
+            .unwrap_or_default())
     }
 
     /// Puts results and selectors in front of those that their entries have.
@@ -140,10 +153,16 @@ impl ResultCache {
         let _lock = self.lock()?;
         let listed = fs::read_dir(&self.directory);
         let listed = listed.map_err(|error| Error::storage("read", &self.directory, &error))?;
-        let keys = listed.flatten().filter_map(|it| Digest::from_hex(it.file_name().to_str()?));
-        let entries = keys.map(|key| Ok((key, self.read(key)?))).collect::<Result<_, Error>>()?;
+        let keys = listed
+            .flatten()
+            .filter_map(|it| Digest::from_hex(it.file_name().to_str()?));
+        let entries = keys
+            .map(|key| Ok((key, self.read(key)?)))
+            .collect::<Result<_, Error>>()?;
         let changed = CacheEntry::prune(entries, has_trace);
-        changed.iter().try_for_each(|(key, entry)| self.write(*key, entry))
+        changed
+            .iter()
+            .try_for_each(|(key, entry)| self.write(*key, entry))
     }
 
     /// The salt of this catalog; None if no step has been traced yet.
@@ -167,7 +186,9 @@ impl ResultCache {
             file.as_file().write_all(&salt)?;
             file.commit(Durability::Full)
         });
-        written.map(|_| Salt(salt)).map_err(|error| Error::storage("write", &path, &error))
+        written
+            .map(|_| Salt(salt))
+            .map_err(|error| Error::storage("write", &path, &error))
     }
 
     fn path(&self, key: Digest) -> PathBuf {
@@ -221,13 +242,27 @@ mod tests {
             started_at: WallTime(1),
             selectors: SELECTORS,
         };
-        let results = CacheEntry { results: vec![result], selectors: Vec::new() };
-        let selectors = CacheEntry { results: Vec::new(), selectors: vec![Selector::default()] };
-        cache.add(vec![(KEY, results), (SELECTORS, selectors)]).unwrap();
+        let results = CacheEntry {
+            results: vec![result],
+            selectors: Vec::new(),
+        };
+        let selectors = CacheEntry {
+            results: Vec::new(),
+            selectors: vec![Selector::default()],
+        };
+        cache
+            .add(vec![(KEY, results), (SELECTORS, selectors)])
+            .unwrap();
     }
 
     fn traces(cache: &ResultCache) -> Vec<u8> {
-        cache.read(KEY).unwrap().results.iter().map(|result| result.trace.0[0]).collect()
+        cache
+            .read(KEY)
+            .unwrap()
+            .results
+            .iter()
+            .map(|result| result.trace.0[0])
+            .collect()
     }
 
     #[test]
@@ -249,7 +284,9 @@ mod tests {
                     cache.salt().unwrap().0
                 })
             };
-            [0, 1, 2, 3, 4, 5].map(write).map(|writer| writer.join().unwrap())
+            [0, 1, 2, 3, 4, 5]
+                .map(write)
+                .map(|writer| writer.join().unwrap())
         });
         assert_eq!(traces(&cache).len(), 6);
         assert_eq!(salts, [cache.existing_salt().unwrap().unwrap().0; 6]);

@@ -113,11 +113,16 @@ impl SharedStore {
                 })?;
                 let help = bucket.provider.credentials_help();
                 let opened = bucket.open(endpoint, retry_timeout);
-                (opened.map_err(|error| open_error(error).with_help(help))?, prefix)
+                (
+                    opened.map_err(|error| open_error(error).with_help(help))?,
+                    prefix,
+                )
             }
         };
         let (url, prefix) = (url.to_owned(), Key::from(prefix));
-        let is_named = mounted.as_ref().is_some_and(|directory| directory.join(NAME_KEY).exists());
+        let is_named = mounted
+            .as_ref()
+            .is_some_and(|directory| directory.join(NAME_KEY).exists());
         Ok(SharedStore {
             url,
             store,
@@ -134,7 +139,10 @@ impl SharedStore {
         if !namespace.is_default() {
             prefix = prefix.join(NAMESPACES_DIR).join(namespace.as_str());
         }
-        SharedStore { prefix, ..self.clone() }
+        SharedStore {
+            prefix,
+            ..self.clone()
+        }
     }
 
     /// Fails if a directory has lost its name. A mount point without its file system looks like an
@@ -148,9 +156,11 @@ impl SharedStore {
             Ok(_) => self.was_named.store(true, Ordering::Relaxed),
             Err(StoreError::NotFound { .. }) if self.was_named.load(Ordering::Relaxed) => {
                 errors::count("reading", Code::Unreachable);
-                return Err(Error::new(Code::Unreachable, format!("{} is not mounted", self.url))
-                    .with_detail(format!("its file {NAME_KEY} has disappeared"))
-                    .with_help(errors::endpoint_help(&self.url)));
+                return Err(
+                    Error::new(Code::Unreachable, format!("{} is not mounted", self.url))
+                        .with_detail(format!("its file {NAME_KEY} has disappeared"))
+                        .with_help(errors::endpoint_help(&self.url)),
+                );
             }
             // Any other fault shows in the request itself.
             Err(_) => {}
@@ -286,7 +296,11 @@ impl SharedStore {
         let length = range.end - range.start;
         let part = self.store.get_range(&self.key(blob), range).await;
         let part = part.map_err(|error| self.read_error(blob, &error))?;
-        if part.len() as u64 == length { Ok(part.into()) } else { Err(self.damaged(blob)) }
+        if part.len() as u64 == length {
+            Ok(part.into())
+        } else {
+            Err(self.damaged(blob))
+        }
     }
 
     /// Missing blobs are ignored.
@@ -300,17 +314,30 @@ impl SharedStore {
 
     /// Deletes all files of a namespace other than `default`.
     pub async fn remove_namespace(&self, namespace: &Namespace) -> Result<(), Error> {
-        let prefix = self.root.clone().join(NAMESPACES_DIR).join(namespace.as_str());
+        let prefix = self
+            .root
+            .clone()
+            .join(NAMESPACES_DIR)
+            .join(namespace.as_str());
         let mut objects = self.store.list(Some(&prefix));
         while let Some(object) = objects.next().await {
-            self.delete(&object.map_err(|error| self.error("listing", &error))?.location).await?;
+            self.delete(
+                &object
+                    .map_err(|error| self.error("listing", &error))?
+                    .location,
+            )
+            .await?;
         }
         self.require_mounted().await
     }
 
     fn key(&self, blob: Digest) -> Key {
         let name = blob.to_string();
-        self.prefix.clone().join("blobs").join(&name[..2]).join(&*name)
+        self.prefix
+            .clone()
+            .join("blobs")
+            .join(&name[..2])
+            .join(&*name)
     }
 
     /// The blobs that were last uploaded before `time`.
@@ -340,7 +367,11 @@ impl SharedStore {
             };
             if error.code == Code::Forbidden {
                 // A HEAD response has no body, so another request has to find the reason.
-                let explained = self.check().await.err().filter(|cause| cause.code == error.code);
+                let explained = self
+                    .check()
+                    .await
+                    .err()
+                    .filter(|cause| cause.code == error.code);
                 return Err(explained.unwrap_or(error));
             }
             if error.code != Code::Unreachable || attempt == ATTEMPTS_MAX {
@@ -381,7 +412,11 @@ impl SharedStore {
             let large_uploads = large_uploads.clone();
             async move {
                 let is_large = fs::metadata(&path).is_ok_and(|file| file.len() > PART_BYTES);
-                let _permit = if is_large { large_uploads.acquire().await.ok() } else { None };
+                let _permit = if is_large {
+                    large_uploads.acquire().await.ok()
+                } else {
+                    None
+                };
                 let is_confirmed = is_likely_new && shared.upload_with_checksum(blob, &path).await;
                 Ok(is_confirmed || shared.upload_and_verify(blob, &path).await?)
             }
@@ -400,10 +435,15 @@ impl SharedStore {
         if !fs::metadata(path).is_ok_and(|file| file.len() <= SMALL_BYTES_MAX) {
             return false;
         }
-        let Ok(bytes) = fs::read(path) else { return false };
+        let Ok(bytes) = fs::read(path) else {
+            return false;
+        };
         let checksum = u128::from_be_bytes(Md5::digest(&bytes).into());
         let stored = self.store.put(&self.key(blob), bytes.into()).await;
-        let tag = stored.ok().and_then(|stored| stored.e_tag).unwrap_or_default();
+        let tag = stored
+            .ok()
+            .and_then(|stored| stored.e_tag)
+            .unwrap_or_default();
         u128::from_str_radix(tag.trim_matches('"'), 16) == Ok(checksum)
     }
 
@@ -418,7 +458,9 @@ impl SharedStore {
             if self.size_of(blob, REUPLOAD_AFTER).await? == Some(size) {
                 return Ok(false);
             }
-            let written = self.while_mounted(self.write_blob(&key, path, size)).await?;
+            let written = self
+                .while_mounted(self.write_blob(&key, path, size))
+                .await?;
             match written.map_err(|error| self.error("writing", &error)) {
                 Ok(()) => {
                     if self.size_of(blob, Duration::MAX).await? == Some(size) {
@@ -461,7 +503,9 @@ impl SharedStore {
     /// Returns the last error. If every attempt saw the same wrong hash, the object itself is
     /// corrupt. It is then deleted, because no upload replaces an object of the right size.
     async fn final_error(&self, blob: Digest, failures: Vec<Error>) -> Error {
-        let Some(last) = failures.last() else { return self.damaged(blob) };
+        let Some(last) = failures.last() else {
+            return self.damaged(blob);
+        };
         let identical = failures.iter().filter(|failure| *failure == last).count();
         if last.code != Code::Damaged || identical < ATTEMPTS_MAX as usize {
             return last.clone();
@@ -473,16 +517,22 @@ impl SharedStore {
                 "this host cannot delete the corrupt object {key}; delete it manually first"
             ),
         };
-        self.damaged(blob).with_detail(outcome).with_help(HELP_RESUBMIT).with_help(HELP_RETRY_STEP)
+        self.damaged(blob)
+            .with_detail(outcome)
+            .with_help(HELP_RESUBMIT)
+            .with_help(HELP_RETRY_STEP)
     }
 
     fn read_error(&self, blob: Digest, error: &StoreError) -> Error {
         match error {
             StoreError::NotFound { .. } if !errors::is_missing_bucket(error) => {
                 errors::count("reading", Code::NotFound);
-                Error::new(Code::NotFound, format!("blob {blob} not found in {}", self.url))
-                    .with_help(HELP_RESUBMIT)
-                    .with_help(HELP_RETRY_STEP)
+                Error::new(
+                    Code::NotFound,
+                    format!("blob {blob} not found in {}", self.url),
+                )
+                .with_help(HELP_RESUBMIT)
+                .with_help(HELP_RETRY_STEP)
             }
             _ => self.error("reading", error),
         }
@@ -490,7 +540,10 @@ impl SharedStore {
 
     fn damaged(&self, blob: Digest) -> Error {
         errors::count("reading", Code::Damaged);
-        Error::new(Code::Damaged, format!("blob {blob} is corrupt in {}", self.url))
+        Error::new(
+            Code::Damaged,
+            format!("blob {blob} is corrupt in {}", self.url),
+        )
     }
 
     /// The size of each of these blobs that exists, whatever its age.
@@ -510,7 +563,9 @@ impl SharedStore {
 
     /// The blocking version of [`put_files`](Self::put_files).
     pub fn put_files_blocking(&self, files: &[(String, PathBuf)]) -> Result<(), Error> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
         let runtime = runtime.map_err(|error| {
             Error::new(Code::Internal, format!("cannot start a runtime: {error}"))
         })?;
@@ -520,7 +575,9 @@ impl SharedStore {
     /// Uploads files under the given names, in order.
     pub async fn put_files(&self, files: &[(String, PathBuf)]) -> Result<(), Error> {
         for (name, path) in files {
-            let written = self.while_mounted(self.write(&self.file_key(name), path)).await?;
+            let written = self
+                .while_mounted(self.write(&self.file_key(name), path))
+                .await?;
             written.map_err(|error| self.error("writing", &error))?;
         }
         Ok(())
@@ -534,7 +591,9 @@ impl SharedStore {
     pub async fn put_bytes(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error> {
         let put = async { Ok(self.store.put(&self.file_key(name), bytes.into()).await) };
         let stored = self.while_mounted(put).await?;
-        stored.map(|_| ()).map_err(|error| self.error("writing", &error))
+        stored
+            .map(|_| ())
+            .map_err(|error| self.error("writing", &error))
     }
 
     /// Lists the files in a directory that sort after `name`, in order.
@@ -578,7 +637,9 @@ impl SharedStore {
 
     pub async fn get_bytes(&self, name: &str) -> Result<Vec<u8>, Error> {
         let read = async { self.store.get(&self.file_key(name)).await?.bytes().await };
-        read.await.map(Vec::from).map_err(|error| self.error("reading", &error))
+        read.await
+            .map(Vec::from)
+            .map_err(|error| self.error("reading", &error))
     }
 
     pub async fn get_bytes_if_exists(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
@@ -645,7 +706,8 @@ impl SharedStore {
     }
 
     fn file_key(&self, name: &str) -> Key {
-        name.split('/').fold(self.prefix.clone(), |key, part| key.join(part))
+        name.split('/')
+            .fold(self.prefix.clone(), |key, part| key.join(part))
     }
 
     /// Runs `work`, and fails early if the store stops responding to health checks.
@@ -672,7 +734,8 @@ impl SharedStore {
             self.while_mounted(self.for_namespace(&Namespace::DEFAULT).get_bytes(NAME_KEY)),
         )
         .await;
-        read.map_err(|_| self.timeout_error(HEALTH_CHECK_TIMEOUT))?.map(drop)
+        read.map_err(|_| self.timeout_error(HEALTH_CHECK_TIMEOUT))?
+            .map(drop)
     }
 
     async fn health_check(&self) -> Result<(), Error> {
@@ -728,7 +791,10 @@ mod tests {
     use super::*;
 
     fn block_on<T>(work: impl Future<Output = T>) -> T {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(work)
     }
 
@@ -742,10 +808,16 @@ mod tests {
         };
         let shared =
             SharedStore::open(&format!("file://{}", directory("shared").display())).unwrap();
-        let (source, destination) =
-            (BlobStore::open(&directory("one")).unwrap(), BlobStore::open(&directory("two")));
+        let (source, destination) = (
+            BlobStore::open(&directory("one")).unwrap(),
+            BlobStore::open(&directory("two")),
+        );
         let destination = destination.unwrap();
-        let contents = [Vec::new(), b"text".to_vec(), vec![7; PART_BYTES as usize + 5]];
+        let contents = [
+            Vec::new(),
+            b"text".to_vec(),
+            vec![7; PART_BYTES as usize + 5],
+        ];
         let mut writer = source.writer().unwrap();
         let blobs = contents.clone().map(|bytes| {
             let blob = Digest::of(&bytes);
@@ -762,7 +834,10 @@ mod tests {
             assert_eq!(shared.missing(&blobs).await.unwrap(), []);
             // A blob that looks expired, perhaps because of a wrong clock, can still be fetched.
             let large = directory("shared").join(shared.key(blobs[2]).as_ref());
-            File::open(large).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+            File::open(large)
+                .unwrap()
+                .set_modified(SystemTime::UNIX_EPOCH)
+                .unwrap();
             shared.fetch(&destination, &blobs).await.unwrap();
             shared.upload(&source, &blobs).await.unwrap();
             for (blob, bytes) in blobs.iter().zip(&contents) {
@@ -776,24 +851,43 @@ mod tests {
     #[test]
     fn a_corrupt_large_blob_is_refused_and_the_others_are_kept() {
         let dir = TempDir::new().unwrap();
-        for url in ["memory:".to_owned(), format!("file://{}", dir.path().display())] {
+        for url in [
+            "memory:".to_owned(),
+            format!("file://{}", dir.path().display()),
+        ] {
             let (shared, local) = (SharedStore::open(&url).unwrap(), TempDir::new().unwrap());
             let local = BlobStore::open(local.path()).unwrap();
             let mut bytes: Vec<u8> = (0..6).flat_map(|part| vec![part; 7 << 20]).collect();
             let (large, small) = (Digest::of(&bytes), Digest::of(b"small"));
             block_on(async {
-                shared.store.put(&shared.key(large), bytes.clone().into()).await.unwrap();
+                shared
+                    .store
+                    .put(&shared.key(large), bytes.clone().into())
+                    .await
+                    .unwrap();
                 shared.fetch(&local, &[large]).await.unwrap();
                 assert!(fs::read(local.path(large)).unwrap() == bytes);
 
                 local.remove(&[large]).unwrap();
                 bytes.truncate(PART_BYTES as usize + 1);
-                shared.store.put(&shared.key(large), bytes.into()).await.unwrap();
-                shared.store.put(&shared.key(small), "small".into()).await.unwrap();
+                shared
+                    .store
+                    .put(&shared.key(large), bytes.into())
+                    .await
+                    .unwrap();
+                shared
+                    .store
+                    .put(&shared.key(small), "small".into())
+                    .await
+                    .unwrap();
                 let error = shared.fetch(&local, &[large, small]).await.unwrap_err();
                 assert_eq!(error.code, Code::Damaged);
                 assert_eq!(local.list().unwrap(), [small]);
-                assert_eq!(shared.missing(&[large]).await.unwrap(), [large], "it was deleted");
+                assert_eq!(
+                    shared.missing(&[large]).await.unwrap(),
+                    [large],
+                    "it was deleted"
+                );
             });
         }
     }
@@ -805,10 +899,16 @@ mod tests {
             ("s3://", "unsupported store URL s3://"),
             ("az://a@b/c", "unsupported store URL az://a@b/c"),
             ("file://relative", "unsupported store URL file://relative"),
-            ("file:///nowhere/at/all", "directory /nowhere/at/all not found on this host"),
+            (
+                "file:///nowhere/at/all",
+                "directory /nowhere/at/all not found on this host",
+            ),
         ] {
             assert_eq!(
-                SharedStore::open(url).map_err(|error| error.message).err().as_deref(),
+                SharedStore::open(url)
+                    .map_err(|error| error.message)
+                    .err()
+                    .as_deref(),
                 Some(message)
             );
         }

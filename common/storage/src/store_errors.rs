@@ -65,7 +65,10 @@ pub fn error(url: &str, operation: &str, error: &StoreError) -> Error {
             Code::Forbidden,
             format!("this host's credentials for {url} have expired"),
         )
-        .with_help(format!("renew {}, then restart the process", provider.expiring_variables()));
+        .with_help(format!(
+            "renew {}, then restart the process",
+            provider.expiring_variables()
+        ));
     }
     let credentials_help = provider.map_or(HELP_DIRECTORY, Provider::credentials_help);
     let denied_message = || format!("access denied while {operation} objects in {url}");
@@ -86,16 +89,21 @@ pub fn error(url: &str, operation: &str, error: &StoreError) -> Error {
         StoreError::PermissionDenied { .. } => {
             error_with(Code::Forbidden, denied_message()).with_help(credentials_help)
         }
-        StoreError::Unauthenticated { .. } => {
-            error_with(Code::Forbidden, format!("{url} rejected this host's credentials"))
-                .with_help(credentials_help)
-        }
-        StoreError::NotFound { .. } => {
-            error_with(Code::NotFound, format!("object or bucket not found in {url}"))
-                .with_help("create the bucket, or use another one")
-        }
-        _ => error_with(Code::Unreachable, format!("error while {operation} objects in {url}"))
-            .with_help(endpoint_help(url)),
+        StoreError::Unauthenticated { .. } => error_with(
+            Code::Forbidden,
+            format!("{url} rejected this host's credentials"),
+        )
+        .with_help(credentials_help),
+        StoreError::NotFound { .. } => error_with(
+            Code::NotFound,
+            format!("object or bucket not found in {url}"),
+        )
+        .with_help("create the bucket, or use another one"),
+        _ => error_with(
+            Code::Unreachable,
+            format!("error while {operation} objects in {url}"),
+        )
+        .with_help(endpoint_help(url)),
     }
 }
 
@@ -111,14 +119,17 @@ pub fn is_missing_bucket(error: &StoreError) -> bool {
 
 /// The client passes on a server's error codes only as the body of the response.
 fn mentions(error: &StoreError, codes: &[&str]) -> bool {
-    let response = chain(error).last().map_or_else(String::new, ToString::to_string);
+    let response = chain(error)
+        .last()
+        .map_or_else(String::new, ToString::to_string);
     codes.iter().any(|code| response.contains(code))
 }
 
 fn chain(error: &StoreError) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
-    std::iter::successors(Some(error as &(dyn std::error::Error + 'static)), |source| {
-        source.source()
-    })
+    std::iter::successors(
+        Some(error as &(dyn std::error::Error + 'static)),
+        |source| source.source(),
+    )
 }
 
 fn os_error(error: &StoreError) -> Option<&io::Error> {

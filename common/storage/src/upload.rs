@@ -26,7 +26,12 @@ pub fn into_store(
     on_progress: OnProgress<'_>,
     write: WriteBlobs<'_>,
 ) -> Result<(), Error> {
-    let mut sink = StoreSink { store, on_progress, batch: store.writer()?, batch_bytes: 0 };
+    let mut sink = StoreSink {
+        store,
+        on_progress,
+        batch: store.writer()?,
+        batch_bytes: 0,
+    };
     write(&mut sink)?;
     sink.commit()
 }
@@ -39,7 +44,9 @@ pub fn copy_blobs(
 ) -> Result<(), Error> {
     sink.missing(blobs)?.into_iter().try_for_each(|blob| {
         let (file, path) = (from.read(blob)?, from.path(blob));
-        let metadata = file.metadata().map_err(|error| Error::storage("read", &path, &error))?;
+        let metadata = file
+            .metadata()
+            .map_err(|error| Error::storage("read", &path, &error))?;
         sink.put_hashed(blob, metadata.len(), file, &path)
     })
 }
@@ -52,7 +59,10 @@ pub fn hash_file(
 ) -> Result<(Digest, u64), Error> {
     let to_error = |error| Error::storage("read", path, &error);
     let length = file.metadata().map_err(to_error)?.len();
-    let mut reader = MeteredReader { inner: file.take(length), on_read };
+    let mut reader = MeteredReader {
+        inner: file.take(length),
+        on_read,
+    };
     let blob = hash(&mut reader).map_err(to_error)?;
     Ok((blob, length - reader.inner.limit()))
 }
@@ -64,7 +74,9 @@ struct MeteredReader<R, F> {
 
 impl<R: Read, F: FnMut(u64)> Read for MeteredReader<R, F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.inner.read(buffer).inspect(|count| (self.on_read)(*count as u64))
+        self.inner
+            .read(buffer)
+            .inspect(|count| (self.on_read)(*count as u64))
     }
 }
 
@@ -86,14 +98,22 @@ impl StoreSink<'_> {
     }
 
     fn commit(self) -> Result<(), Error> {
-        if self.batch.blobs().next().is_some() { self.batch.commit_durably() } else { Ok(()) }
+        if self.batch.blobs().next().is_some() {
+            self.batch.commit_durably()
+        } else {
+            Ok(())
+        }
     }
 }
 
 impl BlobSink for StoreSink<'_> {
     /// Reads nothing. A reader that finds a corrupt blob removes it, so the next upload repairs it.
     fn missing(&mut self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
-        Ok(blobs.iter().copied().filter(|blob| !self.store.renew(*blob)).collect())
+        Ok(blobs
+            .iter()
+            .copied()
+            .filter(|blob| !self.store.renew(*blob))
+            .collect())
     }
 
     fn put_bytes(&mut self, blob: Digest, bytes: Vec<u8>) -> Result<(), Error> {
@@ -104,7 +124,10 @@ impl BlobSink for StoreSink<'_> {
     }
 
     fn put_file(&mut self, file: File, path: &Path) -> Result<(Digest, u64), Error> {
-        let reader = MeteredReader { inner: file, on_read: self.on_progress };
+        let reader = MeteredReader {
+            inner: file,
+            on_read: self.on_progress,
+        };
         let (blob, size) = self.batch.add_open_file(reader, path)?;
         self.add_to_batch(size).map(|()| (blob, size))
     }

@@ -56,7 +56,10 @@ impl<'a> SubmissionBuilder<'a> {
     /// Lets the builder load Python programs.
     #[must_use]
     pub fn with_python(self, loader: &'a PythonLoader) -> Self {
-        SubmissionBuilder { python: Some(loader), ..self }
+        SubmissionBuilder {
+            python: Some(loader),
+            ..self
+        }
     }
 
     /// Fails if the service does not support an option.
@@ -79,8 +82,10 @@ impl<'a> SubmissionBuilder<'a> {
         match self.python {
             Some(loader) => loader.load(source).map(drop),
             None if source.python.is_none() || source.text.is_some() => Ok(()),
-            None => Err(Error::new(Code::Usage, "this client cannot load Python pipelines")
-                .with_help("use the `dagmar` command")),
+            None => Err(
+                Error::new(Code::Usage, "this client cannot load Python pipelines")
+                    .with_help("use the `dagmar` command"),
+            ),
         }
     }
 
@@ -120,7 +125,11 @@ impl<'a> SubmissionBuilder<'a> {
         let has_cache = graph.tasks.iter().any(|task| task.cache.is_some());
         // On a cluster, only workers look up the cache.
         let predicts_hits = has_cache && self.service.shares_working_tree();
-        let mode = if predicts_hits { DataMode::Listings } else { DataMode::DryRun };
+        let mode = if predicts_hits {
+            DataMode::Listings
+        } else {
+            DataMode::DryRun
+        };
         self.resolve_data(&mut pipeline, mode)?;
         let mut submission = self.without_code(pipeline)?;
         if !self.runs_in_place() && (reuses_run || predicts_hits) {
@@ -142,13 +151,19 @@ impl<'a> SubmissionBuilder<'a> {
             Some(run) => Some(run.clone()),
             None => run_id_from_environment()?,
         };
-        pipeline.partition_notice.iter().for_each(|notice| self.notices.info(notice));
+        pipeline
+            .partition_notice
+            .iter()
+            .for_each(|notice| self.notices.info(notice));
         Ok(Submission {
             request: new_request_id()?,
             is_id_generated: run.is_none(),
             run: run.unwrap_or_else(run_names::generate),
             tag: self.options.tag.clone(),
-            context: RunContext { jobs: self.options.jobs, ..run_context(self.project, &pipeline) },
+            context: RunContext {
+                jobs: self.options.jobs,
+                ..run_context(self.project, &pipeline)
+            },
             graph: pipeline.graph,
             parameters: pipeline.parameters,
         })
@@ -181,8 +196,9 @@ impl<'a> SubmissionBuilder<'a> {
             // A cluster cannot look these up itself.
             let images = local_images(&submission.decode_graph()?).into_iter();
             let context = &mut submission.context;
-            context.client_images =
-                images.map(|(name, digests)| (name, ImageDigests { digests })).collect();
+            context.client_images = images
+                .map(|(name, digests)| (name, ImageDigests { digests }))
+                .collect();
         }
         Ok(())
     }
@@ -201,7 +217,9 @@ impl<'a> SubmissionBuilder<'a> {
             submission.run.as_str(),
         );
         // The metrics are still reported when the run has ended.
-        let variables = variables.inspect_err(|error| self.notices.warn(error)).unwrap_or_default();
+        let variables = variables
+            .inspect_err(|error| self.notices.warn(error))
+            .unwrap_or_default();
         if variables.is_empty() {
             return Ok(());
         }
@@ -232,16 +250,23 @@ pub fn run_context(project: &ProjectDir, pipeline: &CompiledPipeline) -> RunCont
 
 /// The digests of the images on this machine that the container names of a graph refer to.
 pub fn local_images(graph: &Graph) -> BTreeMap<String, Vec<String>> {
-    let names: BTreeSet<&String> =
-        graph.tasks.iter().filter_map(|task| task.environment.container.as_ref()).collect();
-    let images = names.into_iter().map(|name| (name.clone(), local_image_digests(name)));
+    let names: BTreeSet<&String> = graph
+        .tasks
+        .iter()
+        .filter_map(|task| task.environment.container.as_ref())
+        .collect();
+    let images = names
+        .into_iter()
+        .map(|name| (name.clone(), local_image_digests(name)));
     images.filter(|(_, digests)| !digests.is_empty()).collect()
 }
 
 /// Reads `RUNNABLE_RUN_ID`, unless it names the run of the step that started this process.
 fn run_id_from_environment() -> Result<Option<RunId>, Error> {
     let is_outer = |name: &String| std::env::var("DAGMAR_RUN").is_ok_and(|outer| outer == *name);
-    let name = std::env::var("RUNNABLE_RUN_ID").ok().filter(|it| !it.is_empty() && !is_outer(it));
+    let name = std::env::var("RUNNABLE_RUN_ID")
+        .ok()
+        .filter(|it| !it.is_empty() && !is_outer(it));
     name.as_deref().map(check_run_id).transpose()
 }
 

@@ -23,14 +23,21 @@ pub struct DeclaredOutputs(Vec<PathPattern>);
 impl DeclaredOutputs {
     pub fn of(graph: &Graph, context: &RunContext) -> Self {
         let tasks = graph.tasks.iter();
-        let mut texts: Vec<&String> =
-            tasks.flat_map(|task| task.catalog.put.iter().chain(&task.keep)).collect();
+        let mut texts: Vec<&String> = tasks
+            .flat_map(|task| task.catalog.put.iter().chain(&task.keep))
+            .collect();
         texts.sort_unstable();
         texts.dedup();
         // A pattern such as `*` stores the code, too.
         texts.retain(|text| !text.trim_matches(['*', '.', '/']).is_empty());
-        let patterns = texts.into_iter().filter_map(|text| PathPattern::new(text).ok());
-        DeclaredOutputs(patterns.filter(|it| !it.matches(&context.pipeline_file)).collect())
+        let patterns = texts
+            .into_iter()
+            .filter_map(|text| PathPattern::new(text).ok());
+        DeclaredOutputs(
+            patterns
+                .filter(|it| !it.matches(&context.pipeline_file))
+                .collect(),
+        )
     }
 
     pub fn contains(&self, path: &Path) -> bool {
@@ -58,30 +65,53 @@ impl Baseline {
     ) -> Self {
         let mut entries = snapshot.into_entries();
         entries.retain(|entry| !outputs.contains(&entry.path));
-        let head = if commit.is_empty() { None } else { Head::open(root) };
+        let head = if commit.is_empty() {
+            None
+        } else {
+            Head::open(root)
+        };
         let head = head.map(|head| (head, commit.to_owned()));
-        Baseline { root: root.to_owned(), taken_at, entries, head }
+        Baseline {
+            root: root.to_owned(),
+            taken_at,
+            entries,
+            head,
+        }
     }
 
     /// What has changed, such as `HEAD, train.py`. A change that was reverted counts, too.
     pub fn changes(&self) -> Option<String> {
-        let moved =
-            self.head.as_ref().filter(|(head, commit)| head.commit().as_ref() != Some(commit));
+        let moved = self
+            .head
+            .as_ref()
+            .filter(|(head, commit)| head.commit().as_ref() != Some(commit));
         let changed = self.entries.iter().filter(|entry| self.has_changed(entry));
         let changed = changed.map(|entry| entry.path.to_path_buf());
-        list_paths(Vec::from_iter(moved.map(|_| PathBuf::from("HEAD")).into_iter().chain(changed)))
+        list_paths(Vec::from_iter(
+            moved
+                .map(|_| PathBuf::from("HEAD"))
+                .into_iter()
+                .chain(changed),
+        ))
     }
 
     fn has_changed(&self, entry: &Entry) -> bool {
         let path = self.root.join(&entry.path);
-        let Ok(metadata) = fs::symlink_metadata(&path) else { return true };
+        let Ok(metadata) = fs::symlink_metadata(&path) else {
+            return true;
+        };
         let changed_at = metadata
             .ctime()
             .saturating_mul(1_000_000)
             .saturating_add(metadata.ctime_nsec() / 1_000);
-        let Some(content) = entry.content() else { return changed_at > self.taken_at.0 };
-        let is_same =
-            || regular_file::open(&path).and_then(hash).is_ok_and(|it| it == content.hash);
+        let Some(content) = entry.content() else {
+            return changed_at > self.taken_at.0;
+        };
+        let is_same = || {
+            regular_file::open(&path)
+                .and_then(hash)
+                .is_ok_and(|it| it == content.hash)
+        };
         changed_at > self.taken_at.0
             || metadata.len() != content.size
             || changed_at > self.taken_at.0 - CLOCK_TICK && content.is_available() && !is_same()
@@ -103,7 +133,15 @@ mod tests {
         let entries = ["a", "b", "c", "out"].map(|name| {
             fs::write(dir.path().join(name), "1").unwrap();
             let (hash, location) = (Digest::of(b"1"), FileLocation::Blob);
-            Entry::file(name, FileContent { hash, size: 1, is_executable: false, location })
+            Entry::file(
+                name,
+                FileContent {
+                    hash,
+                    size: 1,
+                    is_executable: false,
+                    location,
+                },
+            )
         });
         let outputs = DeclaredOutputs(vec![PathPattern::new("out").unwrap()]);
         let tree = Tree::new(entries.into()).unwrap();

@@ -55,12 +55,19 @@ pub struct Exclusions<'a> {
 impl<'a> Exclusions<'a> {
     pub fn of(project: &'a ProjectDir, graph: &Graph, context: &RunContext) -> Self {
         // A default is data even while another value replaces it.
-        let defaults = graph.parameters.iter().filter(|parameter| parameter.kind.is_data());
+        let defaults = graph
+            .parameters
+            .iter()
+            .filter(|parameter| parameter.kind.is_data());
         let defaults =
             defaults.filter_map(|it| data_path(project, &it.default.as_ref()?.as_text()?));
         let data = defaults.chain(context.data_paths.values().cloned());
         let data = data.map(|path| project.root().join(path)).collect();
-        Exclusions { project, secrets: secret_paths(project, graph), data }
+        Exclusions {
+            project,
+            secrets: secret_paths(project, graph),
+            data,
+        }
     }
 
     pub(crate) fn contains(&self, path: &Path) -> bool {
@@ -105,31 +112,57 @@ impl CodeSnapshot {
     fn list_without(exclusions: &Exclusions<'_>) -> Result<CodeSnapshot, Error> {
         let (project, root) = (exclusions.project, exclusions.project.root());
         let (files, excluded, credentials) = Default::default();
-        let mut listing = Listing { project, exclusions, files, excluded, credentials };
+        let mut listing = Listing {
+            project,
+            exclusions,
+            files,
+            excluded,
+            credentials,
+        };
         match repository_of(root).map_err(|error| listing_error(&error))? {
             Some(repository) => listing.add_tracked(&repository, root)?,
             None => listing.add_visible(root)?,
         }
-        let Listing { files, mut excluded, credentials, .. } = listing;
+        let Listing {
+            files,
+            mut excluded,
+            credentials,
+            ..
+        } = listing;
         let found = files.into_iter().filter_map(|path| {
             let metadata = fs::symlink_metadata(root.join(&path));
             // Git lists files that were deleted, too.
             metadata.ok().map(|metadata| (path, metadata))
         });
         let found: Vec<(PathBuf, Metadata)> = found.collect();
-        check_size(found.iter().map(|(path, metadata)| (&**path, metadata.len())))?;
+        check_size(
+            found
+                .iter()
+                .map(|(path, metadata)| (&**path, metadata.len())),
+        )?;
         let mut paths = Vec::with_capacity(found.len());
         for (path, metadata) in found {
-            let target = metadata.is_symlink().then(|| fs::read_link(root.join(&path))).transpose();
+            let target = metadata
+                .is_symlink()
+                .then(|| fs::read_link(root.join(&path)))
+                .transpose();
             let target = target.map_err(|e| Error::storage("read", &root.join(&path), &e))?;
             // Sockets, pipes and links that leave the project cannot be uploaded.
-            if target.as_ref().map_or(metadata.is_file(), |target| stays_inside(&path, target)) {
+            if target
+                .as_ref()
+                .map_or(metadata.is_file(), |target| stays_inside(&path, target))
+            {
                 paths.push((path, target));
             } else {
                 excluded.insert(path);
             }
         }
-        Ok(CodeSnapshot { root: root.to_owned(), paths, excluded, credentials })
+        Ok(CodeSnapshot {
+            root: root.to_owned(),
+            paths,
+            excluded,
+            credentials,
+        })
     }
 
     pub fn paths(&self) -> impl Iterator<Item = &Path> {
@@ -142,8 +175,10 @@ impl CodeSnapshot {
         let mut writer = TreeWriter::new(sink, PackSize::CODE);
         for (path, target) in self.paths.iter().cloned() {
             if let Some(target) = target {
-                writer
-                    .add_entry(Entry { path: path.into(), kind: EntryKind::Link(target.into()) })?;
+                writer.add_entry(Entry {
+                    path: path.into(),
+                    kind: EntryKind::Link(target.into()),
+                })?;
             } else {
                 let file =
                     open(&path).map_err(|e| Error::storage("read", &self.root.join(&path), &e))?;
@@ -197,7 +232,12 @@ pub fn set_code(
 ) {
     let (dir, outputs) = (project.root(), DeclaredOutputs::of(graph, context));
     let mut identity = CodeLookup::start(dir).finish(STATUS_TIMEOUT);
-    git::check_tracked(&mut identity, Checkout::open(dir).as_ref(), &snapshot, &outputs);
+    git::check_tracked(
+        &mut identity,
+        Checkout::open(dir).as_ref(),
+        &snapshot,
+        &outputs,
+    );
     if identity.dependable {
         let baseline = Baseline::new(dir, snapshot, started_at, &identity.identifier, &outputs);
         if let Some(changes) = baseline.changes() {
@@ -206,8 +246,11 @@ pub fn set_code(
     }
     context.clear_code();
     context.code_snapshot = Some(root);
-    context.code_identities =
-        vec![CodeIdentity { since: started_at, snapshot: Some(root), ..identity }];
+    context.code_identities = vec![CodeIdentity {
+        since: started_at,
+        snapshot: Some(root),
+        ..identity
+    }];
 }
 
 /// Stores a snapshot of the project for the steps of a run to copy. Returns its root, which
@@ -220,12 +263,18 @@ pub fn upload(
     notices: &Notices,
 ) -> Result<(Digest, Tree), Error> {
     let mut snapshot = CodeSnapshot::list(project, graph, context)?;
-    snapshot.exclusion_notice().inspect(|line| notices.info(line));
-    snapshot.credentials_warning().inspect(|line| notices.warn(line));
+    snapshot
+        .exclusion_notice()
+        .inspect(|line| notices.info(line));
+    snapshot
+        .credentials_warning()
+        .inspect(|line| notices.warn(line));
     let upload = |snapshot: &CodeSnapshot| {
         let mut stored = (Digest::default(), Tree::default());
         service.upload(&|_| {}, &mut |sink| {
-            snapshot.write(sink).map(|written| stored = (written.reference.root, written.tree))
+            snapshot
+                .write(sink)
+                .map(|written| stored = (written.reference.root, written.tree))
         })?;
         Ok::<_, Error>(stored)
     };
@@ -245,8 +294,9 @@ pub fn upload(
 pub fn list_paths(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> Option<String> {
     let mut paths = paths.into_iter();
     let names = paths.by_ref().take(LISTED_PATHS_MAX);
-    let names: Vec<String> =
-        names.map(|path| escape_invisible(&path.as_ref().to_string_lossy())).collect();
+    let names: Vec<String> = names
+        .map(|path| escape_invisible(&path.as_ref().to_string_lossy()))
+        .collect();
     let more = match paths.count() {
         0 => String::new(),
         more => format!(" and {more} more"),
@@ -261,7 +311,11 @@ fn secret_paths(project: &ProjectDir, graph: &Graph) -> BTreeSet<PathBuf> {
         SecretSource::Dotenv { file } => Some(project.root().join(file)),
         SecretSource::Files { folder } if !folder.is_empty() => {
             let dir = project.root().join(folder);
-            Some(if project.root().starts_with(&dir) { dir.join(name) } else { dir })
+            Some(if project.root().starts_with(&dir) {
+                dir.join(name)
+            } else {
+                dir
+            })
         }
         _ => None,
     });
@@ -277,23 +331,34 @@ pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
     let graph = graph::decode(graph);
     let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     for task in &graph.tasks {
-        let Function::Process(TaskCommand::Python(function)) = &task.function else { continue };
-        let module_path =
-            task.environment.env.iter().find(|(name, _)| name == PYTHON_PATH_VARIABLE);
+        let Function::Process(TaskCommand::Python(function)) = &task.function else {
+            continue;
+        };
+        let module_path = task
+            .environment
+            .env
+            .iter()
+            .find(|(name, _)| name == PYTHON_PATH_VARIABLE);
         let module = function.path.split([':', '.']).next().unwrap_or_default();
         let has = |dir: &Path| {
             let dir = project.root().join(dir);
             dir.join(module).is_dir() || dir.join(format!("{module}.py")).is_file()
         };
-        let dirs = module_path.into_iter().flat_map(|(_, dirs)| dirs.split(':').map(Path::new));
-        let first = std::iter::once(Path::new("")).chain(dirs).find(|dir| has(dir));
+        let dirs = module_path
+            .into_iter()
+            .flat_map(|(_, dirs)| dirs.split(':').map(Path::new));
+        let first = std::iter::once(Path::new(""))
+            .chain(dirs)
+            .find(|dir| has(dir));
         if let Some(dir) = first.filter(|dir| dir.is_absolute()) {
             let dir = escape_invisible(&dir.to_string_lossy());
             let message = format!(
                 "module `{module}` is in {dir}, but steps only get a copy of the current directory"
             );
-            return Err(Error::new(Code::BadProject, message)
-                .with_help(format!("cd {}    then run the program there", shell_quote(&dir))));
+            return Err(Error::new(Code::BadProject, message).with_help(format!(
+                "cd {}    then run the program there",
+                shell_quote(&dir)
+            )));
         }
     }
     Ok(())
@@ -307,7 +372,9 @@ fn listing_error(error: &git2::Error) -> Error {
 /// The line of a `.gitignore` that matches exactly this path.
 fn ignore_rule(path: &str) -> String {
     let escape = |c: char| "\\*?[ ".contains(c).then_some('\\').into_iter().chain([c]);
-    std::iter::once('/').chain(path.chars().flat_map(escape)).collect()
+    std::iter::once('/')
+        .chain(path.chars().flat_map(escape))
+        .collect()
 }
 
 /// The paths of a project, relative to it.
@@ -322,10 +389,15 @@ struct Listing<'a> {
 impl Listing<'_> {
     /// Adds a directory as git sees it, including nested repositories.
     fn add_tracked(&mut self, repository: &Repository, directory: &Path) -> Result<(), Error> {
-        let Some(top) = repository.workdir() else { return self.add_visible(directory) };
+        let Some(top) = repository.workdir() else {
+            return self.add_visible(directory);
+        };
         // Git need not list a million files. These rules exist only in memory.
-        for path in
-            self.exclusions.data.iter().filter_map(|path| path.strip_prefix(top).ok()?.to_str())
+        for path in self
+            .exclusions
+            .data
+            .iter()
+            .filter_map(|path| path.strip_prefix(top).ok()?.to_str())
         {
             repository
                 .add_ignore_rule(&ignore_rule(path))
@@ -344,7 +416,9 @@ impl Listing<'_> {
             let path = top.join(OsStr::from_bytes(entry.path_bytes()));
             if entry.status().contains(Status::IGNORED) {
                 // Git lists the content of a directory that ignores itself.
-                let parent = path.parent().filter(|it| *it != directory && is_ignored_dir(it));
+                let parent = path
+                    .parent()
+                    .filter(|it| *it != directory && is_ignored_dir(it));
                 self.exclude(parent.unwrap_or(&path));
             } else if entry.status().contains(Status::WT_NEW) && self.exclusions.is_private(&path) {
                 self.exclude(&path);
@@ -389,7 +463,8 @@ impl Listing<'_> {
     }
 
     fn is_credential(&self, path: &Path) -> bool {
-        self.inside(path).is_some_and(|inside| is_credential(self.project.root(), &inside))
+        self.inside(path)
+            .is_some_and(|inside| is_credential(self.project.root(), &inside))
     }
 
     fn add(&mut self, path: &Path) {
@@ -430,19 +505,36 @@ mod tests {
     #[track_caller]
     fn check(root: &Path, files: &[&str], excluded: &str) {
         let (project, data) = (&ProjectDir::new(root, None), vec![root.join("raw [1]")]);
-        let exclusions = Exclusions { project, secrets: BTreeSet::new(), data };
+        let exclusions = Exclusions {
+            project,
+            secrets: BTreeSet::new(),
+            data,
+        };
         let code = CodeSnapshot::list_without(&exclusions).unwrap();
         let paths: Vec<&str> = code.paths().map(|path| path.to_str().unwrap()).collect();
         assert_eq!(paths, files);
         let notice = code.exclusion_notice().unwrap_or_default();
-        assert_eq!(notice.strip_prefix("excluded from the code snapshot: "), Some(excluded));
+        assert_eq!(
+            notice.strip_prefix("excluded from the code snapshot: "),
+            Some(excluded)
+        );
     }
 
     #[test]
     fn snapshot_outside_git_includes_all_visible_files() {
         let scratch = TempDir::new().unwrap();
         let root = scratch.path();
-        write(root, &["a.sh", "data/b", "data/.c", ".hidden", ".dagmar/live/x", "venv/bin/d"]);
+        write(
+            root,
+            &[
+                "a.sh",
+                "data/b",
+                "data/.c",
+                ".hidden",
+                ".dagmar/live/x",
+                "venv/bin/d",
+            ],
+        );
         write(root, &["raw [1]/a"]);
         fs::write(root.join("venv/.gitignore"), "# by a tool\n*\n").unwrap();
         symlink("b", root.join("data/inside")).unwrap();
@@ -456,9 +548,26 @@ mod tests {
         let scratch = TempDir::new().unwrap();
         let root = scratch.path();
         let repository = Repository::init(root).unwrap();
-        let files = [".flake8", "deep/a", "deep/new", "deep/x.log", "gone", "old.log", "target/x"];
+        let files = [
+            ".flake8",
+            "deep/a",
+            "deep/new",
+            "deep/x.log",
+            "gone",
+            "old.log",
+            "target/x",
+        ];
         write(root, &files);
-        write(root, &["inner/b", "inner/b.log", "venv/lib/c", "venv/d", ".dagmar/live/x"]);
+        write(
+            root,
+            &[
+                "inner/b",
+                "inner/b.log",
+                "venv/lib/c",
+                "venv/d",
+                ".dagmar/live/x",
+            ],
+        );
         write(root, &["raw [1]/tracked", "raw [1]/new"]);
         fs::write(root.join(".gitignore"), "*.log\n/target/\n").unwrap();
         fs::write(root.join("venv/.gitignore"), "*\n").unwrap();
@@ -471,8 +580,15 @@ mod tests {
         fs::remove_file(root.join("gone")).unwrap();
         // The inner repository ignores nothing, and a tracked file is included regardless of its
         // name.
-        let files =
-            [".flake8", ".gitignore", "deep/a", "deep/new", "inner/b", "inner/b.log", "old.log"];
+        let files = [
+            ".flake8",
+            ".gitignore",
+            "deep/a",
+            "deep/new",
+            "inner/b",
+            "inner/b.log",
+            "old.log",
+        ];
         check(root, &files, "deep/x.log, target, venv");
         check(&root.join("deep"), &["a", "new"], "x.log");
         // Git's rules do not apply inside a directory that it ignores.

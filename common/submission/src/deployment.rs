@@ -9,15 +9,29 @@ use crate::{SubmissionBuilder, code_snapshot};
 /// Prepares a source for deployment, before it is loaded. Parameters may be missing, and those in
 /// the environment are dropped: a variable of one shell must not end up in every future run.
 pub fn template(source: PipelineSource) -> PipelineSource {
-    PipelineSource { is_template: true, environment: Vec::new(), ..source }
+    PipelineSource {
+        is_template: true,
+        environment: Vec::new(),
+        ..source
+    }
 }
 
 /// The pipeline's `name`, else its name in a Python program, else the stem of its file.
 pub fn default_name(source: &PipelineSource, pipeline: &CompiledPipeline) -> String {
     let in_program = source.python.as_ref().map(|python| &python.name);
     let mut names = std::iter::once(&pipeline.context.pipeline_name).chain(in_program);
-    let stem = || source.file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-    names.find(|name| !name.is_empty()).cloned().unwrap_or_else(stem)
+    let stem = || {
+        source
+            .file
+            .file_stem()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned()
+    };
+    names
+        .find(|name| !name.is_empty())
+        .cloned()
+        .unwrap_or_else(stem)
 }
 
 impl SubmissionBuilder<'_> {

@@ -29,8 +29,13 @@ impl CodeLookup {
         // Sending fails if nobody has waited for the result.
         let look_up = move || _ = sender.send(read_identity(&own_dir, true));
         // If no thread can be started, the sender is dropped, which `finish` takes for a timeout.
-        let _ = std::thread::Builder::new().name("code-identity".to_owned()).spawn(look_up);
-        CodeLookup { dir: dir.to_owned(), found }
+        let _ = std::thread::Builder::new()
+            .name("code-identity".to_owned())
+            .spawn(look_up);
+        CodeLookup {
+            dir: dir.to_owned(),
+            found,
+        }
     }
 
     /// Errors and a timeout are recorded in the identity.
@@ -61,22 +66,35 @@ impl Checkout {
         // libgit2 reads neither split nor sparse indexes.
         let index = repository.index().or_else(|_| {
             let mut index = Index::new()?;
-            index.read_tree(&repository.head()?.peel_to_tree()?).map(|()| index)
+            index
+                .read_tree(&repository.head()?.peel_to_tree()?)
+                .map(|()| index)
         });
         let index = index.ok()?;
         let tracked = index.iter().filter_map(|entry| {
-            Path::new(OsStr::from_bytes(&entry.path)).strip_prefix(inside).ok().map(Path::to_owned)
+            Path::new(OsStr::from_bytes(&entry.path))
+                .strip_prefix(inside)
+                .ok()
+                .map(Path::to_owned)
         });
-        let global = repository.config().and_then(|it| it.get_path("core.excludesFile")).ok();
+        let global = repository
+            .config()
+            .and_then(|it| it.get_path("core.excludesFile"))
+            .ok();
         let global = global.or_else(ignore::gitignore::gitconfig_excludes_path);
-        let excludes = global.into_iter().chain([repository.commondir().join("info/exclude")]);
+        let excludes = global
+            .into_iter()
+            .chain([repository.commondir().join("info/exclude")]);
         let mut outer_ignore_files: Vec<_> = excludes.map(|file| (top.to_owned(), file)).collect();
         let mut above = top.to_owned();
         for name in inside {
             outer_ignore_files.push((above.clone(), above.join(".gitignore")));
             above.push(name);
         }
-        Some(Checkout { tracked: tracked.collect(), outer_ignore_files })
+        Some(Checkout {
+            tracked: tracked.collect(),
+            outer_ignore_files,
+        })
     }
 }
 
@@ -86,7 +104,9 @@ pub(crate) fn repository_of(directory: &Path) -> Result<Option<Repository>, git2
         Err(error) if error.code() == ErrorCode::NotFound => return Ok(None),
         found => found?,
     };
-    let inside = repository.workdir().and_then(|top| directory.strip_prefix(top).ok());
+    let inside = repository
+        .workdir()
+        .and_then(|top| directory.strip_prefix(top).ok());
     let is_part = match inside {
         None => false,
         Some(inside) if inside == Path::new("") => true,
@@ -110,8 +130,9 @@ pub(crate) fn check_tracked(
         checkout.is_some_and(|it| path.ancestors().any(|above| it.tracked.contains(above)))
     };
     let paths = snapshot.entries().iter().map(|entry| &*entry.path);
-    let untracked: Vec<&Path> =
-        paths.filter(|it| !is_tracked(it) && !outputs.contains(it)).collect();
+    let untracked: Vec<&Path> = paths
+        .filter(|it| !is_tracked(it) && !outputs.contains(it))
+        .collect();
     if let Some(names) = list_paths(untracked) {
         identity.add_doubt(&format!("untracked files: {names}"));
     }
@@ -137,7 +158,15 @@ pub fn tracks(dir: &Path, path: &Path) -> bool {
         let inside = path.strip_prefix(repository.workdir()?).ok()?;
         let Ok(index) = repository.index() else {
             // libgit2 reads neither split nor sparse indexes.
-            return Some(repository.head().ok()?.peel_to_tree().ok()?.get_path(inside).is_ok());
+            return Some(
+                repository
+                    .head()
+                    .ok()?
+                    .peel_to_tree()
+                    .ok()?
+                    .get_path(inside)
+                    .is_ok(),
+            );
         };
         // Joining "" appends the slash that keeps `.dagmar` from matching `.dagmar.yaml`.
         Some(index.get_path(inside, 0).is_some() || index.find_prefix(inside.join("")).is_ok())
@@ -149,7 +178,10 @@ pub fn tracks(dir: &Path, path: &Path) -> bool {
 pub fn project_name(dir: &Path) -> String {
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     let shared = Repository::discover(&dir).ok().and_then(|repository| {
-        let (url, inside) = (remote(&repository), dir.strip_prefix(repository.workdir()?).ok()?);
+        let (url, inside) = (
+            remote(&repository),
+            dir.strip_prefix(repository.workdir()?).ok()?,
+        );
         (!url.is_empty()).then(|| format!("{}/{}", host_and_path(&url), inside.display()))
     });
 
@@ -188,7 +220,11 @@ fn read_identity(dir: &Path, with_changes: bool) -> CodeIdentity {
         }
         Err(error) => (String::new(), Some(error.message().to_owned())),
     };
-    let changes = if with_changes { changes(&repository) } else { Ok(Vec::new()) };
+    let changes = if with_changes {
+        changes(&repository)
+    } else {
+        Ok(Vec::new())
+    };
     let (is_clean, message) = match (error, changes) {
         (Some(error), _) | (None, Err(error)) => (false, error),
         (None, Ok(changes)) => (changes.is_empty(), describe_changes(&changes)),
@@ -209,8 +245,12 @@ fn changes(repository: &Repository) -> Result<Vec<String>, String> {
     options.include_untracked(false).include_ignored(false);
     let statuses = repository.statuses(Some(&mut options));
     let statuses = statuses.map_err(|error| error.message().to_owned())?;
-    let changed = statuses.iter().filter(|entry| entry.status() != Status::CURRENT);
-    Ok(changed.map(|entry| String::from_utf8_lossy(entry.path_bytes()).into_owned()).collect())
+    let changed = statuses
+        .iter()
+        .filter(|entry| entry.status() != Status::CURRENT);
+    Ok(changed
+        .map(|entry| String::from_utf8_lossy(entry.path_bytes()).into_owned())
+        .collect())
 }
 
 fn describe_changes(changes: &[String]) -> String {
@@ -235,20 +275,27 @@ fn remote(repository: &Repository) -> String {
         return url;
     }
     let names = repository.remotes();
-    let first =
-        names.ok().and_then(|names| names.iter().flatten().flatten().next().and_then(named));
+    let first = names
+        .ok()
+        .and_then(|names| names.iter().flatten().flatten().next().and_then(named));
     first.unwrap_or_default()
 }
 
 fn without_credentials(url: &str) -> String {
-    let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
+    let Some((scheme, rest)) = url.split_once("://") else {
+        return url.to_owned();
+    };
     let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let host = host.rsplit_once('@').map_or(host, |(_, host)| host);
     format!("{scheme}://{host}{path}")
 }
 
 fn unknown(reason: &str) -> CodeIdentity {
-    CodeIdentity { kind: "git".to_owned(), message: reason.to_owned(), ..CodeIdentity::default() }
+    CodeIdentity {
+        kind: "git".to_owned(),
+        message: reason.to_owned(),
+        ..CodeIdentity::default()
+    }
 }
 
 #[cfg(test)]
@@ -263,7 +310,9 @@ mod tests {
         index.write().unwrap();
         let tree = repository.find_tree(index.write_tree().unwrap()).unwrap();
         let author = git2::Signature::now("a", "a@example.org").unwrap();
-        repository.commit(Some("HEAD"), &author, &author, "first", &tree, &[]).unwrap();
+        repository
+            .commit(Some("HEAD"), &author, &author, "first", &tree, &[])
+            .unwrap();
     }
 
     #[test]
@@ -271,25 +320,42 @@ mod tests {
         let scratch = TempDir::new().unwrap();
         let dir = scratch.path();
         let missing = read_identity(dir, true);
-        assert_eq!((&*missing.message, missing.dependable), ("not a git repository", false));
+        assert_eq!(
+            (&*missing.message, missing.dependable),
+            ("not a git repository", false)
+        );
 
         let repository = Repository::init(dir).unwrap();
         std::fs::write(dir.join("a.py"), "1\n").unwrap();
         let unborn = read_identity(dir, true);
-        assert_eq!((&*unborn.message, &*unborn.identifier), ("no commits yet", ""));
+        assert_eq!(
+            (&*unborn.message, &*unborn.identifier),
+            ("no commits yet", "")
+        );
 
         commit(&repository, "a.py");
         std::fs::write(dir.join("result.csv"), "untracked").unwrap();
         let clean = read_identity(dir, true);
-        assert_eq!((clean.dependable, &*clean.message, &*clean.url), (true, "", ""));
+        assert_eq!(
+            (clean.dependable, &*clean.message, &*clean.url),
+            (true, "", "")
+        );
         assert_eq!(clean.identifier.len(), 40);
 
-        repository.remote("origin", "https://anna:token@example.org/house.git").unwrap();
+        repository
+            .remote("origin", "https://anna:token@example.org/house.git")
+            .unwrap();
         std::fs::write(dir.join("a.py"), "2 + 2\n").unwrap();
         let dirty = read_identity(dir, true);
-        assert_eq!((dirty.dependable, &*dirty.message), (false, "changes found in a.py"));
+        assert_eq!(
+            (dirty.dependable, &*dirty.message),
+            (false, "changes found in a.py")
+        );
         assert_eq!(dirty.url, "https://example.org/house.git");
-        assert_eq!(CodeLookup::start(dir).finish(Duration::from_secs(60)), dirty);
+        assert_eq!(
+            CodeLookup::start(dir).finish(Duration::from_secs(60)),
+            dirty
+        );
     }
 
     #[test]
@@ -301,7 +367,10 @@ mod tests {
     #[test]
     fn remote_urls_do_not_leak_credentials() {
         let check = |url, clean: &str| assert_eq!(without_credentials(url), clean);
-        check("https://anna:token@example.org/a.git", "https://example.org/a.git");
+        check(
+            "https://anna:token@example.org/a.git",
+            "https://example.org/a.git",
+        );
         check("https://example.org/a@b.git", "https://example.org/a@b.git");
         check("git@example.org:house/a.git", "git@example.org:house/a.git");
         check("ssh://git@example.org", "ssh://example.org");

@@ -11,8 +11,9 @@ use dagmar_common::template::Template;
 /// Serializes items and branches that store an artifact with the same name, and returns a message
 /// for each affected step.
 pub fn serialize_conflicting_frames(graph: &mut Graph) -> Vec<String> {
-    let shared: Vec<Option<String>> =
-        (0..graph.composites.len()).map(|composite| shared_name(graph, composite)).collect();
+    let shared: Vec<Option<String>> = (0..graph.composites.len())
+        .map(|composite| shared_name(graph, composite))
+        .collect();
     let mut steps = vec![String::new(); shared.len()];
     for section in &graph.sections {
         for node in section.nodes() {
@@ -28,7 +29,9 @@ pub fn serialize_conflicting_frames(graph: &mut Graph) -> Vec<String> {
             CompositeMode::Parallel { max_parallel, .. } => ("branches", max_parallel),
             _ => continue,
         };
-        let Some(name) = name.filter(|_| *limit != Some(1)) else { continue };
+        let Some(name) = name.filter(|_| *limit != Some(1)) else {
+            continue;
+        };
         *limit = Some(1);
         lines.push(format!(
             "the {unit} of `{step}` run one at a time, because they all write `{name}` in this \
@@ -43,9 +46,17 @@ fn shared_name(graph: &Graph, composite: usize) -> Option<String> {
     let composite = &graph.composites[composite];
     let mut constants = BTreeSet::new();
     if graph.tasks.iter().any(Task::needs_binding) {
-        constants.extend(graph.parameters.iter().map(|parameter| parameter.name.as_str()));
+        constants.extend(
+            graph
+                .parameters
+                .iter()
+                .map(|parameter| parameter.name.as_str()),
+        );
         constants.extend(graph.composites.iter().flat_map(Composite::frame_names));
-        composite.frame_names().iter().for_each(|name| _ = constants.remove(name));
+        composite
+            .frame_names()
+            .iter()
+            .for_each(|name| _ = constants.remove(name));
     }
     match &composite.mode {
         CompositeMode::Map { body, .. } => {
@@ -53,8 +64,9 @@ fn shared_name(graph: &Graph, composite: usize) -> Option<String> {
         }
         CompositeMode::Parallel { branches, .. } => {
             let mut seen = BTreeSet::new();
-            let mut names =
-                branches.iter().flat_map(|it| written_files(graph, it.body, &constants));
+            let mut names = branches
+                .iter()
+                .flat_map(|it| written_files(graph, it.body, &constants));
             names.find(|name| !seen.insert(name.clone()))
         }
         _ => None,
@@ -69,26 +81,47 @@ fn written_files(
     constants: &BTreeSet<&str>,
 ) -> BTreeSet<String> {
     let section = graph.section(section);
-    let has_several = section.nodes().filter(|it| !section.kind(*it).is_terminal()).count() > 1;
+    let has_several = section
+        .nodes()
+        .filter(|it| !section.kind(*it).is_terminal())
+        .count()
+        > 1;
     let files = section.nodes().flat_map(|node| match section.kind(node) {
         NodeKind::Task(task) => {
             let task = graph.task(task);
             let catalog = &task.catalog;
             // An undeclared file is stored by a step's code, possibly in the same item.
-            let inputs = catalog.get.iter().filter(|_| has_several).chain(&catalog.requested);
-            let written = catalog.put.iter().chain(inputs.filter(|name| !is_declared(graph, name)));
-            written.filter_map(|name| constant_name(task, name, constants)).collect()
+            let inputs = catalog
+                .get
+                .iter()
+                .filter(|_| has_several)
+                .chain(&catalog.requested);
+            let written = catalog
+                .put
+                .iter()
+                .chain(inputs.filter(|name| !is_declared(graph, name)));
+            written
+                .filter_map(|name| constant_name(task, name, constants))
+                .collect()
         }
         NodeKind::Composite(composite) => {
             let (composite, mut constants) = (graph.composite(composite), constants.clone());
             // Each use of a section can pass other values.
             if !composite.is_numbered()
-                || !composite.referenced_names().iter().all(|name| constants.contains(name))
+                || !composite
+                    .referenced_names()
+                    .iter()
+                    .all(|name| constants.contains(name))
             {
-                composite.frame_names().iter().for_each(|name| _ = constants.remove(name));
+                composite
+                    .frame_names()
+                    .iter()
+                    .for_each(|name| _ = constants.remove(name));
             }
             let sections = composite.sections().into_iter();
-            sections.flat_map(|section| written_files(graph, section, &constants)).collect()
+            sections
+                .flat_map(|section| written_files(graph, section, &constants))
+                .collect()
         }
         _ => BTreeSet::new(),
     });
@@ -137,7 +170,11 @@ steps:
         );
         let mut graph = dagmar_compiler::compile("p.yaml", &text).graph.unwrap();
         serialize_conflicting_frames(&mut graph);
-        graph.composites.iter().map(|composite| composite.max_parallel() == Some(1)).collect()
+        graph
+            .composites
+            .iter()
+            .map(|composite| composite.max_parallel() == Some(1))
+            .collect()
     }
 
     #[test]

@@ -48,11 +48,18 @@ impl<'a> Origin<'a> {
     ) -> Result<Self, Error> {
         let context = &record.context;
         let Some(worker) = service.local_worker() else {
-            return Ok(Origin::on_cluster(&service.caller()?.name, project.root(), context));
+            return Ok(Origin::on_cluster(
+                &service.caller()?.name,
+                project.root(),
+                context,
+            ));
         };
 
         Ok(if worker.is_own(&record.run_id) {
-            Origin::Own(OwnRecord { context, may_read_configuration: true })
+            Origin::Own(OwnRecord {
+                context,
+                may_read_configuration: true,
+            })
         } else {
             Origin::Foreign(Foreign::Imported)
         })
@@ -82,7 +89,10 @@ impl<'a> Origin<'a> {
         }
 
         let may_read_configuration = is_project_file(root, &context.configuration_file);
-        Origin::Own(OwnRecord { context, may_read_configuration })
+        Origin::Own(OwnRecord {
+            context,
+            may_read_configuration,
+        })
     }
 
     pub fn own(&self) -> Option<OwnRecord<'a>> {
@@ -134,9 +144,18 @@ mod tests {
 
     #[test]
     fn a_cluster_vouches_only_for_project_files_that_the_caller_alone_has_named() {
-        let anna = Submitter { name: "anna".to_owned(), ..Submitter::default() };
-        let own = RunContext { submitter: Some(anna), ..RunContext::default() };
-        let with_file = |file: &str| RunContext { pipeline_file: file.to_owned(), ..own.clone() };
+        let anna = Submitter {
+            name: "anna".to_owned(),
+            ..Submitter::default()
+        };
+        let own = RunContext {
+            submitter: Some(anna),
+            ..RunContext::default()
+        };
+        let with_file = |file: &str| RunContext {
+            pipeline_file: file.to_owned(),
+            ..own.clone()
+        };
         let judge = |caller, context: RunContext| match Origin::on_cluster(
             caller,
             Path::new("/project"),
@@ -148,16 +167,34 @@ mod tests {
 
         assert_eq!(judge("anna", with_file("./flows/a.py")), Ok(true));
         assert_eq!(judge("anna", with_file("/project/a.py")), Ok(true));
-        assert_eq!(judge("bob", own.clone()), Err(Foreign::OtherUser("anna".to_owned())));
-        for file in ["../a.py", "/tmp/a.py", "/project/../a.py", ".dagmar/runs/a.py"] {
-            assert_eq!(judge("anna", with_file(file)), Err(Foreign::OutsideProject), "{file}");
+        assert_eq!(
+            judge("bob", own.clone()),
+            Err(Foreign::OtherUser("anna".to_owned()))
+        );
+        for file in [
+            "../a.py",
+            "/tmp/a.py",
+            "/project/../a.py",
+            ".dagmar/runs/a.py",
+        ] {
+            assert_eq!(
+                judge("anna", with_file(file)),
+                Err(Foreign::OutsideProject),
+                "{file}"
+            );
         }
 
-        let retried = RunContext { other_initiators: vec!["bob".to_owned()], ..own.clone() };
+        let retried = RunContext {
+            other_initiators: vec!["bob".to_owned()],
+            ..own.clone()
+        };
         assert_eq!(judge("anna", retried), Err(Foreign::Shared));
         assert_eq!(judge("anna", RunContext::default()), Err(Foreign::Shared));
 
-        let configured = RunContext { configuration_file: "/etc/a".to_owned(), ..own.clone() };
+        let configured = RunContext {
+            configuration_file: "/etc/a".to_owned(),
+            ..own.clone()
+        };
         assert_eq!(judge("anna", configured), Ok(false));
     }
 }

@@ -20,7 +20,11 @@ impl fmt::Display for ChangedFile {
             f,
             "{} {}",
             self.name,
-            if self.is_missing { "no longer exists" } else { "has changed" }
+            if self.is_missing {
+                "no longer exists"
+            } else {
+                "has changed"
+            }
         )
     }
 }
@@ -37,7 +41,10 @@ pub fn changed_file(root: &Path, run: OwnRecord<'_>) -> Option<ChangedFile> {
             Err(error) if error.kind() == ErrorKind::NotFound => true,
             Err(_) => return None,
         };
-        Some(ChangedFile { name: file.to_owned(), is_missing })
+        Some(ChangedFile {
+            name: file.to_owned(),
+            is_missing,
+        })
     });
     changed.min_by_key(|changed| changed.is_missing)
 }

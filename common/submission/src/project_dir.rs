@@ -18,7 +18,10 @@ pub struct ProjectDir {
 impl ProjectDir {
     /// The project in `root`, optionally with a custom name for its state directory.
     pub fn new(root: &Path, state_name: Option<&str>) -> Self {
-        ProjectDir { root: root.to_owned(), state: root.join(state_name.unwrap_or(STATE_DIR)) }
+        ProjectDir {
+            root: root.to_owned(),
+            state: root.join(state_name.unwrap_or(STATE_DIR)),
+        }
     }
 
     /// The working directory. `DAGMAR_DIR` can give the state directory another name, so that
@@ -30,7 +33,10 @@ impl ProjectDir {
         })?;
         let name = std::env::var_os("DAGMAR_DIR").filter(|name| !name.is_empty());
         let name = name.map(check_name).transpose()?;
-        Ok(ProjectDir::new(&root, name.as_ref().and_then(|name| name.to_str())))
+        Ok(ProjectDir::new(
+            &root,
+            name.as_ref().and_then(|name| name.to_str()),
+        ))
     }
 
     pub fn root(&self) -> &Path {
@@ -69,7 +75,10 @@ mod tests {
             assert_eq!(check_name(good.into()), Ok(good.into()));
         }
         for bad in ["src", "..", "/tmp/x", ".dagmar/x", ".dagmar/../src"] {
-            assert_eq!(check_name(bad.into()).map_err(|error| error.code), Err(Code::Usage));
+            assert_eq!(
+                check_name(bad.into()).map_err(|error| error.code),
+                Err(Code::Usage)
+            );
         }
     }
 }

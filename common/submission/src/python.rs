@@ -48,7 +48,10 @@ pub type PythonSignature = BTreeMap<String, PythonParameter>;
 
 impl PythonLoader {
     pub fn new(install: InstallPython) -> Self {
-        PythonLoader { install, dir: OnceLock::new() }
+        PythonLoader {
+            install,
+            dir: OnceLock::new(),
+        }
     }
 
     pub fn runtime(&self) -> Result<PythonRuntime, Error> {
@@ -68,21 +71,39 @@ impl PythonLoader {
         }
         source.text = Some(text(&reply["document"]).unwrap_or_default());
         // A plain function is a single step, which a retry does not define again.
-        source.python =
-            text(&reply["name"]).map(|name| PythonPipeline { name, ..PythonPipeline::default() });
+        source.python = text(&reply["name"]).map(|name| PythonPipeline {
+            name,
+            ..PythonPipeline::default()
+        });
         if let Json::Object(converted) = reply["parameters"].take() {
             (source.converted, source.rejects_undeclared) = (converted, true);
         }
-        let signature = reply["signature"].as_object().into_iter().flatten().map(|(name, it)| {
-            let (annotation, default) = (text(&it["annotation"]), text(&it["default"]));
-            (name.clone(), PythonParameter { annotation, default })
-        });
+        let signature = reply["signature"]
+            .as_object()
+            .into_iter()
+            .flatten()
+            .map(|(name, it)| {
+                let (annotation, default) = (text(&it["annotation"]), text(&it["default"]));
+                (
+                    name.clone(),
+                    PythonParameter {
+                        annotation,
+                        default,
+                    },
+                )
+            });
         Ok(signature.collect())
     }
 
     /// The messages are files, because the program may print or read anything.
     fn exchange(&self, program: &Path, request: &Json) -> Result<Json, Error> {
-        let (PythonRuntime { interpreter, library }, parent) = (self.runtime()?, self.dir()?);
+        let (
+            PythonRuntime {
+                interpreter,
+                library,
+            },
+            parent,
+        ) = (self.runtime()?, self.dir()?);
         let dir = tempfile::tempdir_in(parent);
         let dir = dir.map_err(|error| Error::storage("write to", parent, &error))?;
         let dir = dir.path();
@@ -90,7 +111,10 @@ impl PythonLoader {
         let (program, python) = (program.display(), interpreter.display());
         let mut command = Command::new(&interpreter);
         // Our stdout is for the result of the command.
-        command.arg(library.join(SCRIPT)).arg(dir).stdout(io::stderr());
+        command
+            .arg(library.join(SCRIPT))
+            .arg(dir)
+            .stdout(io::stderr());
         let status = command.status().map_err(|error| {
             let cause = describe_io_error(&error);
             Error::new(
@@ -100,10 +124,15 @@ impl PythonLoader {
             .with_help("install Python, or activate the project's virtual environment")
         })?;
         let reply = fs::read(dir.join("reply.json")).ok();
-        reply.and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or_else(|| {
-            Error::new(Code::BadPipeline, format!("Python ended while it was loading {program}"))
+        reply
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok())
+            .ok_or_else(|| {
+                Error::new(
+                    Code::BadPipeline,
+                    format!("Python ended while it was loading {program}"),
+                )
                 .with_detail(format!("{python} ended with {status}"))
-        })
+            })
     }
 
     fn dir(&self) -> Result<&Path, Error> {
@@ -117,9 +146,15 @@ impl PythonLoader {
 
 fn request(source: &PipelineSource, pipeline: &PythonPipeline) -> Json {
     let given = source.given_values().into_iter().map(|(name, it)| {
-        (name, json!({ "json": it.inferred.raw_json(), "text": it.text, "origin": it.origin }))
+        (
+            name,
+            json!({ "json": it.inferred.raw_json(), "text": it.text, "origin": it.origin }),
+        )
     });
-    let pickled = source.inherited.iter().filter(|(_, value)| run_result::is_pickle(value));
+    let pickled = source
+        .inherited
+        .iter()
+        .filter(|(_, value)| run_result::is_pickle(value));
     json!({ "pickled": pickled.map(|(name, _)| &**name).collect::<Json>(), "file": source.file.to_string_lossy(),
         "name": pipeline.name,
         "module": pipeline.module,
@@ -129,7 +164,14 @@ fn request(source: &PipelineSource, pipeline: &PythonPipeline) -> Json {
 }
 
 fn program_error(error: &Json) -> Error {
-    let lines = |key: &str| error[key].as_array().into_iter().flatten().filter_map(text).collect();
+    let lines = |key: &str| {
+        error[key]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(text)
+            .collect()
+    };
     Error {
         code: Code::BadPipeline,
         message: text(&error["message"]).unwrap_or_default(),

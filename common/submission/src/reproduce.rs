@@ -32,7 +32,9 @@ impl SubmissionBuilder<'_> {
         };
         source::inherit_parameters(&mut source, record, |_, _| true);
         builder.load(&mut source)?;
-        let pipeline = builder.compile(&source).map_err(RetryRequestError::Invalid)?;
+        let pipeline = builder
+            .compile(&source)
+            .map_err(RetryRequestError::Invalid)?;
         Ok(builder.with_code(pipeline)?)
     }
 

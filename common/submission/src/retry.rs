@@ -71,9 +71,12 @@ impl SubmissionBuilder<'_> {
         let (run, context) = (&record.run_id, &record.context);
         let has_overrides = options.file.is_some() || options.overrides != Overrides::default();
         if options.use_latest && has_overrides {
-            return Err(Error::new(Code::Usage, "--latest uses the parameters of the deployment")
-                .with_help("dagmar deploy FILE -p NAME=VALUE    changes them")
-                .into());
+            return Err(Error::new(
+                Code::Usage,
+                "--latest uses the parameters of the deployment",
+            )
+            .with_help("dagmar deploy FILE -p NAME=VALUE    changes them")
+            .into());
         }
         if options.use_latest {
             return Ok(RetrySource::Latest(None));
@@ -93,12 +96,17 @@ impl SubmissionBuilder<'_> {
             self.notices.info(message);
             Ok(RetrySource::Original)
         };
-        if let Some(RunDeployment { pipeline, version, .. }) = &context.deployment {
+        if let Some(RunDeployment {
+            pipeline, version, ..
+        }) = &context.deployment
+        {
             if has_overrides {
                 let message =
                     format!("a retry of {run} keeps its deployed code and its parameters");
                 return Err(Error::new(Code::Usage, message)
-                    .with_help(format!("dagmar run --from {run} -p NAME=VALUE    starts a new run"))
+                    .with_help(format!(
+                        "dagmar run --from {run} -p NAME=VALUE    starts a new run"
+                    ))
                     .with_help(format!(
                         "dagmar retry {run} --latest    uses the current deployment"
                     ))
@@ -196,13 +204,17 @@ impl SubmissionBuilder<'_> {
         // A value that came from a default follows the pipeline's current default.
         let declared = recorded.decode_graph()?.parameters;
         let default = |name: &str| declared.iter().find(|it| it.name == name)?.default.as_ref();
-        source::inherit_parameters(&mut source, record, |name, value| default(name) != Some(value));
+        source::inherit_parameters(&mut source, record, |name, value| {
+            default(name) != Some(value)
+        });
         let loaded = builder.load(&mut source).map_err(RetryRequestError::Other);
         let pipeline =
             loaded.and_then(|()| builder.compile(&source).map_err(RetryRequestError::Invalid));
         let pipeline = pipeline.inspect_err(|_| {
             let run = shell_quote(record.run_id.as_str());
-            self.notices.info(format!("dagmar retry {run} --original    ignores the working tree"));
+            self.notices.info(format!(
+                "dagmar retry {run} --original    ignores the working tree"
+            ));
         })?;
         let mut current = builder.with_code(pipeline)?;
         // All generations log to one MLflow run.

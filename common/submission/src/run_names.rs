@@ -30,8 +30,14 @@ mod tests {
             assert_eq!(check_run_id(name.as_str()), Ok(name.clone()));
             let parts: Vec<&str> = name.as_str().split('-').collect();
             let (time, words) = parts.split_last().unwrap();
-            assert!(words.len() == 2 && words.iter().all(|word| !word.is_empty()), "{name}");
-            assert!(time.len() == 4 && time.parse::<u32>().unwrap() < 2_400, "{name}");
+            assert!(
+                words.len() == 2 && words.iter().all(|word| !word.is_empty()),
+                "{name}"
+            );
+            assert!(
+                time.len() == 4 && time.parse::<u32>().unwrap() < 2_400,
+                "{name}"
+            );
         }
     }
 

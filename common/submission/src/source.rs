@@ -36,20 +36,35 @@ pub struct PipelineFile {
 impl PipelineFile {
     /// A YAML file or a compiled graph.
     pub fn at(path: impl Into<PathBuf>) -> Self {
-        PipelineFile { path: path.into(), text: None, python: None }
+        PipelineFile {
+            path: path.into(),
+            text: None,
+            python: None,
+        }
     }
 
     pub fn inline(name: impl Into<PathBuf>, text: String) -> Self {
-        PipelineFile { text: Some(text), ..PipelineFile::at(name) }
+        PipelineFile {
+            text: Some(text),
+            ..PipelineFile::at(name)
+        }
     }
 
     /// Parses `flow.py` or `flow.py:train`; None for any other argument.
     pub fn python(argument: &Path) -> Option<Self> {
         let argument = argument.to_str()?;
-        let named = argument.rsplit_once(':').filter(|(path, _)| path.ends_with(".py"));
+        let named = argument
+            .rsplit_once(':')
+            .filter(|(path, _)| path.ends_with(".py"));
         let (path, name) = named.unwrap_or((argument, ""));
-        let python = Some(PythonPipeline { name: name.to_owned(), ..PythonPipeline::default() });
-        path.ends_with(".py").then(|| PipelineFile { python, ..PipelineFile::at(path) })
+        let python = Some(PythonPipeline {
+            name: name.to_owned(),
+            ..PythonPipeline::default()
+        });
+        path.ends_with(".py").then(|| PipelineFile {
+            python,
+            ..PipelineFile::at(path)
+        })
     }
 
     /// The file that a run was compiled from, if `root` has it. Somebody else's record cannot name
@@ -59,7 +74,9 @@ impl PipelineFile {
             return PipelineFile::of_own_run(root, own);
         }
 
-        let default = DEFAULT_PIPELINE_FILES.into_iter().find(|name| root.join(name).is_file())?;
+        let default = DEFAULT_PIPELINE_FILES
+            .into_iter()
+            .find(|name| root.join(name).is_file())?;
         let file = PipelineFile::at(default);
         let is_program = PipelineFile::python(file.path()).is_some();
         (!is_program && file.is_named_by(record)).then_some(file)
@@ -70,7 +87,10 @@ impl PipelineFile {
         let exists =
             context.pipeline_digest.is_some() && root.join(&context.pipeline_file).is_file();
         let python = context.python_pipeline.clone();
-        exists.then(|| PipelineFile { python, ..PipelineFile::at(&context.pipeline_file) })
+        exists.then(|| PipelineFile {
+            python,
+            ..PipelineFile::at(&context.pipeline_file)
+        })
     }
 
     /// Whether a run was compiled from a file of this name.
@@ -142,15 +162,18 @@ impl SubmissionBuilder<'_> {
                 Code::NoPipelineFile,
                 format!("the pipeline file of {run} was not found in this directory"),
             ),
-            Origin::Foreign(reason) => {
-                Error::new(Code::Usage, format!("{run} {reason}, so you must name its pipeline"))
-                    .with_detail(format!("its record names {}", record.context.pipeline_file))
-            }
+            Origin::Foreign(reason) => Error::new(
+                Code::Usage,
+                format!("{run} {reason}, so you must name its pipeline"),
+            )
+            .with_detail(format!("its record names {}", record.context.pipeline_file)),
         };
         Err(error
             .with_help(format!("dagmar run FILE --from {run}"))
             .with_help(format!("dagmar reproduce {run} --with-changes --file FILE"))
-            .with_help(format!("dagmar reproduce {run}    runs its recorded pipeline")))
+            .with_help(format!(
+                "dagmar reproduce {run}    runs its recorded pipeline"
+            )))
     }
 
     /// If `file` is the program of the caller's own run, selects the same pipeline in it.
@@ -182,7 +205,11 @@ impl SubmissionBuilder<'_> {
         }
 
         let source = pipeline(self.project, file, overrides);
-        let is_used = source.configuration.files.iter().any(|file| file == Path::new(recorded));
+        let is_used = source
+            .configuration
+            .files
+            .iter()
+            .any(|file| file == Path::new(recorded));
         if lacks_configuration && !is_used && setting("CONFIGURATION_FILE").is_none() {
             let run = &record.run_id;
             let message = format!("{run} used a configuration that is read only if you name it");
@@ -206,7 +233,13 @@ pub fn inherit_parameters(
     record: &RunRecord,
     should_inherit: impl Fn(&str, &Value) -> bool,
 ) {
-    let is_explicit = |name: &str| record.context.explicit_parameters.iter().any(|it| it == name);
+    let is_explicit = |name: &str| {
+        record
+            .context
+            .explicit_parameters
+            .iter()
+            .any(|it| it == name)
+    };
     let has_file = source.parameters_file.is_some();
     let inherited = record.initial_parameters.iter().filter(|(name, value)| {
         !OutputKind::File.matches(name)
@@ -221,19 +254,27 @@ pub fn inherit_parameters(
 /// Finds the configuration files of a run: `file` or the one that the environment names, otherwise
 /// one with a default name.
 pub fn configuration(project: &ProjectDir, file: Option<&Path>) -> ConfigurationSource {
-    let file = file.map(Path::to_owned).or_else(|| setting("CONFIGURATION_FILE").map(Into::into));
+    let file = file
+        .map(Path::to_owned)
+        .or_else(|| setting("CONFIGURATION_FILE").map(Into::into));
     let exists = |name: &&str| project.root().join(name).is_file();
     let [default, fallback] =
         DEFAULT_CONFIGURATION_FILES.map(|name| Some(name).filter(exists).map(PathBuf::from));
     let mut files: Vec<PathBuf> = file.or(default).into_iter().chain(fallback).collect();
     files.dedup();
-    ConfigurationSource { files, variables: configuration_variables() }
+    ConfigurationSource {
+        files,
+        variables: configuration_variables(),
+    }
 }
 
 /// Reads an environment variable of Dagmar, runnable or Magnus.
 fn setting(name: &str) -> Option<String> {
     let read = |prefix| std::env::var(format!("{prefix}{name}")).ok();
-    SETTING_PREFIXES.into_iter().filter_map(read).find(|text| !text.is_empty())
+    SETTING_PREFIXES
+        .into_iter()
+        .filter_map(read)
+        .find(|text| !text.is_empty())
 }
 
 /// The values of `$name` in configuration files: variables such as `DAGMAR_VAR_name`.
@@ -256,16 +297,21 @@ pub fn environment() -> Vec<(String, String)> {
     let text = all.filter_map(|(n, v)| Some((n.into_string().ok()?, v.into_string().ok()?)));
     let variables = text.filter(|(name, _)| parameter::is_variable(name));
     let outer = std::env::var_os("DAGMAR_PARAMETERS").and_then(|path| std::fs::read(path).ok());
-    let outer = outer.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
-    variables.filter(|(name, text)| !is_inherited(name, text, &outer)).collect()
+    let outer = outer
+        .and_then(|json| serde_json::from_slice(&json).ok())
+        .unwrap_or_default();
+    variables
+        .filter(|(name, text)| !is_inherited(name, text, &outer))
+        .collect()
 }
 
 /// True if a variable only repeats a parameter of the surrounding step. Such a parameter belongs to
 /// another pipeline; a variable that the step has changed is meant for this one.
 fn is_inherited(variable: &str, text: &str, outer: &serde_json::Map<String, Json>) -> bool {
     let is_known = |name: &str| outer.contains_key(name);
-    let mut names =
-        PREFIXES.iter().filter_map(|prefix| name_after_prefix(prefix, variable, is_known));
+    let mut names = PREFIXES
+        .iter()
+        .filter_map(|prefix| name_after_prefix(prefix, variable, is_known));
     let value = names.next().and_then(|name| outer.get(&name));
     value.is_some_and(|value| serde_json::from_str::<Json>(text).is_ok_and(|json| json == *value))
 }

@@ -109,7 +109,10 @@ impl Alerts {
         alert: Arc<Alert>,
         capacity: u32,
     ) {
-        let queues = self.outbox.iter().filter(|((owner, _), _)| *owner == alert.namespace);
+        let queues = self
+            .outbox
+            .iter()
+            .filter(|((owner, _), _)| *owner == alert.namespace);
         let queues = queues.map(|(_, rows)| rows);
         if queues.clone().map(BTreeMap::len).sum::<usize>() >= capacity as usize
             && let Some(longest) = queues.max_by_key(|rows| rows.len())
@@ -118,7 +121,10 @@ impl Alerts {
             self.remove(oldest);
         }
         self.last_number += 1;
-        let rows = self.outbox.entry((alert.namespace.clone(), recipient)).or_default();
+        let rows = self
+            .outbox
+            .entry((alert.namespace.clone(), recipient))
+            .or_default();
         rows.insert(self.last_number, OutboxRow { event, alert });
     }
 
@@ -154,7 +160,9 @@ impl Alerts {
 
     /// The log time at which the next deadline passes, given that of the last entry.
     pub(crate) fn next_deadline(&self, now: LogTime) -> Option<LogTime> {
-        self.by_deadline.first().map(|(deadline, _)| now + deadline.since(self.wall))
+        self.by_deadline
+            .first()
+            .map(|(deadline, _)| now + deadline.since(self.wall))
     }
 }
 
@@ -171,7 +179,10 @@ impl OpenFailures {
 
     /// Returns whether the success is a recovery. A backfill recovers only its own partition.
     pub fn record_success(&mut self, key: &str, is_backfill: bool) -> bool {
-        let follows_failure = self.latest.take_if(|latest| !is_backfill || latest == key).is_some();
+        let follows_failure = self
+            .latest
+            .take_if(|latest| !is_backfill || latest == key)
+            .is_some();
         self.keys.remove(key) || follows_failure
     }
 }

@@ -70,7 +70,11 @@ impl AuditRecord {
         const FIXED_BYTES: usize = 64;
         let details = self.details.iter().flat_map(|(name, value)| [name, value]);
         let texts = [&self.caller, &self.address, &self.method, &self.reason];
-        FIXED_BYTES + details.chain(texts).map(|text| text.len() + 1).sum::<usize>()
+        FIXED_BYTES
+            + details
+                .chain(texts)
+                .map(|text| text.len() + 1)
+                .sum::<usize>()
     }
 }
 
@@ -135,21 +139,41 @@ mod tests {
     use crate::effect::Refusal;
 
     fn record(caller: &str, outcome: AuditOutcome) -> AuditRecord {
-        AuditRecord { caller: caller.to_owned(), outcome, count: 1, ..AuditRecord::default() }
+        AuditRecord {
+            caller: caller.to_owned(),
+            outcome,
+            count: 1,
+            ..AuditRecord::default()
+        }
     }
 
     fn counts(backlog: &AuditBacklog) -> Vec<(&str, u64)> {
-        backlog.records().map(|record| (&*record.caller, record.count)).collect()
+        backlog
+            .records()
+            .map(|record| (&*record.caller, record.count))
+            .collect()
     }
 
     #[test]
     fn a_change_is_recorded_only_if_it_took_effect() {
-        let (mut backlog, call) =
-            (AuditBacklog::default(), record("anna", AuditOutcome::Succeeded));
-        for reply in [Reply::Dropped, Reply::RetryLater, Reply::Refused(Refusal::NotStaged)] {
-            assert_eq!(backlog.push_change(call.clone(), Some(&reply)), Reply::Dropped);
+        let (mut backlog, call) = (
+            AuditBacklog::default(),
+            record("anna", AuditOutcome::Succeeded),
+        );
+        for reply in [
+            Reply::Dropped,
+            Reply::RetryLater,
+            Reply::Refused(Refusal::NotStaged),
+        ] {
+            assert_eq!(
+                backlog.push_change(call.clone(), Some(&reply)),
+                Reply::Dropped
+            );
         }
-        let submitted = Reply::Submitted { run: RunId::new("etl-2"), number: RunNo(1) };
+        let submitted = Reply::Submitted {
+            run: RunId::new("etl-2"),
+            number: RunNo(1),
+        };
         assert_eq!(backlog.push_change(call, Some(&submitted)), Reply::Done);
         assert_eq!(counts(&backlog), [("anna", 1)]);
         assert_eq!(backlog.records[0].details["run_id"], "etl-2");

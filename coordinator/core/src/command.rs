@@ -311,7 +311,10 @@ impl Command {
         if is_bookkeeping {
             return self;
         }
-        Command::Authorized { by: Box::new(caller.clone()), command: Box::new(self) }
+        Command::Authorized {
+            by: Box::new(caller.clone()),
+            command: Box::new(self),
+        }
     }
 
     /// The namespace in which the names of this command are looked up. That of a submission is in
@@ -384,17 +387,21 @@ impl Command {
                 }
                 Command::Namespace { .. } => DESCRIPTION_BYTES_MAX,
                 Command::WorkerReady { reacquire, .. } => fences_size(reacquire.len()),
-                Command::WorkerLost { started, unsent, .. } => {
-                    fences_size(started.len() + unsent.len())
-                }
+                Command::WorkerLost {
+                    started, unsent, ..
+                } => fences_size(started.len() + unsent.len()),
                 Command::Outcomes { outcomes, .. } => outcomes.iter().map(Outcome::bytes).sum(),
                 Command::Returned { returned, .. } => {
                     returned.iter().map(ReturnedLease::bytes).sum()
                 }
-                Command::Decided { decision: NodeDecision::Error(text), .. } => text.len(),
-                Command::Decided { decision: NodeDecision::Approval(approval), .. } => {
-                    approval.user.len() + approval.comment.len()
-                }
+                Command::Decided {
+                    decision: NodeDecision::Error(text),
+                    ..
+                } => text.len(),
+                Command::Decided {
+                    decision: NodeDecision::Approval(approval),
+                    ..
+                } => approval.user.len() + approval.comment.len(),
                 Command::Decided {
                     decision: NodeDecision::Section(payload) | NodeDecision::Items(payload),
                     ..

@@ -37,7 +37,11 @@ impl ApplyOutput {
     /// Mixes the decisions of this entry into a hash. Replicas of different versions compare such
     /// hashes, so the numbers below never change.
     pub fn hash_into(&self, hash: u64) -> u64 {
-        self.effects.iter().filter_map(Effect::hash_words).flatten().fold(hash, mix_hash)
+        self.effects
+            .iter()
+            .filter_map(Effect::hash_words)
+            .flatten()
+            .fold(hash, mix_hash)
     }
 }
 

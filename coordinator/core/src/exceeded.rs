@@ -35,7 +35,10 @@ pub enum NamespaceLimit {
 
 impl LimitExceeded {
     pub(crate) fn new(namespace: &Namespace, limit: NamespaceLimit) -> Self {
-        LimitExceeded { namespace: namespace.clone(), limit }
+        LimitExceeded {
+            namespace: namespace.clone(),
+            limit,
+        }
     }
 }
 
@@ -43,7 +46,12 @@ impl fmt::Display for LimitExceeded {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let namespace = &self.namespace;
         match self.limit {
-            NamespaceLimit::State { needed, used, allowed, limit } => write!(
+            NamespaceLimit::State {
+                needed,
+                used,
+                allowed,
+                limit,
+            } => write!(
                 formatter,
                 "namespace {namespace} is too close to its state limit of {}: it holds {}, this \
                  needs {} more, and new work may fill {}",
@@ -52,7 +60,11 @@ impl fmt::Display for LimitExceeded {
                 format_bytes(needed),
                 format_bytes(allowed)
             ),
-            NamespaceLimit::Size { needed, allowed, limit } => write!(
+            NamespaceLimit::Size {
+                needed,
+                allowed,
+                limit,
+            } => write!(
                 formatter,
                 "too large for the state limit of {}: this needs at least {}, and new work may \
                  fill {}",

@@ -86,7 +86,9 @@ impl NamespaceTable {
     }
 
     pub fn quota(&self, namespace: &Namespace) -> Quota {
-        self.get(namespace).map(|settings| settings.quota).unwrap_or_default()
+        self.get(namespace)
+            .map(|settings| settings.quota)
+            .unwrap_or_default()
     }
 
     pub(crate) fn create(
@@ -100,7 +102,8 @@ impl NamespaceTable {
         if self.settings.contains_key(namespace) {
             return Err(NamespaceRefusal::Exists);
         }
-        self.settings.insert(namespace.clone(), NamespaceSettings::default());
+        self.settings
+            .insert(namespace.clone(), NamespaceSettings::default());
         self.update(namespace, changes)
     }
 
@@ -109,13 +112,20 @@ impl NamespaceTable {
         namespace: &Namespace,
         changes: Vec<NamespaceSetting>,
     ) -> Result<(), NamespaceRefusal> {
-        let settings = self.settings.get_mut(namespace).ok_or(NamespaceRefusal::NotFound)?;
-        changes.into_iter().for_each(|change| change.apply_to(settings));
+        let settings = self
+            .settings
+            .get_mut(namespace)
+            .ok_or(NamespaceRefusal::NotFound)?;
+        changes
+            .into_iter()
+            .for_each(|change| change.apply_to(settings));
         Ok(())
     }
 
     pub(crate) fn remove(&mut self, namespace: &Namespace) -> Result<(), NamespaceRefusal> {
-        self.settings.remove(namespace).ok_or(NamespaceRefusal::NotFound)?;
+        self.settings
+            .remove(namespace)
+            .ok_or(NamespaceRefusal::NotFound)?;
         self.removed.insert(namespace.clone());
         Ok(())
     }

@@ -163,15 +163,25 @@ constants! {
 impl Ruleset {
     /// The rule set with which this build leads a cluster whose members all support `level`.
     pub fn at_level(level: u32) -> Self {
-        let level = if level == TEST_LEVEL { level } else { level.clamp(LEVEL_MIN, LEVEL) };
-        Ruleset { level, ..Ruleset::current() }
+        let level = if level == TEST_LEVEL {
+            level
+        } else {
+            level.clamp(LEVEL_MIN, LEVEL)
+        };
+        Ruleset {
+            level,
+            ..Ruleset::current()
+        }
     }
 
     /// The same rules with another state limit, in bytes.
     #[must_use]
     pub fn with_state_limit(self, bytes: u64) -> Self {
         let kb = bytes.clamp(1_000, limits::NAMESPACE_STATE_BYTES_MAX) / 1_000;
-        Ruleset { state_limit_kb: kb as u32, ..self }
+        Ruleset {
+            state_limit_kb: kb as u32,
+            ..self
+        }
     }
 
     /// The state limit of each namespace, in bytes.
@@ -191,8 +201,13 @@ impl Ruleset {
             return Some(Ruleset::baseline());
         }
 
-        let mut ruleset = Ruleset { level, ..Ruleset::baseline() };
-        overrides.iter().try_for_each(|(id, number)| ruleset.set(*id, *number))?;
+        let mut ruleset = Ruleset {
+            level,
+            ..Ruleset::baseline()
+        };
+        overrides
+            .iter()
+            .try_for_each(|(id, number)| ruleset.set(*id, *number))?;
         rule_level::is_supported(level).then_some(ruleset)
     }
 }

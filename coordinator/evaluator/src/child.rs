@@ -31,7 +31,11 @@ pub fn dispatch() -> Option<ExitCode> {
     }
     // Not a thread, for which the allocator would reserve address space that escapes the limit.
     let served = stacker::grow(CONDITION_STACK_BYTES, serve);
-    Some(if served.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Some(if served.is_ok() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Runs jobs until the daemon closes the socket.
@@ -73,7 +77,8 @@ fn address_space_bytes() -> io::Result<u64> {
     let status = fs::read_to_string("/proc/self/status")?;
     let size = status.lines().find_map(|line| line.strip_prefix("VmSize:"));
     let kib = size.and_then(|size| size.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    kib.map(|kib| kib << 10).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    kib.map(|kib| kib << 10)
+        .ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 /// CPU time rather than elapsed time, so that the load of the host cannot fail a job.
@@ -131,10 +136,14 @@ impl BlobSource for Daemon<'_> {
     }
 
     fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {
-        self.send(&Message::Prefetch(blobs.to_vec())).map_err(connection_error)
+        self.send(&Message::Prefetch(blobs.to_vec()))
+            .map_err(connection_error)
     }
 }
 
 fn connection_error(error: io::Error) -> Error {
-    Error::new(Code::Busy, format!("the evaluator process cannot get a blob: {error}"))
+    Error::new(
+        Code::Busy,
+        format!("the evaluator process cannot get a blob: {error}"),
+    )
 }

@@ -121,9 +121,11 @@ impl Job for CompilePipeline {
 
         let diagnostics = compiled.diagnostics.merge(initial.diagnostics);
         match (compiled.graph, initial.values) {
-            (Some(graph), Some(parameters)) if !diagnostics.has_errors() => {
-                Ok(EncodedPipeline { graph: graph::encode(&graph), name: graph.name, parameters })
-            }
+            (Some(graph), Some(parameters)) if !diagnostics.has_errors() => Ok(EncodedPipeline {
+                graph: graph::encode(&graph),
+                name: graph.name,
+                parameters,
+            }),
             _ => Err(rejection_error(&diagnostics)),
         }
     }
@@ -131,12 +133,20 @@ impl Job for CompilePipeline {
 
 /// All errors at once, one line each.
 fn rejection_error(diagnostics: &Diagnostics) -> Error {
-    let error = Error::new(Code::BadPipeline, "the pipeline is invalid; nothing was submitted");
-    let errors = diagnostics.iter().filter(|diagnostic| diagnostic.severity == Severity::Error);
+    let error = Error::new(
+        Code::BadPipeline,
+        "the pipeline is invalid; nothing was submitted",
+    );
+    let errors = diagnostics
+        .iter()
+        .filter(|diagnostic| diagnostic.severity == Severity::Error);
     errors.fold(error, |error, diagnostic| {
-        let location = diagnostic.location.as_ref().map_or_else(String::new, |location| {
-            format!("{}:{}:{}: ", location.file, location.line, location.column)
-        });
+        let location = diagnostic
+            .location
+            .as_ref()
+            .map_or_else(String::new, |location| {
+                format!("{}:{}:{}: ", location.file, location.line, location.column)
+            });
         let message = truncate_reason(&diagnostic.message);
         error.with_detail(format!("{location}{}: {message}", diagnostic.code))
     })
@@ -190,8 +200,11 @@ impl Job for CheckConditions {
 
     fn run(&self, _: &mut Context, _: &dyn BlobSource) -> Result<(), Error> {
         check_conditions(self.0.iter().map(String::as_str)).map_err(|reason| {
-            Error::new(Code::BadGraph, "the graph has an invalid condition; nothing was submitted")
-                .with_detail(reason)
+            Error::new(
+                Code::BadGraph,
+                "the graph has an invalid condition; nothing was submitted",
+            )
+            .with_detail(reason)
         })
     }
 }
@@ -209,7 +222,11 @@ impl Job for FindUsedParameters {
     const CPU_SECONDS_MAX: u64 = CONDITION_CPU_SECONDS_MAX;
 
     fn run(&self, context: &mut Context, _: &dyn BlobSource) -> Result<Self::Output, Error> {
-        Ok(self.0.iter().map(|when| context.conditions().used_parameters(when)).collect())
+        Ok(self
+            .0
+            .iter()
+            .map(|when| context.conditions().used_parameters(when))
+            .collect())
     }
 }
 
@@ -237,7 +254,11 @@ impl Job for EvaluateConditions {
 
     fn run(&self, context: &mut Context, blobs: &dyn BlobSource) -> Result<Self::Output, Error> {
         let read = |digest| StoredItems(blobs).large_value(digest);
-        Ok(self.0.iter().map(|condition| condition.evaluate(context, &read)).collect())
+        Ok(self
+            .0
+            .iter()
+            .map(|condition| condition.evaluate(context, &read))
+            .collect())
     }
 }
 
@@ -246,14 +267,19 @@ impl Condition {
         let budget = ValueBudget::default();
         let mut parameters = Scope::default();
         for (name, value) in &self.parameters {
-            parameters.overlay = parameters.overlay.with(name, 0, budget.resolve(value, read)?);
+            parameters.overlay = parameters
+                .overlay
+                .with(name, 0, budget.resolve(value, read)?);
         }
         let bindings = ConditionBindings {
             parameters: &parameters,
             states: &self.states,
             has_failure: self.has_failure,
         };
-        context.conditions().evaluate(&self.when, &bindings).map_err(|reason| invalid(&reason))
+        context
+            .conditions()
+            .evaluate(&self.when, &bindings)
+            .map_err(|reason| invalid(&reason))
     }
 }
 
@@ -333,10 +359,12 @@ impl Job for HashItems {
 }
 
 fn compute_items(request: &ItemsRequest, blobs: &dyn BlobSource) -> Result<String, Error> {
-    request.compute(&StoredItems(blobs)).map_err(|error| match error {
-        ItemsError::Catalog(error) => error,
-        other => invalid(&other.to_string()),
-    })
+    request
+        .compute(&StoredItems(blobs))
+        .map_err(|error| match error {
+            ItemsError::Catalog(error) => error,
+            other => invalid(&other.to_string()),
+        })
 }
 
 /// Lays out an encoded graph for the web UI. The cost grows with the product of edges and layers.

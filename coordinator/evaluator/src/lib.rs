@@ -29,8 +29,12 @@ use process::{Failure, Limit, Process};
 use protocol::Limits;
 
 const QUICK_PROCESSES_MAX: usize = 3;
-const QUICK_LIMITS: Limits =
-    Limits { memory_bytes: 32 << 20, cpu_seconds: 1, result_bytes: 1 << 20, is_last_job: false };
+const QUICK_LIMITS: Limits = Limits {
+    memory_bytes: 32 << 20,
+    cpu_seconds: 1,
+    result_bytes: 1 << 20,
+    is_last_job: false,
+};
 /// A waiting request occupies a thread, so one namespace may have only this many.
 const QUICK_REQUESTS_WAITING_MAX: usize = 128;
 const LARGE_REQUESTS_WAITING_MAX: usize = 8;
@@ -84,7 +88,11 @@ impl Evaluator {
     }
 
     fn new(namespace: &Namespace, mode: Mode) -> Self {
-        Evaluator { namespace: namespace.clone(), mode, large_result: RefCell::new(None) }
+        Evaluator {
+            namespace: namespace.clone(),
+            mode,
+            large_result: RefCell::new(None),
+        }
     }
 
     /// `blobs` has the large values and the listings that the job may read.
@@ -100,12 +108,16 @@ impl Evaluator {
                 Err(Failure::Exceeded(_)) => {}
             }
             if self.mode == Mode::QuickLaneOnly {
-                return Err(Error::new(Code::Busy, format!("{} needs more room", J::SUBJECT)));
+                return Err(Error::new(
+                    Code::Busy,
+                    format!("{} needs more room", J::SUBJECT),
+                ));
             }
-            self.run_in_large_lane(job, blobs).map_err(|failure| match failure {
-                Failure::Error(error) => error,
-                Failure::Exceeded(limit) => limit_error::<J>(limit),
-            })
+            self.run_in_large_lane(job, blobs)
+                .map_err(|failure| match failure {
+                    Failure::Error(error) => error,
+                    Failure::Exceeded(limit) => limit_error::<J>(limit),
+                })
         })
     }
 
@@ -151,14 +163,16 @@ impl Evaluator {
         if self.mode != Mode::Request {
             return Ok(turns.wait(&self.namespace));
         }
-        turns.wait_unless_crowded(&self.namespace, waiting_max).ok_or_else(|| {
-            let message = format!(
-                "namespace {} has reached the limit of {waiting_max} requests that wait to be \
+        turns
+            .wait_unless_crowded(&self.namespace, waiting_max)
+            .ok_or_else(|| {
+                let message = format!(
+                    "namespace {} has reached the limit of {waiting_max} requests that wait to be \
                  compiled or evaluated",
-                self.namespace
-            );
-            Error::new(Code::Busy, message).with_help("try again in a moment")
-        })
+                    self.namespace
+                );
+                Error::new(Code::Busy, message).with_help("try again in a moment")
+            })
     }
 }
 
@@ -169,7 +183,9 @@ fn take_idle_process() -> Option<Process> {
 }
 
 fn idle_processes() -> MutexGuard<'static, Vec<Process>> {
-    IDLE_PROCESSES.lock().unwrap_or_else(PoisonError::into_inner)
+    IDLE_PROCESSES
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
 }
 
 fn limit_error<J: Job>(limit: Limit) -> Error {
@@ -178,6 +194,9 @@ fn limit_error<J: Job>(limit: Limit) -> Error {
         Limit::CpuTime => format!("{} seconds of CPU time", J::CPU_SECONDS_MAX),
         Limit::Result => format!("{} MiB for its result", J::RESULT_BYTES_MAX >> 20),
     };
-    Error::new(Code::BadPipeline, format!("{} exceeds the limit of {amount}", J::SUBJECT))
-        .with_help(J::HELP)
+    Error::new(
+        Code::BadPipeline,
+        format!("{} exceeds the limit of {amount}", J::SUBJECT),
+    )
+    .with_help(J::HELP)
 }

@@ -73,18 +73,26 @@ impl Process {
         let (socket, child_socket) = UnixStream::pair()?;
         socket.set_read_timeout(Some(SILENCE_TIMEOUT))?;
         socket.set_write_timeout(Some(SILENCE_TIMEOUT))?;
-        let child = Command::new(PROGRAM.get().map_or(Path::new(THIS_PROGRAM), PathBuf::as_path))
-            .arg0(PROCESS_NAME)
-            .arg(ARGUMENT)
-            // Printing a backtrace needs the memory that has just run out.
-            .env_remove("RUST_BACKTRACE")
-            // Ctrl-C is for the daemon, which may still have conditions of finalizers to evaluate.
-            .process_group(0)
-            .stdin(OwnedFd::from(child_socket))
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()?;
-        Ok(Process { child, socket: BufReader::new(socket), is_between_jobs: true })
+        let child = Command::new(
+            PROGRAM
+                .get()
+                .map_or(Path::new(THIS_PROGRAM), PathBuf::as_path),
+        )
+        .arg0(PROCESS_NAME)
+        .arg(ARGUMENT)
+        // Printing a backtrace needs the memory that has just run out.
+        .env_remove("RUST_BACKTRACE")
+        // Ctrl-C is for the daemon, which may still have conditions of finalizers to evaluate.
+        .process_group(0)
+        .stdin(OwnedFd::from(child_socket))
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()?;
+        Ok(Process {
+            child,
+            socket: BufReader::new(socket),
+            is_between_jobs: true,
+        })
     }
 
     /// Whether the child can take a job.
@@ -99,7 +107,8 @@ impl Process {
         blobs: &dyn BlobSource,
     ) -> Result<J::Output, Failure> {
         self.is_between_jobs = false;
-        self.send(job, limits).map_err(|error| self.cause_of(&error))?;
+        self.send(job, limits)
+            .map_err(|error| self.cause_of(&error))?;
         loop {
             match protocol::read(&mut self.socket).map_err(|error| self.cause_of(&error))? {
                 Message::Ready => {}
@@ -127,7 +136,13 @@ impl Process {
 
     fn send<J: Job>(&self, job: &J, limits: Limits) -> io::Result<()> {
         let mut socket = BufWriter::new(self.socket.get_ref());
-        protocol::write(&mut socket, &Header { kind: J::KIND, limits })?;
+        protocol::write(
+            &mut socket,
+            &Header {
+                kind: J::KIND,
+                limits,
+            },
+        )?;
         protocol::write(&mut socket, job)?;
         socket.flush()
     }
@@ -156,6 +171,9 @@ impl Drop for Process {
 }
 
 fn unavailable(verb: &str, cause: &dyn Display) -> Error {
-    Error::new(Code::Busy, format!("the coordinator {verb} its evaluator process: {cause}"))
-        .with_help("try again, and check the limits on the coordinator's memory and processes")
+    Error::new(
+        Code::Busy,
+        format!("the coordinator {verb} its evaluator process: {cause}"),
+    )
+    .with_help("try again, and check the limits on the coordinator's memory and processes")
 }

@@ -55,7 +55,9 @@ pub enum Message {
 
 /// Encodes straight into the socket, so that a job costs the daemon no copy of its input.
 pub fn write(to: &mut impl Write, value: &impl Encode) -> io::Result<()> {
-    bincode::encode_into_std_write(value, to, CONFIG).map(drop).map_err(io::Error::other)
+    bincode::encode_into_std_write(value, to, CONFIG)
+        .map(drop)
+        .map_err(io::Error::other)
 }
 
 pub fn read<T: Decode<()>>(from: &mut impl Read) -> io::Result<T> {
@@ -73,7 +75,14 @@ pub fn send_file(socket: &UnixStream, file: &File) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&descriptors));
-    retry_on_intr(|| sendmsg(socket, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL))?;
+    retry_on_intr(|| {
+        sendmsg(
+            socket,
+            &[IoSlice::new(&[0])],
+            &mut control,
+            SendFlags::NOSIGNAL,
+        )
+    })?;
     Ok(())
 }
 
@@ -82,11 +91,18 @@ pub fn receive_file(socket: &UnixStream) -> io::Result<File> {
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut byte = [0];
     retry_on_intr(|| {
-        recvmsg(socket, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::CMSG_CLOEXEC)
+        recvmsg(
+            socket,
+            &mut [IoSliceMut::new(&mut byte)],
+            &mut control,
+            RecvFlags::CMSG_CLOEXEC,
+        )
     })?;
     let descriptor = control.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
         _ => None,
     });
-    descriptor.map(File::from).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    descriptor
+        .map(File::from)
+        .ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }

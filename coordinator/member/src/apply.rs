@@ -29,20 +29,31 @@ impl<T, L> Member<T, L> {
         };
         self.applied.clear();
         let position = LogPosition { index, term };
-        let mut entry = AppliedEntry { position, bytes: None };
-        let mut undispatched =
-            UndispatchedEntry { started_at: self.now.boot, is_batch: false, is_own: false };
+        let mut entry = AppliedEntry {
+            position,
+            bytes: None,
+        };
+        let mut undispatched = UndispatchedEntry {
+            started_at: self.now.boot,
+            is_batch: false,
+            is_own: false,
+        };
         match body {
             EntryBody::Data(bytes) => {
                 let batch = match stored::decode_batch(&bytes) {
                     Ok(batch) => batch,
                     Err(error) => {
-                        self.halt(HaltReason::UnreadableEntry { index, reason: error.to_string() });
+                        self.halt(HaltReason::UnreadableEntry {
+                            index,
+                            reason: error.to_string(),
+                        });
                         return true;
                     }
                 };
-                if let Some(command) =
-                    batch.commands.iter().find(|candidate| candidate.level() > self.levels.own)
+                if let Some(command) = batch
+                    .commands
+                    .iter()
+                    .find(|candidate| candidate.level() > self.levels.own)
                 {
                     let (needed, supported) = (command.level(), self.levels.own);
                     let reason = format!(
@@ -67,7 +78,8 @@ impl<T, L> Member<T, L> {
                 self.snapshots.on_membership_changed();
             }
         }
-        self.state_hashes.on_applied(index, &self.state, &self.applied);
+        self.state_hashes
+            .on_applied(index, &self.state, &self.applied);
         self.last_applied = position;
         self.is_full = false;
         self.replica.on_applied(index);
@@ -81,7 +93,11 @@ impl<T, L> Member<T, L> {
 
     /// Answers the clients of the applied entry and turns its effects into messages.
     pub(crate) fn dispatch_effects(&mut self) -> bool {
-        let Some(UndispatchedEntry { started_at, is_batch, is_own }) = self.undispatched.take()
+        let Some(UndispatchedEntry {
+            started_at,
+            is_batch,
+            is_own,
+        }) = self.undispatched.take()
         else {
             return false;
         };
@@ -94,7 +110,10 @@ impl<T, L> Member<T, L> {
                 ProposalOutcome::Applied => {
                     let replies = tickets.into_iter().zip(self.applied.replies.drain(..));
                     self.outputs.extend(replies.filter_map(|(ticket, reply)| {
-                        Some(MemberOutput::Reply { ticket: ticket?, reply })
+                        Some(MemberOutput::Reply {
+                            ticket: ticket?,
+                            reply,
+                        })
                     }));
                 }
                 ProposalOutcome::Dropped | ProposalOutcome::Unknown => self.reply_dropped(tickets),
@@ -123,11 +142,16 @@ impl<T, L> Member<T, L> {
 
     /// Replaces the state by the leader's snapshot. The outcome of older proposals is unknown.
     pub(crate) fn install_snapshot(&mut self) -> bool {
-        let Some(ReceivedSnapshot { meta, state }) = self.installed.take() else { return false };
+        let Some(ReceivedSnapshot { meta, state }) = self.installed.take() else {
+            return false;
+        };
         self.state = state;
         self.applied.clear();
         self.state_hashes = StateHashes::starting_after(meta.index);
-        self.last_applied = LogPosition { index: meta.index, term: meta.term };
+        self.last_applied = LogPosition {
+            index: meta.index,
+            term: meta.term,
+        };
         self.membership = meta.membership.clone();
         self.snapshots.on_installed();
         self.replica.on_applied(meta.index);

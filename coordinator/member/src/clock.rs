@@ -16,7 +16,11 @@ impl LogClock {
     /// `base` is the log time after all entries before this leader's first; `since` is the boot
     /// time at which the leadership started.
     pub fn new(base: LogTime, since: BootTime) -> Self {
-        LogClock { base, since, latest: base }
+        LogClock {
+            base,
+            since,
+            latest: base,
+        }
     }
 
     /// Log time now; never earlier than a time returned before, whatever the clock does.
@@ -29,7 +33,12 @@ impl LogClock {
     /// The time left until `deadline`; zero once it has passed.
     pub fn until(&self, deadline: LogTime, boot_time: BootTime) -> Span {
         let elapsed = boot_time.0.saturating_sub(self.since.0);
-        Span(deadline.0.saturating_sub(self.base.0).saturating_sub(elapsed))
+        Span(
+            deadline
+                .0
+                .saturating_sub(self.base.0)
+                .saturating_sub(elapsed),
+        )
     }
 }
 
@@ -43,7 +52,11 @@ mod tests {
         let mut clock = LogClock::new(LogTime(500), at(1_000));
         assert_eq!(clock.now(at(1_000)), LogTime(500));
         assert_eq!(clock.now(at(1_002)), LogTime(2_000_500));
-        assert_eq!(clock.now(at(1_001)), LogTime(2_000_500), "it does not go back");
+        assert_eq!(
+            clock.now(at(1_001)),
+            LogTime(2_000_500),
+            "it does not go back"
+        );
         assert_eq!(clock.now(at(900)), LogTime(2_000_500));
         let deadline = LogTime(3_000_500);
         assert_eq!(clock.until(deadline, at(1_002)), Span::from_secs(1));

@@ -18,8 +18,10 @@ impl LatencyTracker {
     }
 
     pub fn on_write_finished(&mut self, now: BootTime) {
-        self.write =
-            moving_average(self.write, Span(now.0.saturating_sub(self.write_started_at.0)));
+        self.write = moving_average(
+            self.write,
+            Span(now.0.saturating_sub(self.write_started_at.0)),
+        );
     }
 
     pub fn on_applied(&mut self, started_at: BootTime, ended_at: BootTime) {
@@ -51,7 +53,11 @@ mod tests {
             latency.on_write_finished(BootTime(8_000));
             latency.on_applied(BootTime(0), BootTime(1_000));
         }
-        assert!((6..=8).contains(&latency.turns_per_write()), "{}", latency.turns_per_write());
+        assert!(
+            (6..=8).contains(&latency.turns_per_write()),
+            "{}",
+            latency.turns_per_write()
+        );
         for _ in 0..20 {
             latency.on_applied(BootTime(0), BootTime(10));
         }

@@ -105,8 +105,12 @@ impl Leadership {
         let ready = local_worker.map(|(stream, hello)| {
             let now = self.now(boot);
             let session =
-                self.leader.open_local_session(now, stream, hello.worker, hello.incarnation);
-            commands.push(Command::Hello(WorkerHello { local_session: Some(session), ..hello }));
+                self.leader
+                    .open_local_session(now, stream, hello.worker, hello.incarnation);
+            commands.push(Command::Hello(WorkerHello {
+                local_session: Some(session),
+                ..hello
+            }));
             (stream, session)
         });
         (commands, ready)
@@ -119,7 +123,9 @@ impl Leadership {
         match (state.next_deadline().filter(|_| !is_blocked), &self.clock) {
             (Some(deadline), Some(clock)) => {
                 let due = now + clock.until(deadline, now);
-                wakeup.min(due).min(self.proposed_at + LOG_TIME_CHECKPOINT_INTERVAL)
+                wakeup
+                    .min(due)
+                    .min(self.proposed_at + LOG_TIME_CHECKPOINT_INTERVAL)
             }
             _ => wakeup,
         }
@@ -155,7 +161,8 @@ impl Leadership {
     /// Feeds worker messages and timers to the leader's sessions.
     pub fn turn(&mut self, boot: BootTime, state: &State) {
         let now = self.now(boot);
-        self.leader.turn(now, &mut self.inputs, state, &mut self.outputs);
+        self.leader
+            .turn(now, &mut self.inputs, state, &mut self.outputs);
     }
 
     /// Forms the next entry, if there is anything to propose.
@@ -167,7 +174,10 @@ impl Leadership {
     ) -> Option<NextEntry<T>> {
         let clock = self.clock.as_mut()?;
         let at = clock.now(now.boot);
-        let QueuedBatch { mut commands, mut tickets } = queue.take_batch();
+        let QueuedBatch {
+            mut commands,
+            mut tickets,
+        } = queue.take_batch();
         if commands.is_empty() {
             let deadline = state.next_deadline();
             let is_checkpoint_recent = now.boot < self.proposed_at + LOG_TIME_CHECKPOINT_INTERVAL;
@@ -180,7 +190,12 @@ impl Leadership {
             tickets.push(None);
         }
         self.proposed_at = now.boot;
-        let batch = CommandBatch { term: self.term, at, wall: now.wall, commands };
+        let batch = CommandBatch {
+            term: self.term,
+            at,
+            wall: now.wall,
+            commands,
+        };
         Some(NextEntry { batch, tickets })
     }
 
@@ -191,7 +206,8 @@ impl Leadership {
 
     /// Turns effects into messages; called after the entry is applied.
     pub fn on_applied(&mut self, index: LogIndex, effects: &[Effect], state: &State) {
-        self.leader.on_applied(index, effects, state, &mut self.outputs);
+        self.leader
+            .on_applied(index, effects, state, &mut self.outputs);
     }
 
     pub fn running_trials(&self, boot: BootTime, state: &State) -> RunningTrials {
@@ -207,7 +223,10 @@ impl Leadership {
     }
 
     fn now(&mut self, boot: BootTime) -> LeaderTime {
-        let log = self.clock.as_mut().map_or(LogTime(0), |clock| clock.now(boot));
+        let log = self
+            .clock
+            .as_mut()
+            .map_or(LogTime(0), |clock| clock.now(boot));
         LeaderTime { boot, log }
     }
 }

@@ -59,7 +59,10 @@ pub struct RuleLevels {
 
 impl Default for RuleLevels {
     fn default() -> Self {
-        RuleLevels { own: LEVEL, common: LEVEL }
+        RuleLevels {
+            own: LEVEL,
+            common: LEVEL,
+        }
     }
 }
 
@@ -129,7 +132,10 @@ impl<T, L> Member<T, L> {
             replica,
             state,
             applied: ApplyOutput::default(),
-            last_applied: LogPosition { index: base.index, term: base.term },
+            last_applied: LogPosition {
+                index: base.index,
+                term: base.term,
+            },
             membership: base.membership,
             leadership: None,
             queue: ProposalQueue::new(),
@@ -180,7 +186,8 @@ impl<T, L> Member<T, L> {
 
     /// Asks for a linearizable read of the state, answered by [`MemberOutput::Client`].
     pub fn read(&mut self, ticket: L) {
-        self.pending_reads.request(&mut self.replica, ReadOrigin::Client(ticket));
+        self.pending_reads
+            .request(&mut self.replica, ReadOrigin::Client(ticket));
     }
 
     /// Reports that the write with this token is durable.
@@ -196,7 +203,8 @@ impl<T, L> Member<T, L> {
     pub fn on_snapshot_saved(&mut self, meta: SnapshotMeta, bytes: u64) {
         let truncate_before = self.snapshots.on_saved(meta.index, bytes);
         self.replica.on_snapshot_saved(meta);
-        self.outputs.push_back(MemberOutput::TruncateBefore(truncate_before));
+        self.outputs
+            .push_back(MemberOutput::TruncateBefore(truncate_before));
     }
 
     /// Requests a snapshot and the removal of all entries before it.
@@ -229,7 +237,8 @@ impl<T, L> Member<T, L> {
     ) {
         let result = self.replica.receive_snapshot(from, bytes, &meta);
         if result.is_ok() {
-            self.received_snapshots.push(ReceivedSnapshot { meta, state });
+            self.received_snapshots
+                .push(ReceivedSnapshot { meta, state });
         }
         self.handle_receive_result(result);
     }
@@ -291,8 +300,15 @@ impl<T, L> Member<T, L> {
 
     /// Returns the tickets of all unanswered commands, for the end of the process.
     pub fn abandon(&mut self) -> Vec<T> {
-        let waiting = self.waiters.abandon().into_iter().flat_map(|(_, tickets)| tickets);
-        waiting.flatten().chain(self.queue.drain_tickets()).collect()
+        let waiting = self
+            .waiters
+            .abandon()
+            .into_iter()
+            .flat_map(|(_, tickets)| tickets);
+        waiting
+            .flatten()
+            .chain(self.queue.drain_tickets())
+            .collect()
     }
 
     /// When `next_output` must be called again even if no input arrives.
@@ -348,7 +364,9 @@ impl<T, L> Member<T, L> {
 
     /// The leased attempts that have started; only a leader knows them.
     pub fn running_trials(&self) -> RunningTrials {
-        let Some(leadership) = &self.leadership else { return RunningTrials::default() };
+        let Some(leadership) = &self.leadership else {
+            return RunningTrials::default();
+        };
         let mut running = leadership.running_trials(self.now.boot, &self.state);
         running.assume_running(&self.state);
         running
@@ -393,7 +411,10 @@ impl<T, L> Member<T, L> {
     /// Replies `Dropped`: the command may or may not take effect; retrying the request reveals it.
     pub(crate) fn reply_dropped(&mut self, tickets: impl IntoIterator<Item = Option<T>>) {
         let dropped = tickets.into_iter().flatten();
-        let replies = dropped.map(|ticket| MemberOutput::Reply { ticket, reply: Reply::Dropped });
+        let replies = dropped.map(|ticket| MemberOutput::Reply {
+            ticket,
+            reply: Reply::Dropped,
+        });
         self.outputs.extend(replies);
     }
 }

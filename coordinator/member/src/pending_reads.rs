@@ -22,7 +22,10 @@ pub struct PendingReads<L> {
 
 impl<L> PendingReads<L> {
     pub fn new() -> Self {
-        PendingReads { waiting: BTreeMap::new(), dropped: Vec::new() }
+        PendingReads {
+            waiting: BTreeMap::new(),
+            dropped: Vec::new(),
+        }
     }
 
     pub fn request(&mut self, replica: &mut Replica, origin: ReadOrigin<L>) {
@@ -53,12 +56,15 @@ impl<L> PendingReads<L> {
     #[cfg(test)]
     pub fn rounds(&self) -> Vec<bool> {
         let all = self.waiting.values().chain(&self.dropped);
-        all.map(|origin| matches!(origin, ReadOrigin::QuorumRound(_))).collect()
+        all.map(|origin| matches!(origin, ReadOrigin::QuorumRound(_)))
+            .collect()
     }
 
     /// Drops the confirmations that an ended leadership asked for.
     pub fn drop_quorum_rounds(&mut self) {
-        self.waiting.retain(|_, origin| matches!(origin, ReadOrigin::Client(_)));
-        self.dropped.retain(|origin| matches!(origin, ReadOrigin::Client(_)));
+        self.waiting
+            .retain(|_, origin| matches!(origin, ReadOrigin::Client(_)));
+        self.dropped
+            .retain(|origin| matches!(origin, ReadOrigin::Client(_)));
     }
 }

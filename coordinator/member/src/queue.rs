@@ -35,7 +35,10 @@ impl<T> Proposal<T> {
 
 impl<T> ProposalQueue<T> {
     pub fn new() -> Self {
-        ProposalQueue { waiting: VecDeque::new(), chunks: VecDeque::new() }
+        ProposalQueue {
+            waiting: VecDeque::new(),
+            chunks: VecDeque::new(),
+        }
     }
 
     pub fn push(&mut self, proposal: Proposal<T>) {
@@ -50,13 +53,19 @@ impl<T> ProposalQueue<T> {
     }
 
     pub fn commands(&self) -> impl Iterator<Item = &Command> {
-        self.waiting.iter().chain(&self.chunks).map(|proposal| &proposal.command)
+        self.waiting
+            .iter()
+            .chain(&self.chunks)
+            .map(|proposal| &proposal.command)
     }
 
     /// Inserts commands at the front, in the given order.
     pub fn push_front_all(&mut self, commands: Vec<Command>) {
         for command in commands.into_iter().rev() {
-            self.waiting.push_front(Proposal { command, ticket: None });
+            self.waiting.push_front(Proposal {
+                command,
+                ticket: None,
+            });
         }
     }
 
@@ -70,7 +79,10 @@ impl<T> ProposalQueue<T> {
 
     /// Takes as many commands as one entry holds, in order, with at most one staged chunk.
     pub fn take_batch(&mut self) -> QueuedBatch<T> {
-        let mut batch = QueuedBatch { commands: Vec::new(), tickets: Vec::new() };
+        let mut batch = QueuedBatch {
+            commands: Vec::new(),
+            tickets: Vec::new(),
+        };
         let mut bytes = 0;
         while let Some(proposal) = self.waiting.front() {
             bytes += proposal.command.estimated_size();
@@ -100,7 +112,10 @@ impl<T> ProposalQueue<T> {
         let (supported, unsupported): (_, VecDeque<_>) =
             self.waiting.drain(..).partition(is_supported);
         self.waiting = supported;
-        unsupported.into_iter().filter_map(|proposal| proposal.ticket).collect()
+        unsupported
+            .into_iter()
+            .filter_map(|proposal| proposal.ticket)
+            .collect()
     }
 
     /// Empties the queue when this replica cannot propose; the clients retry at the leader.
@@ -143,7 +158,10 @@ mod tests {
     fn queue(commands: Vec<Command>) -> ProposalQueue<usize> {
         let mut queue = ProposalQueue::new();
         for (number, command) in commands.into_iter().enumerate() {
-            queue.push(Proposal { command, ticket: Some(number) });
+            queue.push(Proposal {
+                command,
+                ticket: Some(number),
+            });
         }
         queue
     }
@@ -154,7 +172,12 @@ mod tests {
 
     #[test]
     fn an_entry_takes_one_staged_chunk_after_all_other_commands() {
-        let mut queue = queue(vec![chunk(0), chunk(1), Command::Continue, Command::Continue]);
+        let mut queue = queue(vec![
+            chunk(0),
+            chunk(1),
+            Command::Continue,
+            Command::Continue,
+        ]);
         assert_eq!(take_batch(&mut queue), [2, 3, 0]);
         assert_eq!(take_batch(&mut queue), [1]);
         assert!(queue.is_empty() && take_batch(&mut queue).is_empty());
@@ -178,11 +201,18 @@ mod tests {
     fn a_refused_entry_is_proposed_next() {
         let mut queue = queue(vec![Command::Continue, chunk(0)]);
         let refused = queue.take_batch();
-        queue.push(Proposal { command: Command::Continue, ticket: Some(2) });
+        queue.push(Proposal {
+            command: Command::Continue,
+            ticket: Some(2),
+        });
         queue.requeue(refused);
         assert_eq!(take_batch(&mut queue), [0, 1, 2]);
         queue.push_front_all(vec![Command::leader_up()]);
         assert!(!queue.is_empty());
-        assert_eq!(queue.drain_tickets().count(), 0, "a leader's own commands have no ticket");
+        assert_eq!(
+            queue.drain_tickets().count(),
+            0,
+            "a leader's own commands have no ticket"
+        );
     }
 }

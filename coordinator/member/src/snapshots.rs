@@ -17,7 +17,10 @@ pub struct SnapshotPolicy {
 
 impl Default for SnapshotPolicy {
     fn default() -> Self {
-        SnapshotPolicy { log_bytes_min: LOG_BYTES_MIN, entries_retained: ENTRIES_RETAINED }
+        SnapshotPolicy {
+            log_bytes_min: LOG_BYTES_MIN,
+            entries_retained: ENTRIES_RETAINED,
+        }
     }
 }
 
@@ -79,8 +82,11 @@ impl Snapshots {
             return false;
         }
         self.log_bytes = 0;
-        self.retained =
-            if std::mem::take(&mut self.purges_log) { 0 } else { self.policy.entries_retained };
+        self.retained = if std::mem::take(&mut self.purges_log) {
+            0
+        } else {
+            self.policy.entries_retained
+        };
         (self.is_forced, self.is_saving) = (false, true);
         true
     }
@@ -103,15 +109,20 @@ mod tests {
 
     #[test]
     fn snapshots_are_taken_one_at_a_time_when_the_log_outgrows_the_last() {
-        let mut snapshots =
-            Snapshots::new(SnapshotPolicy { log_bytes_min: 100, entries_retained: 10 });
+        let mut snapshots = Snapshots::new(SnapshotPolicy {
+            log_bytes_min: 100,
+            entries_retained: 10,
+        });
         assert!(!snapshots.start_if_due());
         snapshots.on_applied(100);
         assert!(snapshots.start_if_due());
         snapshots.on_applied(500);
         assert!(!snapshots.start_if_due(), "one is being saved");
         assert_eq!(snapshots.on_saved(LogIndex(30), 501), LogIndex(20));
-        assert!(!snapshots.start_if_due(), "the last one is larger than the log since");
+        assert!(
+            !snapshots.start_if_due(),
+            "the last one is larger than the log since"
+        );
         snapshots.on_applied(1);
         assert!(snapshots.start_if_due());
         snapshots.on_membership_changed();

@@ -28,14 +28,20 @@ pub struct StateHashes {
 impl StateHashes {
     /// `base` is the last entry before the first that will be applied.
     pub fn starting_after(base: LogIndex) -> StateHashes {
-        StateHashes { current: initial_hash(base), retained: VecDeque::new() }
+        StateHashes {
+            current: initial_hash(base),
+            retained: VecDeque::new(),
+        }
     }
 
     /// Records an applied entry, even one that changes no state.
     pub fn on_applied(&mut self, index: LogIndex, state: &State, applied: &ApplyOutput) {
-        self.current = self.current.map(|hash| state.hash_into(applied.hash_into(hash)));
+        self.current = self
+            .current
+            .map(|hash| state.hash_into(applied.hash_into(hash)));
         if index.0.is_multiple_of(BLOCK_ENTRIES) {
-            self.retained.extend(self.current.map(|hash| StateHash { index, hash }));
+            self.retained
+                .extend(self.current.map(|hash| StateHash { index, hash }));
             if self.retained.len() > HASHES_RETAINED {
                 self.retained.pop_front();
             }

@@ -27,12 +27,19 @@ const C: ReplicaId = ReplicaId(3);
 type Chunks = Vec<Vec<u8>>;
 
 fn at(millis: u64) -> Now {
-    Now { boot: BootTime(0) + Span::from_millis(millis), ..Now::default() }
+    Now {
+        boot: BootTime(0) + Span::from_millis(millis),
+        ..Now::default()
+    }
 }
 
 fn member(id: ReplicaId, recovered: RecoveredLog) -> Member<u64, u64> {
     let config = MemberConfig {
-        replica: ReplicaConfig { id, seed: id.0, boot_nonce: 1 },
+        replica: ReplicaConfig {
+            id,
+            seed: id.0,
+            boot_nonce: 1,
+        },
         election_timeout: ELECTION_TIMEOUT,
         lost_after: None,
         local_worker: None,
@@ -44,7 +51,12 @@ fn member(id: ReplicaId, recovered: RecoveredLog) -> Member<u64, u64> {
 /// A command that the state machine refuses, since there is no such run.
 fn cancel(request: u128) -> Command {
     let (request, run) = (RequestId(request), RunId::new("none"));
-    Command::Cancel { namespace: Namespace::DEFAULT, request, run, reason: String::new() }
+    Command::Cancel {
+        namespace: Namespace::DEFAULT,
+        request,
+        run,
+        reason: String::new(),
+    }
 }
 
 fn chunk(number: u64) -> Command {
@@ -84,7 +96,9 @@ fn last_write_token(member: &mut Member<u64, u64>, now: Now) -> dagmar_replica::
 #[test]
 fn a_quorum_round_is_dropped_when_the_role_changes() {
     let mut member = member(A, RecoveredLog::bootstrap(&[A]));
-    member.pending_reads.request(&mut member.replica, ReadOrigin::QuorumRound(1));
+    member
+        .pending_reads
+        .request(&mut member.replica, ReadOrigin::QuorumRound(1));
     member.read(7);
     let _ = output_names(&mut member, at(1));
     assert_eq!(
@@ -108,11 +122,19 @@ fn a_single_replica_persists_its_vote_and_first_entries_in_one_write() {
             persists.push(persist);
         }
     }
-    let [persist] = &persists[..] else { panic!("{persists:?}") };
-    assert_eq!((persist.entries.len(), persist.hard_state.vote), (2, Some(A)));
+    let [persist] = &persists[..] else {
+        panic!("{persists:?}")
+    };
+    assert_eq!(
+        (persist.entries.len(), persist.hard_state.vote),
+        (2, Some(A))
+    );
     member.on_persisted(at(2), persist.token);
     let outputs = output_names(&mut member, at(3));
-    assert_eq!(outputs, ["PollWorkers", "Applied", "Applied", "Reply", "PollWorkers"]);
+    assert_eq!(
+        outputs,
+        ["PollWorkers", "Applied", "Applied", "Reply", "PollWorkers"]
+    );
 }
 
 #[test]
@@ -126,7 +148,16 @@ fn commands_that_arrive_during_a_write_form_the_next_entry() {
     assert_eq!(output_names(&mut member, at(2)), ["PollWorkers"]);
     member.on_persisted(at(3), first);
     let outputs = output_names(&mut member, at(3));
-    assert_eq!(outputs, ["PollWorkers", "Persist", "Applied", "Applied", "PollWorkers"]);
+    assert_eq!(
+        outputs,
+        [
+            "PollWorkers",
+            "Persist",
+            "Applied",
+            "Applied",
+            "PollWorkers"
+        ]
+    );
 }
 
 #[test]
@@ -149,7 +180,10 @@ fn a_hung_disk_halts_the_member_but_a_suspended_machine_does_not() {
         matches!(halted, MemberOutput::Halt(HaltReason::DiskHung)) && now > 3_629_000,
         "after {now}"
     );
-    assert!(member.next_output(at(now + 1_000)).is_none(), "no output follows a halt");
+    assert!(
+        member.next_output(at(now + 1_000)).is_none(),
+        "no output follows a halt"
+    );
 }
 
 /// If the leader started before the old entries are applied, log time would go back.
@@ -158,22 +192,46 @@ fn a_new_leader_applies_all_older_entries_before_its_first_command() {
     let (term, at_base) = (Term(2), LogIndex(2));
     let before = LogTime(10_000_000);
     let commands = vec![Command::leader_up()];
-    let batch = CommandBatch { term, at: before, wall: WallTime(0), commands };
+    let batch = CommandBatch {
+        term,
+        at: before,
+        wall: WallTime(0),
+        commands,
+    };
     let mut data = Vec::new();
     stored::encode_batch(&batch, &mut data);
-    let last = LogEntry { index: LogIndex(3), term, kind: EntryKind::Data, data: data.into() };
+    let last = LogEntry {
+        index: LogIndex(3),
+        term,
+        kind: EntryKind::Data,
+        data: data.into(),
+    };
     let mut recovered = RecoveredLog::bootstrap(&[A]);
-    recovered.base = SnapshotMeta { index: at_base, term, ..recovered.base };
-    recovered.hard_state = HardState { term, vote: Some(A), commit: at_base };
+    recovered.base = SnapshotMeta {
+        index: at_base,
+        term,
+        ..recovered.base
+    };
+    recovered.hard_state = HardState {
+        term,
+        vote: Some(A),
+        commit: at_base,
+    };
     recovered.entries = vec![last];
     let mut member = member(A, recovered);
     member.campaign();
     let mut first_entry_time = None;
     while let Some(output) = member.next_output(at(1)) {
-        let MemberOutput::Persist(persist) = output else { continue };
-        let batches = persist.entries.iter().filter(|entry| !entry.data.is_empty());
-        first_entry_time =
-            batches.map(|entry| stored::decode_batch(&entry.data).unwrap().at).next_back();
+        let MemberOutput::Persist(persist) = output else {
+            continue;
+        };
+        let batches = persist
+            .entries
+            .iter()
+            .filter(|entry| !entry.data.is_empty());
+        first_entry_time = batches
+            .map(|entry| stored::decode_batch(&entry.data).unwrap().at)
+            .next_back();
         member.on_persisted(at(1), persist.token);
     }
     assert_eq!(first_entry_time, Some(before));
@@ -228,7 +286,9 @@ impl Cluster {
                     self.perform(id, output);
                 }
             }
-            let Some((from, message)) = self.network.pop_front() else { return };
+            let Some((from, message)) = self.network.pop_front() else {
+                return;
+            };
             self.deliver(from, message);
         }
     }
@@ -240,7 +300,11 @@ impl Cluster {
             MemberOutput::Persist(_) if self.hung.contains(&id) => {}
             MemberOutput::Persist(persist) => member.on_persisted(now, persist.token),
             MemberOutput::Reply { ticket, reply } => {
-                assert_eq!(self.replies.insert(ticket, reply), None, "{ticket} is answered twice");
+                assert_eq!(
+                    self.replies.insert(ticket, reply),
+                    None,
+                    "{ticket} is answered twice"
+                );
             }
             MemberOutput::ReadReady(ticket) => {
                 self.reads.insert(ticket, member.state().last_applied());
@@ -256,7 +320,11 @@ impl Cluster {
     }
 
     fn deliver(&mut self, from: ReplicaId, message: OutgoingMessage) {
-        let OutgoingMessage { to, bytes, snapshot } = message;
+        let OutgoingMessage {
+            to,
+            bytes,
+            snapshot,
+        } = message;
         let is_connected = !self.partitioned.contains(&from) && !self.partitioned.contains(&to);
         let is_delivered = is_connected && self.members.contains_key(&to);
         if is_delivered && let Some(meta) = announced_snapshot(&bytes) {
@@ -280,8 +348,10 @@ impl Cluster {
     /// Checks that all members have applied the same index and hold the same state.
     #[track_caller]
     fn assert_converged(&mut self) {
-        let mut all =
-            self.members.values_mut().map(|member| (member.applied_index(), chunks(member)));
+        let mut all = self
+            .members
+            .values_mut()
+            .map(|member| (member.applied_index(), chunks(member)));
         let first = all.next().unwrap();
         assert!(all.all(|state| state == first), "the members have diverged");
     }
@@ -331,8 +401,15 @@ fn clients_are_notified_of_a_lost_leadership_and_the_next_leader_continues() {
     cluster.partitioned.insert(A);
     cluster.member(A).propose(cancel(1), Some(1));
     cluster.tick(60);
-    assert!(!cluster.member(A).is_leader(), "a partitioned leader steps down");
-    assert_eq!(cluster.replies[&1], Reply::Dropped, "the outcome is unknown");
+    assert!(
+        !cluster.member(A).is_leader(),
+        "a partitioned leader steps down"
+    );
+    assert_eq!(
+        cluster.replies[&1],
+        Reply::Dropped,
+        "the outcome is unknown"
+    );
     let next = if cluster.member(B).is_leader() { B } else { C };
     cluster.member(next).propose(cancel(1), Some(2));
     cluster.run_until_idle();
@@ -359,10 +436,17 @@ fn commands_survive_a_failed_leadership_transfer() {
     cluster.member(A).propose(cancel(1), None);
     cluster.member(A).propose(cancel(2), Some(2));
     cluster.run_until_idle();
-    assert!(cluster.member(A).is_leader() && cluster.replies.is_empty(), "nobody else leads yet");
+    assert!(
+        cluster.member(A).is_leader() && cluster.replies.is_empty(),
+        "nobody else leads yet"
+    );
     cluster.tick(30);
     assert!(cluster.member(A).is_leader(), "B never answered");
-    assert!(matches!(cluster.replies[&2], Reply::Refused(_)), "{:?}", cluster.replies);
+    assert!(
+        matches!(cluster.replies[&2], Reply::Refused(_)),
+        "{:?}",
+        cluster.replies
+    );
 }
 
 #[test]
@@ -373,7 +457,10 @@ fn commands_wait_while_the_log_is_full() {
         cluster.member(A).propose(chunk(ticket), Some(ticket));
         cluster.run_until_idle();
     }
-    assert!(cluster.member(A).has_proposals(), "the log accepts 4 MiB of uncommitted data");
+    assert!(
+        cluster.member(A).has_proposals(),
+        "the log accepts 4 MiB of uncommitted data"
+    );
     assert!(cluster.replies.is_empty());
     cluster.partitioned.clear();
     cluster.tick(5);
@@ -386,12 +473,26 @@ fn a_new_member_starts_from_a_snapshot_that_contains_it() {
     let mut cluster = Cluster::new(&[A]);
     cluster.member(A).propose(cancel(1), Some(1));
     cluster.run_until_idle();
-    cluster.member(A).change_membership(MembershipChange::AddLearner(B)).unwrap();
+    cluster
+        .member(A)
+        .change_membership(MembershipChange::AddLearner(B))
+        .unwrap();
     cluster.run_until_idle();
-    cluster.members.insert(B, member(B, RecoveredLog::joining()));
+    cluster
+        .members
+        .insert(B, member(B, RecoveredLog::joining()));
     cluster.tick(10);
-    assert_eq!((cluster.installs, cluster.member(B).membership().learners.clone()), (1, vec![B]));
-    cluster.member(A).change_membership(MembershipChange::Promote(B)).unwrap();
+    assert_eq!(
+        (
+            cluster.installs,
+            cluster.member(B).membership().learners.clone()
+        ),
+        (1, vec![B])
+    );
+    cluster
+        .member(A)
+        .change_membership(MembershipChange::Promote(B))
+        .unwrap();
     cluster.tick(3);
     cluster.member(A).transfer_leadership(B);
     cluster.tick(3);
@@ -410,10 +511,18 @@ fn state_hashes_detect_divergence() {
     assert!(first.is_some() && first == cluster.last_hash(B) && first == cluster.last_hash(C));
     // The state of B has diverged: its time is an hour ahead.
     let (index, term) = (LogIndex(2), Term(1));
-    let ahead =
-        CommandBatch { term, at: LogTime(3_600_000_000), wall: WallTime(0), commands: vec![] };
+    let ahead = CommandBatch {
+        term,
+        at: LogTime(3_600_000_000),
+        wall: WallTime(0),
+        commands: vec![],
+    };
     let mut other = State::new();
-    other.apply(LogPosition { index, term }, ahead, &mut ApplyOutput::default());
+    other.apply(
+        LogPosition { index, term },
+        ahead,
+        &mut ApplyOutput::default(),
+    );
     cluster.member(B).replace_state(other);
     cluster.apply_many_entries(512);
     let second = cluster.last_hash(A);
@@ -427,21 +536,35 @@ fn a_leader_uses_the_level_of_the_oldest_member() {
     let mut cluster = Cluster::new(&[A, B, C]);
     // A new log has no rules yet, so B runs the previous version from the start.
     let ids = [A, B, C];
-    cluster.members = ids.map(|id| (id, member(id, RecoveredLog::bootstrap(&ids)))).into();
+    cluster.members = ids
+        .map(|id| (id, member(id, RecoveredLog::bootstrap(&ids))))
+        .into();
     let own = |id| if id == B { LEVEL } else { TEST_LEVEL };
     for id in ids {
-        cluster.member(id).set_levels(RuleLevels { own: own(id), common: LEVEL });
+        cluster.member(id).set_levels(RuleLevels {
+            own: own(id),
+            common: LEVEL,
+        });
     }
     cluster.member(A).campaign();
     cluster.run_until_idle();
     cluster.member(A).propose(Command::TestOnly, Some(1));
     cluster.member(A).propose(cancel(1), Some(2));
     cluster.run_until_idle();
-    assert_eq!(cluster.replies[&1], Reply::Refused(Refusal::UnsupportedByReplicas));
-    assert!(matches!(cluster.replies[&2], Reply::Refused(Refusal::NoSuchRun { .. })));
+    assert_eq!(
+        cluster.replies[&1],
+        Reply::Refused(Refusal::UnsupportedByReplicas)
+    );
+    assert!(matches!(
+        cluster.replies[&2],
+        Reply::Refused(Refusal::NoSuchRun { .. })
+    ));
     assert_eq!(cluster.member(B).state().level(), LEVEL);
     for id in ids {
-        cluster.member(id).set_levels(RuleLevels { own: TEST_LEVEL, common: TEST_LEVEL });
+        cluster.member(id).set_levels(RuleLevels {
+            own: TEST_LEVEL,
+            common: TEST_LEVEL,
+        });
     }
     cluster.member(A).transfer_leadership(C);
     cluster.tick(3);
@@ -455,7 +578,10 @@ fn a_leader_uses_the_level_of_the_oldest_member() {
 #[test]
 fn a_member_halts_at_an_unsupported_level() {
     let mut member = member(A, RecoveredLog::bootstrap(&[A]));
-    member.set_levels(RuleLevels { own: LEVEL, common: TEST_LEVEL });
+    member.set_levels(RuleLevels {
+        own: LEVEL,
+        common: TEST_LEVEL,
+    });
     member.campaign();
     let halted = loop {
         match member.next_output(at(1)) {

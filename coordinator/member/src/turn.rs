@@ -112,7 +112,9 @@ impl<T, L> Member<T, L> {
 
     /// Starts a leadership with `LeaderUp`, once everything before its term is applied.
     fn start_leadership(&mut self) -> bool {
-        let Some(leadership) = &mut self.leadership else { return false };
+        let Some(leadership) = &mut self.leadership else {
+            return false;
+        };
         if !leadership.can_start(self.last_applied.index) {
             return false;
         }
@@ -120,12 +122,24 @@ impl<T, L> Member<T, L> {
             self.local_stream_count += 1;
             // The attempts left by an earlier process are reported once.
             let held = std::mem::take(&mut worker.held);
-            (StreamNo(self.local_stream_count), WorkerHello { held, ..worker.clone() })
+            (
+                StreamNo(self.local_stream_count),
+                WorkerHello {
+                    held,
+                    ..worker.clone()
+                },
+            )
         });
         // The level never decreases: all members support the level of the log.
         let ruleset = Ruleset::at_level(self.levels.common.max(self.state.level()));
-        let ruleset = Ruleset { alerts_operator: self.alerts_operator, ..ruleset };
-        let base = (self.state.log_time(), ruleset.with_state_limit(self.state_limit));
+        let ruleset = Ruleset {
+            alerts_operator: self.alerts_operator,
+            ..ruleset
+        };
+        let base = (
+            self.state.log_time(),
+            ruleset.with_state_limit(self.state_limit),
+        );
         let (commands, ready) = leadership.start(self.now.boot, base, local_worker);
         self.queue.push_front_all(commands);
         let ready =
@@ -136,8 +150,10 @@ impl<T, L> Member<T, L> {
 
     /// Feeds worker messages and timers to the leader's sessions.
     fn drive_sessions(&mut self) -> bool {
-        let Some(leadership) =
-            self.leadership.as_mut().filter(|leadership| leadership.has_started())
+        let Some(leadership) = self
+            .leadership
+            .as_mut()
+            .filter(|leadership| leadership.has_started())
         else {
             return false;
         };
@@ -146,34 +162,48 @@ impl<T, L> Member<T, L> {
             return false;
         }
         leadership.turn(self.now.boot, &self.state);
-        self.turn = Turn { timers_checked: true, workers_polled: false };
+        self.turn = Turn {
+            timers_checked: true,
+            workers_polled: false,
+        };
         self.route_session_outputs();
         true
     }
 
     /// Routes the outputs of the sessions to the queue, the shell or the replica.
     pub(crate) fn route_session_outputs(&mut self) {
-        let Some(leadership) = &mut self.leadership else { return };
+        let Some(leadership) = &mut self.leadership else {
+            return;
+        };
         for output in leadership.outputs.drain(..) {
             match output {
                 LeaderOutput::Propose(command) => {
-                    self.queue.push(Proposal { command, ticket: None });
+                    self.queue.push(Proposal {
+                        command,
+                        ticket: None,
+                    });
                 }
                 LeaderOutput::Send { stream, message } => {
-                    self.outputs.push_back(MemberOutput::ToWorker { stream, message });
+                    self.outputs
+                        .push_back(MemberOutput::ToWorker { stream, message });
                 }
                 LeaderOutput::CloseStream { stream, reason } => {
-                    self.outputs.push_back(MemberOutput::CloseWorker { stream, reason });
+                    self.outputs
+                        .push_back(MemberOutput::CloseWorker { stream, reason });
                 }
                 LeaderOutput::Confirm { round } => {
-                    self.pending_reads.request(&mut self.replica, ReadOrigin::QuorumRound(round));
+                    self.pending_reads
+                        .request(&mut self.replica, ReadOrigin::QuorumRound(round));
                 }
             }
         }
     }
 
     fn fetch_worker_messages(&mut self) -> bool {
-        let is_leader = self.leadership.as_ref().is_some_and(Leadership::has_started);
+        let is_leader = self
+            .leadership
+            .as_ref()
+            .is_some_and(Leadership::has_started);
         if !is_leader || self.turn.workers_polled {
             return false;
         }
@@ -197,7 +227,8 @@ impl<T, L> Member<T, L> {
         if let Some(role_state) = work.role_state {
             self.change_role(role_state);
         }
-        self.outputs.extend(work.messages.into_iter().map(MemberOutput::ToPeer));
+        self.outputs
+            .extend(work.messages.into_iter().map(MemberOutput::ToPeer));
         if let Some(persist) = work.persist {
             self.start_write(persist);
         }
@@ -214,7 +245,11 @@ impl<T, L> Member<T, L> {
             return;
         }
         self.refuse_unsupported();
-        let mut turns = if self.state.has_leases() { 1 } else { self.latency.turns_per_write() };
+        let mut turns = if self.state.has_leases() {
+            1
+        } else {
+            self.latency.turns_per_write()
+        };
         while self.propose_one() && self.state.has_agenda() && turns > 1 {
             turns -= 1;
         }
@@ -227,9 +262,13 @@ impl<T, L> Member<T, L> {
 
     /// Rejects queued commands that a member at a lower level does not support.
     fn refuse_unsupported(&mut self) {
-        let leadership = self.leadership.as_ref().filter(|leadership| leadership.has_started());
-        if let Some(level) =
-            leadership.map(Leadership::level).filter(|level| *level < self.levels.own)
+        let leadership = self
+            .leadership
+            .as_ref()
+            .filter(|leadership| leadership.has_started());
+        if let Some(level) = leadership
+            .map(Leadership::level)
+            .filter(|level| *level < self.levels.own)
         {
             let refused = self.queue.remove_unsupported(level).into_iter();
             self.outputs.extend(refused.map(|ticket| {
@@ -240,7 +279,9 @@ impl<T, L> Member<T, L> {
     }
 
     fn propose_one(&mut self) -> bool {
-        let Some(leadership) = &mut self.leadership else { return false };
+        let Some(leadership) = &mut self.leadership else {
+            return false;
+        };
         let Some(NextEntry { batch, tickets }) =
             leadership.next_entry(self.now, &self.state, &mut self.queue)
         else {
@@ -258,7 +299,10 @@ impl<T, L> Member<T, L> {
             }
             Err(ProposeError::Full) => {
                 self.is_full = true;
-                self.queue.requeue(QueuedBatch { commands: batch.commands, tickets });
+                self.queue.requeue(QueuedBatch {
+                    commands: batch.commands,
+                    tickets,
+                });
                 false
             }
             // Leadership is lost; the replica's next work reports that and ends the sessions.
@@ -274,10 +318,16 @@ impl<T, L> Member<T, L> {
         self.disk_watchdog.on_write_started();
         self.latency.on_write_started(self.now.boot);
         if let Some(meta) = &persist.snapshot {
-            let position =
-                self.received_snapshots.iter().position(|received| received.meta == *meta);
+            let position = self
+                .received_snapshots
+                .iter()
+                .position(|received| received.meta == *meta);
             self.installing = position.map(|index| self.received_snapshots.swap_remove(index));
-            assert!(self.installing.is_some(), "a snapshot that was not received: {}", meta.index);
+            assert!(
+                self.installing.is_some(),
+                "a snapshot that was not received: {}",
+                meta.index
+            );
         }
         self.outputs.push_back(MemberOutput::Persist(persist));
     }
@@ -291,11 +341,14 @@ impl<T, L> Member<T, L> {
         self.leadership =
             is_leader.then(|| Leadership::new(role_state.term, first_index, self.lost_after));
         if let Some(leadership) = &mut self.leadership {
-            self.queue.commands().for_each(|command| leadership.track_proposal(command));
+            self.queue
+                .commands()
+                .for_each(|command| leadership.track_proposal(command));
         }
         self.is_full = false;
         self.pending_reads.drop_quorum_rounds();
-        self.outputs.push_back(MemberOutput::RoleChanged(role_state));
+        self.outputs
+            .push_back(MemberOutput::RoleChanged(role_state));
         for (_, tickets) in self.waiters.abandon() {
             self.reply_dropped(tickets);
         }
@@ -322,7 +375,11 @@ impl<T, L> Member<T, L> {
             return false;
         }
         let (index, term) = (self.last_applied.index, self.last_applied.term);
-        let meta = SnapshotMeta { index, term, membership: self.membership.clone() };
+        let meta = SnapshotMeta {
+            index,
+            term,
+            membership: self.membership.clone(),
+        };
         self.outputs.push_back(MemberOutput::SnapshotDue(meta));
         true
     }

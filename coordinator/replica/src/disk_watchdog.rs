@@ -33,7 +33,10 @@ pub struct DiskWatchdog {
 
 impl DiskWatchdog {
     pub fn new(tick: Span) -> Self {
-        DiskWatchdog { in_flight_ticks: None, hung_after_ticks: HUNG_AFTER.0 / tick.0 }
+        DiskWatchdog {
+            in_flight_ticks: None,
+            hung_after_ticks: HUNG_AFTER.0 / tick.0,
+        }
     }
 
     pub fn on_write_started(&mut self) {
@@ -45,7 +48,9 @@ impl DiskWatchdog {
     }
 
     pub fn tick(&mut self) -> DiskHealth {
-        let Some(ticks) = &mut self.in_flight_ticks else { return DiskHealth::Healthy };
+        let Some(ticks) = &mut self.in_flight_ticks else {
+            return DiskHealth::Healthy;
+        };
         *ticks += 1;
         match *ticks {
             hung if hung >= self.hung_after_ticks => DiskHealth::Hung,

@@ -96,10 +96,21 @@ impl RecoveredLog {
     /// The initial state of a member of a new cluster; all members must get the same voters.
     pub fn bootstrap(voters: &[ReplicaId]) -> Self {
         let (index, term) = BOOTSTRAP;
-        let membership = Membership { voters: voters.to_vec(), learners: Vec::new() };
+        let membership = Membership {
+            voters: voters.to_vec(),
+            learners: Vec::new(),
+        };
         RecoveredLog {
-            hard_state: HardState { term, vote: None, commit: index },
-            base: SnapshotMeta { index, term, membership },
+            hard_state: HardState {
+                term,
+                vote: None,
+                commit: index,
+            },
+            base: SnapshotMeta {
+                index,
+                term,
+                membership,
+            },
             entries: Vec::new(),
         }
     }
@@ -114,7 +125,9 @@ impl RecoveredLog {
     }
 
     pub fn last_index(&self) -> LogIndex {
-        self.entries.last().map_or(self.base.index, |entry| entry.index.max(self.base.index))
+        self.entries
+            .last()
+            .map_or(self.base.index, |entry| entry.index.max(self.base.index))
     }
 
     /// Completes a snapshot installation that a crash interrupted, and rejects any other
@@ -128,7 +141,11 @@ impl RecoveredLog {
             }
         }
         let base = &self.base;
-        if self.entries.first().is_some_and(|entry| entry.index.0 > base.index.0 + 1) {
+        if self
+            .entries
+            .first()
+            .is_some_and(|entry| entry.index.0 > base.index.0 + 1)
+        {
             let first = self.entries[0].index;
             return refuse(format!(
                 "the log starts at {first}, but the snapshot ends at {}",
@@ -145,7 +162,10 @@ impl RecoveredLog {
         }
         // The process crashed after a leader's snapshot became durable but before it replaced the
         // log. The log ends before the snapshot, or continues with uncommitted entries.
-        let ends_before = self.entries.last().is_some_and(|entry| entry.index < base.index);
+        let ends_before = self
+            .entries
+            .last()
+            .is_some_and(|entry| entry.index < base.index);
         if ends_before || at_base.is_some_and(|entry| entry.term < base.term) {
             self.entries.clear();
         }
@@ -154,7 +174,11 @@ impl RecoveredLog {
         let hard_state = &mut self.hard_state;
         if hard_state.term < base.term {
             // A vote in the snapshot's term would have been durable together with that term.
-            *hard_state = HardState { term: base.term, vote: None, commit: base.index };
+            *hard_state = HardState {
+                term: base.term,
+                vote: None,
+                commit: base.index,
+            };
         }
         hard_state.commit = hard_state.commit.max(base.index);
         if hard_state.commit > last || hard_state.term < last_term {

@@ -44,7 +44,10 @@ pub enum MembershipChangeError {
 }
 
 pub(crate) fn hint_text(hint: Option<ReplicaId>) -> String {
-    hint.map_or_else(|| " (leader unknown)".into(), |id| format!(" (the leader is replica {id})"))
+    hint.map_or_else(
+        || " (leader unknown)".into(),
+        |id| format!(" (the leader is replica {id})"),
+    )
 }
 
 impl Membership {

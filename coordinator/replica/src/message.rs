@@ -24,14 +24,21 @@ const CONTEXT_BYTES_MAX: usize = 64;
 pub enum ReceiveError {
     /// Drop the message and count it.
     #[error("rejected a message from replica {from}: {reason}")]
-    Refused { from: ReplicaId, reason: &'static str },
+    Refused {
+        from: ReplicaId,
+        reason: &'static str,
+    },
     /// Halt: continuing would violate this replica's acknowledgements.
     #[error(
         "this replica lost data that it had acknowledged: the log ends at {last}, but entry \
          {acknowledged} was reported as durable. Remove replica {id} from the cluster and add a \
          new one with an empty directory"
     )]
-    LostData { id: ReplicaId, last: LogIndex, acknowledged: LogIndex },
+    LostData {
+        id: ReplicaId,
+        last: LogIndex,
+        acknowledged: LogIndex,
+    },
 }
 
 /// The metadata of the snapshot that a message announces. The chunks must be durable locally before
@@ -49,7 +56,11 @@ pub(crate) fn snapshot_meta(message: &Message) -> Option<SnapshotMeta> {
     let membership = Membership::from_raft(metadata.get_conf_state())?;
     let (index, term) = (LogIndex(metadata.index), Term(metadata.term));
     let is_valid = metadata.index > 0 && metadata.term > 0 && !membership.voters.is_empty();
-    is_valid.then_some(SnapshotMeta { index, term, membership })
+    is_valid.then_some(SnapshotMeta {
+        index,
+        term,
+        membership,
+    })
 }
 
 /// Parses a message from `from` to `to`, and refuses it if no peer may send it.
@@ -76,7 +87,10 @@ fn validate(from: ReplicaId, to: ReplicaId, message: &Message) -> Option<&'stati
         return Some("local-only message type");
     }
     // Followers never forward proposals: the answer would be lost on the way back.
-    if matches!(kind, MessageType::MsgPropose | MessageType::MsgTransferLeader) {
+    if matches!(
+        kind,
+        MessageType::MsgPropose | MessageType::MsgTransferLeader
+    ) {
         return Some("forwarded proposal");
     }
     let is_read_index = kind == MessageType::MsgReadIndex;
@@ -151,11 +165,16 @@ mod tests {
 
     fn check(message: &Message, expected: Option<&str>) {
         let bytes = message.write_to_bytes().unwrap();
-        let actual = parse(ReplicaId(2), ReplicaId(1), &bytes).err().map(|error| error.to_string());
+        let actual = parse(ReplicaId(2), ReplicaId(1), &bytes)
+            .err()
+            .map(|error| error.to_string());
         match expected {
             None => assert_eq!(actual, None),
             Some(reason) => {
-                assert!(actual.as_ref().is_some_and(|text| text.contains(reason)), "{actual:?}")
+                assert!(
+                    actual.as_ref().is_some_and(|text| text.contains(reason)),
+                    "{actual:?}"
+                )
             }
         }
     }
@@ -166,11 +185,41 @@ mod tests {
         check(&append(&[(12, 2)]), Some("out of order"));
         check(&append(&[(11, 1)]), Some("out of order"));
         check(&append(&[(11, 4)]), Some("out of order"));
-        check(&Message { to: 3, ..append(&[]) }, Some("wrong sender or receiver"));
-        check(&Message { from: 3, ..append(&[]) }, Some("wrong sender or receiver"));
-        check(&Message { term: 0, ..append(&[]) }, Some("term"));
-        check(&Message { term: 1 << 40, ..append(&[]) }, Some("term"));
-        check(&Message { index: u64::MAX, ..append(&[]) }, Some("index"));
+        check(
+            &Message {
+                to: 3,
+                ..append(&[])
+            },
+            Some("wrong sender or receiver"),
+        );
+        check(
+            &Message {
+                from: 3,
+                ..append(&[])
+            },
+            Some("wrong sender or receiver"),
+        );
+        check(
+            &Message {
+                term: 0,
+                ..append(&[])
+            },
+            Some("term"),
+        );
+        check(
+            &Message {
+                term: 1 << 40,
+                ..append(&[])
+            },
+            Some("term"),
+        );
+        check(
+            &Message {
+                index: u64::MAX,
+                ..append(&[])
+            },
+            Some("index"),
+        );
         for (kind, reason) in [
             (MessageType::MsgHup, "local-only"),
             (MessageType::MsgPropose, "forwarded"),

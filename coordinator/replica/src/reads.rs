@@ -52,7 +52,13 @@ pub(crate) struct ReadTracker {
 
 impl ReadTracker {
     pub(crate) fn new(replica: u64, boot_nonce: u64) -> Self {
-        ReadTracker { boot_nonce, replica, count: 0, waiting: BTreeMap::new(), dropped: Vec::new() }
+        ReadTracker {
+            boot_nonce,
+            replica,
+            count: 0,
+            waiting: BTreeMap::new(),
+            dropped: Vec::new(),
+        }
     }
 
     /// Registers a read and returns its raft context, or None if too many reads are pending.
@@ -108,12 +114,16 @@ impl ReadTracker {
         else {
             return;
         };
-        *waiting = ReadState::Confirmed { index: LogIndex(index) };
+        *waiting = ReadState::Confirmed {
+            index: LogIndex(index),
+        };
     }
 
     pub(crate) fn take_completed(&mut self, applied: LogIndex) -> Vec<CompletedRead> {
-        let dropped =
-            self.dropped.drain(..).map(|id| CompletedRead { id, result: ReadResult::Dropped });
+        let dropped = self.dropped.drain(..).map(|id| CompletedRead {
+            id,
+            result: ReadResult::Dropped,
+        });
         let mut completed: Vec<_> = dropped.collect();
         self.waiting.retain(|id, waiting| match waiting {
             ReadState::Confirmed { index } if *index <= applied => {
@@ -150,7 +160,12 @@ mod tests {
     }
 
     fn released(id: ReadId, index: u64) -> Vec<CompletedRead> {
-        vec![CompletedRead { id, result: ReadResult::Released { index: LogIndex(index) } }]
+        vec![CompletedRead {
+            id,
+            result: ReadResult::Released {
+                index: LogIndex(index),
+            },
+        }]
     }
 
     #[test]
@@ -181,7 +196,10 @@ mod tests {
         let (unconfirmed, _) = register(&mut reads);
         reads.confirm(&context, 5);
         reads.drop_unconfirmed();
-        let dropped = |id| CompletedRead { id, result: ReadResult::Dropped };
+        let dropped = |id| CompletedRead {
+            id,
+            result: ReadResult::Dropped,
+        };
         assert_eq!(reads.take_completed(LogIndex(0)), [dropped(unconfirmed)]);
         let (old, _) = register(&mut reads);
         for _ in 0..=ELECTION_TICKS {

@@ -157,7 +157,10 @@ impl Replica {
     /// it is checked against the membership alone, which is the same everywhere at this index.
     fn apply_membership_change(&mut self, entry: &Entry) -> EntryBody {
         let Ok(change) = ConfChange::parse_from_bytes(&entry.data) else {
-            panic!("committed entry {} is not a valid membership change", entry.index);
+            panic!(
+                "committed entry {} is not a valid membership change",
+                entry.index
+            );
         };
         if self.node.apply_conf_change(&change).is_err() {
             return EntryBody::Empty;
@@ -184,14 +187,22 @@ fn outgoing(messages: Vec<Message>) -> impl Iterator<Item = OutgoingMessage> {
 
 fn hard_state(raw: &raft::eraftpb::HardState) -> HardState {
     let vote = (raw.vote != INVALID_ID).then_some(ReplicaId(raw.vote));
-    HardState { term: Term(raw.term), vote, commit: LogIndex(raw.commit) }
+    HardState {
+        term: Term(raw.term),
+        vote,
+        commit: LogIndex(raw.commit),
+    }
 }
 
 fn snapshot_meta(ready: &Ready) -> SnapshotMeta {
     let metadata = ready.snapshot().get_metadata();
     // A joint configuration is refused where the message comes in.
     let membership = Membership::from_raft(metadata.get_conf_state()).unwrap_or_default();
-    SnapshotMeta { index: LogIndex(metadata.index), term: Term(metadata.term), membership }
+    SnapshotMeta {
+        index: LogIndex(metadata.index),
+        term: Term(metadata.term),
+        membership,
+    }
 }
 
 fn log_entry(entry: &Entry) -> LogEntry {
@@ -200,5 +211,10 @@ fn log_entry(entry: &Entry) -> LogEntry {
         EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => EntryKind::MembershipChange,
     };
     let (index, term) = (LogIndex(entry.index), Term(entry.term));
-    LogEntry { index, term, kind, data: entry.data.clone() }
+    LogEntry {
+        index,
+        term,
+        kind,
+        data: entry.data.clone(),
+    }
 }

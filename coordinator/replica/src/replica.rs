@@ -83,8 +83,12 @@ impl Replica {
         let hard_state = recovered.hard_state;
         let raft_config = raft_config(config.id, applied.0);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let node = RawNode::new(&raft_config, LogTail::new(recovered), &logger)
-            .map_err(|error| InconsistentLog { reason: error.to_string() })?;
+        let node =
+            RawNode::new(&raft_config, LogTail::new(recovered), &logger).map_err(|error| {
+                InconsistentLog {
+                    reason: error.to_string(),
+                }
+            })?;
         let role_state = role_state_of(&node);
         let mut jitter = Jitter::new(config.seed);
         let election_ticks = jitter.draw();
@@ -172,10 +176,14 @@ impl Replica {
     /// Appends to a leader's log. Followers do not forward proposals: the answer would be lost.
     pub fn propose(&mut self, data: Vec<u8>) -> Result<ProposalId, ProposeError> {
         if !self.may_propose() {
-            return Err(ProposeError::NotLeader { hint: self.leader_hint() });
+            return Err(ProposeError::NotLeader {
+                hint: self.leader_hint(),
+            });
         }
         // This replica leads and transfers nothing, so the only reason left is a full log.
-        self.node.propose(Vec::new(), data).map_err(|_| ProposeError::Full)?;
+        self.node
+            .propose(Vec::new(), data)
+            .map_err(|_| ProposeError::Full)?;
         Ok(self.last_proposal_id())
     }
 
@@ -184,7 +192,9 @@ impl Replica {
         change: MembershipChange,
     ) -> Result<ProposalId, MembershipChangeError> {
         if !self.may_propose() {
-            return Err(MembershipChangeError::NotLeader { hint: self.leader_hint() });
+            return Err(MembershipChangeError::NotLeader {
+                hint: self.leader_hint(),
+            });
         }
         self.validate_change(change)?;
         let raw = change.to_raft();
@@ -203,7 +213,11 @@ impl Replica {
             return id;
         }
         let read_counters = |node: &RawNode<LogTail>| {
-            (node.raft.pending_read_count(), node.raft.ready_read_count(), node.raft.msgs.len())
+            (
+                node.raft.pending_read_count(),
+                node.raft.ready_read_count(),
+                node.raft.msgs.len(),
+            )
         };
         let before = read_counters(&self.node);
         self.node.read_index(context);
@@ -230,13 +244,21 @@ impl Replica {
 
     /// Reports that the state machine has applied everything up to `index`.
     pub fn on_applied(&mut self, index: LogIndex) {
-        assert!(index >= self.applied, "applied went back from {} to {index}", self.applied);
+        assert!(
+            index >= self.applied,
+            "applied went back from {} to {index}",
+            self.applied
+        );
         self.applied = index;
     }
 
     /// Reports that a snapshot of our own state is durable, so that older entries may leave memory.
     pub fn on_snapshot_saved(&mut self, meta: SnapshotMeta) {
-        assert!(meta.index <= self.applied, "a snapshot of what is not applied: {}", meta.index);
+        assert!(
+            meta.index <= self.applied,
+            "a snapshot of what is not applied: {}",
+            meta.index
+        );
         self.node.mut_store().on_snapshot_saved(meta);
     }
 
@@ -246,7 +268,11 @@ impl Replica {
 
     /// Reports whether the peer holds the snapshot durably; until then nothing else is sent to it.
     pub fn report_snapshot(&mut self, peer: ReplicaId, is_durable: bool) {
-        let status = if is_durable { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+        let status = if is_durable {
+            SnapshotStatus::Finish
+        } else {
+            SnapshotStatus::Failure
+        };
         self.node.report_snapshot(peer.0, status);
     }
 
@@ -295,7 +321,10 @@ impl Replica {
 
     fn last_proposal_id(&self) -> ProposalId {
         let raft = &self.node.raft;
-        ProposalId { term: Term(raft.term), index: LogIndex(raft.raft_log.last_index()) }
+        ProposalId {
+            term: Term(raft.term),
+            index: LogIndex(raft.raft_log.last_index()),
+        }
     }
 
     fn may_propose(&self) -> bool {
@@ -321,7 +350,10 @@ impl Replica {
                 Err(MembershipChangeError::NotLearner(id))
             }
             MembershipChange::Promote(learner) => {
-                let matched = raft.prs().get(learner.0).map_or(0, |progress| progress.matched);
+                let matched = raft
+                    .prs()
+                    .get(learner.0)
+                    .map_or(0, |progress| progress.matched);
                 let entries = raft.raft_log.last_index().saturating_sub(matched);
                 if matched == 0 || entries > PROMOTION_LAG_MAX {
                     return Err(MembershipChangeError::LearnerLagging { learner, entries });
@@ -356,7 +388,11 @@ impl Replica {
         let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
         if is_heartbeat && message.term >= self.node.raft.term && message.commit > last {
             let (id, acknowledged) = (self.id, LogIndex(message.commit));
-            return Err(ReceiveError::LostData { id, last: LogIndex(last), acknowledged });
+            return Err(ReceiveError::LostData {
+                id,
+                last: LogIndex(last),
+                acknowledged,
+            });
         }
         Ok(())
     }
@@ -390,7 +426,9 @@ impl Replica {
             self.reads.drop_unconfirmed();
             self.election_ticks = self.jitter.draw();
         }
-        self.node.raft.set_randomized_election_timeout(self.election_ticks);
+        self.node
+            .raft
+            .set_randomized_election_timeout(self.election_ticks);
     }
 }
 
@@ -403,5 +441,8 @@ fn role_state_of(node: &RawNode<LogTail>) -> RoleState {
             leader: (raft.leader_id != 0).then_some(ReplicaId(raft.leader_id)),
         },
     };
-    RoleState { term: Term(raft.term), role }
+    RoleState {
+        term: Term(raft.term),
+        role,
+    }
 }

@@ -30,7 +30,11 @@ pub(crate) struct LogTail {
 impl LogTail {
     /// Builds the tail from [reconciled](Recovered::reconciled) state.
     pub(crate) fn new(recovered: RecoveredLog) -> Self {
-        let RecoveredLog { hard_state, base, entries } = recovered;
+        let RecoveredLog {
+            hard_state,
+            base,
+            entries,
+        } = recovered;
         let mut tail = LogTail {
             base: (base.index.0, base.term.0),
             entries: entries.iter().map(to_raft).collect(),
@@ -38,7 +42,10 @@ impl LogTail {
             initial: hard_state,
         };
         // An entry at or before the snapshot only provides the term preceding the next one.
-        if tail.entries.front().is_some_and(|first| first.index <= tail.base.0)
+        if tail
+            .entries
+            .front()
+            .is_some_and(|first| first.index <= tail.base.0)
             && let Some(first) = tail.entries.pop_front()
         {
             tail.base = (first.index, first.term);
@@ -83,8 +90,11 @@ impl LogTail {
         let covered = self.snapshot.index.0.saturating_sub(self.base.0) as usize;
         let member_count =
             self.snapshot.membership.voters.len() + self.snapshot.membership.learners.len();
-        let (entries_max, bytes_max) =
-            if member_count <= 1 { (0, 0) } else { (TAIL_ENTRIES_MAX as usize, TAIL_BYTES_MAX) };
+        let (entries_max, bytes_max) = if member_count <= 1 {
+            (0, 0)
+        } else {
+            (TAIL_ENTRIES_MAX as usize, TAIL_BYTES_MAX)
+        };
         let mut bytes = 0;
         let retained = self
             .entries
@@ -116,7 +126,10 @@ impl Storage for LogTail {
             ..Default::default()
         };
         let conf_state = self.snapshot.membership.to_raft();
-        Ok(RaftState { hard_state, conf_state })
+        Ok(RaftState {
+            hard_state,
+            conf_state,
+        })
     }
 
     fn entries(
@@ -213,26 +226,48 @@ mod tests {
     }
 
     fn meta(index: u64, voters: u64) -> SnapshotMeta {
-        let membership =
-            Membership { voters: (1..=voters).map(ReplicaId).collect(), learners: Vec::new() };
-        SnapshotMeta { index: LogIndex(index), term: Term(index / 10), membership }
+        let membership = Membership {
+            voters: (1..=voters).map(ReplicaId).collect(),
+            learners: Vec::new(),
+        };
+        SnapshotMeta {
+            index: LogIndex(index),
+            term: Term(index / 10),
+            membership,
+        }
     }
 
     fn tail(base: u64, voters: u64, from: u64, to: u64) -> LogTail {
-        let hard_state = HardState { term: Term(10_000), ..HardState::default() };
-        let recovered =
-            RecoveredLog { hard_state, base: meta(base, voters), entries: entries(from, to) };
+        let hard_state = HardState {
+            term: Term(10_000),
+            ..HardState::default()
+        };
+        let recovered = RecoveredLog {
+            hard_state,
+            base: meta(base, voters),
+            entries: entries(from, to),
+        };
         LogTail::new(recovered.reconciled().unwrap())
     }
 
     fn check(tail: &LogTail, base: u64, last: u64) {
-        assert_eq!((tail.first_index().unwrap(), tail.last_index().unwrap()), (base + 1, last));
-        assert_eq!(tail.term(base).unwrap(), base / 10, "the term before the first is known");
+        assert_eq!(
+            (tail.first_index().unwrap(), tail.last_index().unwrap()),
+            (base + 1, last)
+        );
+        assert_eq!(
+            tail.term(base).unwrap(),
+            base / 10,
+            "the term before the first is known"
+        );
         assert!(tail.term(base.wrapping_sub(1)).is_err() && tail.term(last + 1).is_err());
         let all = GetEntriesContext::empty(false);
         let entries = tail.entries(base + 1, last + 1, None, all).unwrap();
         let expected = (base + 1..=last).collect::<Vec<_>>();
-        assert_eq!(entries.iter().map(|entry| entry.index).collect::<Vec<_>>(), expected);
+        assert_eq!(
+            entries.iter().map(|entry| entry.index).collect::<Vec<_>>(),
+            expected
+        );
     }
 
     #[test]
@@ -256,16 +291,25 @@ mod tests {
         }
         many.on_snapshot_saved(meta(39_000, 3));
         let retained = 39_001 - many.first_index().unwrap();
-        assert!((160..=168).contains(&retained), "16 MiB of 100 kB each, not {retained}");
+        assert!(
+            (160..=168).contains(&retained),
+            "16 MiB of 100 kB each, not {retained}"
+        );
     }
 
     #[test]
     fn entries_respect_the_size_limit_but_one_is_always_returned() {
         let tail = tail(20, 3, 21, 30);
-        let count =
-            |max: u64| tail.entries(21, 31, max, GetEntriesContext::empty(false)).unwrap().len();
+        let count = |max: u64| {
+            tail.entries(21, 31, max, GetEntriesContext::empty(false))
+                .unwrap()
+                .len()
+        };
         assert_eq!([count(0), count(2_100), count(u64::MAX)], [1, 2, 10]);
-        assert!(tail.entries(20, 22, None, GetEntriesContext::empty(false)).is_err());
+        assert!(
+            tail.entries(20, 22, None, GetEntriesContext::empty(false))
+                .is_err()
+        );
     }
 
     #[test]
@@ -280,25 +324,58 @@ mod tests {
     fn an_inconsistent_log_is_refused() {
         let reconciled = |base, entries: Vec<LogEntry>, term, commit| {
             let (term, commit) = (Term(term), LogIndex(commit));
-            let hard_state = HardState { term, vote: None, commit };
-            RecoveredLog { hard_state, base: meta(base, 3), entries }.reconciled()
+            let hard_state = HardState {
+                term,
+                vote: None,
+                commit,
+            };
+            RecoveredLog {
+                hard_state,
+                base: meta(base, 3),
+                entries,
+            }
+            .reconciled()
         };
         assert!(reconciled(20, entries(21, 30), 3, 25).is_ok());
-        assert!(reconciled(20, entries(22, 30), 3, 25).is_err(), "a gap behind the snapshot");
-        assert!(reconciled(20, entries(21, 30), 3, 31).is_err(), "committed beyond the end");
-        assert!(reconciled(20, entries(21, 30), 2, 25).is_err(), "an entry of a later term");
+        assert!(
+            reconciled(20, entries(22, 30), 3, 25).is_err(),
+            "a gap behind the snapshot"
+        );
+        assert!(
+            reconciled(20, entries(21, 30), 3, 31).is_err(),
+            "committed beyond the end"
+        );
+        assert!(
+            reconciled(20, entries(21, 30), 2, 25).is_err(),
+            "an entry of a later term"
+        );
         let mut hole = entries(21, 30);
         hole.remove(4);
         assert!(reconciled(20, hole, 3, 25).is_err(), "a hole");
         let mut later = entries(15, 30);
-        later.iter_mut().skip(5).for_each(|entry| entry.term = Term(3));
-        assert!(reconciled(20, later, 3, 25).is_err(), "a later entry where the snapshot ends");
+        later
+            .iter_mut()
+            .skip(5)
+            .for_each(|entry| entry.term = Term(3));
+        assert!(
+            reconciled(20, later, 3, 25).is_err(),
+            "a later entry where the snapshot ends"
+        );
         let behind = reconciled(40, entries(21, 30), 3, 25).unwrap();
-        assert_eq!((behind.entries.len(), behind.hard_state.commit), (0, LogIndex(40)));
-        assert_eq!((behind.hard_state.term, behind.hard_state.vote), (Term(4), None));
+        assert_eq!(
+            (behind.entries.len(), behind.hard_state.commit),
+            (0, LogIndex(40))
+        );
+        assert_eq!(
+            (behind.hard_state.term, behind.hard_state.vote),
+            (Term(4), None)
+        );
         let mut superseded = entries(15, 30);
         superseded.iter_mut().for_each(|entry| entry.term = Term(1));
         let superseded = reconciled(20, superseded, 2, 14).unwrap();
-        assert_eq!((superseded.entries.len(), superseded.last_index()), (0, LogIndex(20)));
+        assert_eq!(
+            (superseded.entries.len(), superseded.last_index()),
+            (0, LogIndex(20))
+        );
     }
 }

@@ -15,7 +15,11 @@ const ONE_VOTER: &[u64] = &[1];
 const THREE_VOTERS: &[u64] = &[1, 2, 3];
 
 fn config() -> ReplicaConfig {
-    ReplicaConfig { id: ReplicaId(1), seed: 5, boot_nonce: 9 }
+    ReplicaConfig {
+        id: ReplicaId(1),
+        seed: 5,
+        boot_nonce: 9,
+    }
 }
 
 fn bootstrapped(voters: &[u64]) -> Replica {
@@ -78,7 +82,12 @@ fn run_until_idle(replica: &mut Replica) -> Vec<CommittedEntry> {
 }
 
 fn peer_message(kind: MessageType, from: u64, change: impl FnOnce(&mut Message)) -> Vec<u8> {
-    let mut message = Message { from, to: 1, term: 1, ..Default::default() };
+    let mut message = Message {
+        from,
+        to: 1,
+        term: 1,
+        ..Default::default()
+    };
     message.set_msg_type(kind);
     change(&mut message);
     message.write_to_bytes().unwrap()
@@ -89,21 +98,40 @@ fn a_single_replica_leads_after_one_turn_and_one_write() {
     let mut replica = bootstrapped(ONE_VOTER);
     replica.campaign();
     let proposed = replica.propose(b"first".to_vec()).unwrap();
-    assert_eq!(proposed, ProposalId { term: Term(2), index: LogIndex(3) });
+    assert_eq!(
+        proposed,
+        ProposalId {
+            term: Term(2),
+            index: LogIndex(3)
+        }
+    );
     let mut work = next_work(&mut replica);
-    assert_eq!(work.role_state, Some(RoleState { term: Term(2), role: RaftRole::Leader }));
+    assert_eq!(
+        work.role_state,
+        Some(RoleState {
+            term: Term(2),
+            role: RaftRole::Leader
+        })
+    );
     let persist = take_write(&mut work);
     assert_eq!(persist.hard_state.vote, Some(ReplicaId(1)));
     assert_eq!(persist.hard_state.term, Term(2));
     let written: Vec<_> = persist.entries.iter().map(|entry| entry.index.0).collect();
     assert_eq!(written, [2, 3]);
-    assert_eq!(work.committed, [], "nothing is committed before it is durable");
+    assert_eq!(
+        work.committed,
+        [],
+        "nothing is committed before it is durable"
+    );
     assert!(replica.ready().is_none());
     replica.on_persisted(persist.token);
     let work = next_work(&mut replica);
     assert_eq!(data(&work.committed), [b"first"]);
     assert_eq!(work.committed[0].body, EntryBody::Empty);
-    assert!(work.persist.is_none(), "a commit index is not worth a write of its own");
+    assert!(
+        work.persist.is_none(),
+        "a commit index is not worth a write of its own"
+    );
 }
 
 #[test]
@@ -132,14 +160,28 @@ fn a_restarted_replica_replays_its_whole_log() {
     replica.propose(b"first".to_vec()).unwrap();
     let persist = take_write(&mut next_work(&mut replica));
     let recovered = after_write(RecoveredLog::bootstrap(&[ReplicaId(1)]), &persist);
-    assert_eq!(recovered.hard_state.commit, LogIndex(1), "what was committed is not known yet");
+    assert_eq!(
+        recovered.hard_state.commit,
+        LogIndex(1),
+        "what was committed is not known yet"
+    );
     let mut replica = Replica::new(config(), recovered).unwrap();
     assert!(replica.ready().is_none());
     replica.campaign();
-    assert_eq!(replica.role_state(), RoleState { term: Term(3), role: RaftRole::Leader });
+    assert_eq!(
+        replica.role_state(),
+        RoleState {
+            term: Term(3),
+            role: RaftRole::Leader
+        }
+    );
     let committed = run_until_idle(&mut replica);
     assert_eq!(data(&committed), [b"first"]);
-    assert_eq!(committed.last().unwrap().index, LogIndex(4), "the empty entry of the new term");
+    assert_eq!(
+        committed.last().unwrap().index,
+        LogIndex(4),
+        "the empty entry of the new term"
+    );
 }
 
 #[test]
@@ -151,7 +193,11 @@ fn a_restart_from_a_snapshot_replays_only_later_entries() {
         replica.propose(text.to_vec()).unwrap();
     }
     let persist = take_write(&mut next_work(&mut replica));
-    let meta = SnapshotMeta { index: LogIndex(4), term: Term(2), membership: replica.membership() };
+    let meta = SnapshotMeta {
+        index: LogIndex(4),
+        term: Term(2),
+        membership: replica.membership(),
+    };
     let mut recovered = after_write(durable, &persist);
     recovered.base = meta.clone();
     let mut restarted = Replica::new(config(), recovered).unwrap();
@@ -168,10 +214,19 @@ fn one_of_three_cannot_lead_propose_or_read_alone() {
     let mut replica = bootstrapped(THREE_VOTERS);
     replica.campaign();
     assert_eq!(replica.role_state().role, RaftRole::Candidate);
-    assert_eq!(replica.propose(b"x".to_vec()), Err(ProposeError::NotLeader { hint: None }));
+    assert_eq!(
+        replica.propose(b"x".to_vec()),
+        Err(ProposeError::NotLeader { hint: None })
+    );
     let id = replica.read();
     let mut work = next_work(&mut replica);
-    assert_eq!(work.reads, [crate::CompletedRead { id, result: ReadResult::Dropped }]);
+    assert_eq!(
+        work.reads,
+        [crate::CompletedRead {
+            id,
+            result: ReadResult::Dropped
+        }]
+    );
     assert_eq!(work.messages.len(), 2, "a pre-vote needs no write");
     assert!(work.persist.take().is_none());
 }
@@ -199,16 +254,29 @@ fn a_follower_hints_at_the_leader_and_drops_a_lost_read() {
     let bytes = peer_message(MessageType::MsgHeartbeat, 3, |_| {});
     replica.receive(ReplicaId(3), &bytes).unwrap();
     let hint = Some(ReplicaId(3));
-    assert_eq!(replica.propose(b"x".to_vec()), Err(ProposeError::NotLeader { hint }));
+    assert_eq!(
+        replica.propose(b"x".to_vec()),
+        Err(ProposeError::NotLeader { hint })
+    );
     let id = replica.read();
-    assert!(next_work(&mut replica).reads.is_empty(), "the leader may answer");
+    assert!(
+        next_work(&mut replica).reads.is_empty(),
+        "the leader may answer"
+    );
     for _ in 0..=crate::ELECTION_TICKS {
         replica.receive(ReplicaId(3), &bytes).unwrap();
         replica.tick();
     }
-    let reads: Vec<_> =
-        std::iter::from_fn(|| replica.ready()).flat_map(|work| work.reads).collect();
-    assert_eq!(reads, [crate::CompletedRead { id, result: ReadResult::Dropped }]);
+    let reads: Vec<_> = std::iter::from_fn(|| replica.ready())
+        .flat_map(|work| work.reads)
+        .collect();
+    assert_eq!(
+        reads,
+        [crate::CompletedRead {
+            id,
+            result: ReadResult::Dropped
+        }]
+    );
 }
 
 #[test]
@@ -224,7 +292,10 @@ fn a_read_of_a_leader_waits_until_its_index_is_applied() {
     replica.on_applied(index);
     assert_eq!(
         next_work(&mut replica).reads,
-        [crate::CompletedRead { id, result: ReadResult::Released { index } }]
+        [crate::CompletedRead {
+            id,
+            result: ReadResult::Released { index }
+        }]
     );
 }
 
@@ -233,8 +304,19 @@ fn a_heartbeat_detects_data_loss() {
     let mut replica = bootstrapped(THREE_VOTERS);
     let bytes = peer_message(MessageType::MsgHeartbeat, 2, |message| message.commit = 7);
     let error = replica.receive(ReplicaId(2), &bytes).unwrap_err();
-    assert!(matches!(error, ReceiveError::LostData { acknowledged: LogIndex(7), .. }));
-    assert!(error.to_string().contains("Remove replica 1 from the cluster"), "{error}");
+    assert!(matches!(
+        error,
+        ReceiveError::LostData {
+            acknowledged: LogIndex(7),
+            ..
+        }
+    ));
+    assert!(
+        error
+            .to_string()
+            .contains("Remove replica 1 from the cluster"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -259,7 +341,9 @@ fn members_change_one_step_at_a_time_and_a_leader_is_not_removed() {
         replica.change_membership(promote),
         Err(MembershipChangeError::NotLearner(ReplicaId(2)))
     );
-    replica.change_membership(MembershipChange::AddLearner(ReplicaId(2))).unwrap();
+    replica
+        .change_membership(MembershipChange::AddLearner(ReplicaId(2)))
+        .unwrap();
     assert_eq!(
         replica.change_membership(MembershipChange::AddLearner(ReplicaId(3))),
         Err(MembershipChangeError::Pending)
@@ -273,7 +357,13 @@ fn members_change_one_step_at_a_time_and_a_leader_is_not_removed() {
     let check_behind = |replica: &mut Replica| {
         let behind = replica.change_membership(promote).unwrap_err();
         assert!(
-            matches!(behind, MembershipChangeError::LearnerLagging { learner: ReplicaId(2), .. }),
+            matches!(
+                behind,
+                MembershipChangeError::LearnerLagging {
+                    learner: ReplicaId(2),
+                    ..
+                }
+            ),
             "{behind}"
         );
     };
@@ -289,7 +379,9 @@ fn members_change_one_step_at_a_time_and_a_leader_is_not_removed() {
     }
     check_behind(&mut replica);
     run_until_idle(&mut replica);
-    replica.change_membership(MembershipChange::Remove(ReplicaId(2))).unwrap();
+    replica
+        .change_membership(MembershipChange::Remove(ReplicaId(2)))
+        .unwrap();
     run_until_idle(&mut replica);
     assert_eq!(replica.membership().learners, []);
 }
@@ -309,7 +401,9 @@ fn a_single_voter_sends_nothing_to_a_learner_before_its_term_is_durable() {
 #[test]
 fn entry_kinds_survive_a_restart() {
     let mut replica = leader();
-    replica.change_membership(MembershipChange::AddLearner(ReplicaId(2))).unwrap();
+    replica
+        .change_membership(MembershipChange::AddLearner(ReplicaId(2)))
+        .unwrap();
     let persist = take_write(&mut next_work(&mut replica));
     assert_eq!(persist.entries[0].kind, EntryKind::MembershipChange);
     let mut durable = RecoveredLog::bootstrap(&[ReplicaId(1)]);
@@ -325,7 +419,12 @@ fn entry_kinds_survive_a_restart() {
 fn an_only_voter_does_not_lead_before_all_of_its_log_is_durable() {
     let mut replica = bootstrapped(&[1, 2]);
     let appended = |index, kind, data: Vec<u8>| {
-        let mut entry = Entry { index, term: 2, data: data.into(), ..Default::default() };
+        let mut entry = Entry {
+            index,
+            term: 2,
+            data: data.into(),
+            ..Default::default()
+        };
         entry.set_entry_type(kind);
         peer_message(MessageType::MsgAppend, 2, |message| {
             (message.term, message.index, message.commit) = (2, index - 1, index - 1);
@@ -333,7 +432,10 @@ fn an_only_voter_does_not_lead_before_all_of_its_log_is_durable() {
             message.entries = vec![entry].into();
         })
     };
-    let removal = MembershipChange::Remove(ReplicaId(2)).to_raft().write_to_bytes().unwrap();
+    let removal = MembershipChange::Remove(ReplicaId(2))
+        .to_raft()
+        .write_to_bytes()
+        .unwrap();
     let removal = appended(2, EntryType::EntryConfChange, removal);
     replica.receive(ReplicaId(2), &removal).unwrap();
     run_until_idle(&mut replica);

@@ -25,13 +25,18 @@ pub struct Waiters<T> {
 
 impl<T> Default for Waiters<T> {
     fn default() -> Self {
-        Waiters { waiting: BTreeMap::new() }
+        Waiters {
+            waiting: BTreeMap::new(),
+        }
     }
 }
 
 impl<T> Waiters<T> {
     pub fn insert(&mut self, proposed: ProposalId, tag: T) {
-        self.waiting.entry(proposed.index).or_default().push((proposed.term, tag));
+        self.waiting
+            .entry(proposed.index)
+            .or_default()
+            .push((proposed.term, tag));
     }
 
     /// Returns the clients to answer when an entry is applied. `is_empty` means that the entry
@@ -75,7 +80,11 @@ impl<T> Waiters<T> {
 }
 
 fn unknown<T>(waiting: BTreeMap<LogIndex, Vec<(Term, T)>>) -> Vec<(ProposalOutcome, T)> {
-    waiting.into_values().flatten().map(|(_, tag)| (ProposalOutcome::Unknown, tag)).collect()
+    waiting
+        .into_values()
+        .flatten()
+        .map(|(_, tag)| (ProposalOutcome::Unknown, tag))
+        .collect()
 }
 
 #[cfg(test)]
@@ -85,7 +94,10 @@ mod tests {
     fn waiting(proposals: &[(u64, u64, &'static str)]) -> Waiters<&'static str> {
         let mut waiters = Waiters::default();
         for (term, index, tag) in proposals {
-            let proposed = ProposalId { term: Term(*term), index: LogIndex(*index) };
+            let proposed = ProposalId {
+                term: Term(*term),
+                index: LogIndex(*index),
+            };
             waiters.insert(proposed, *tag);
         }
         waiters
@@ -115,7 +127,10 @@ mod tests {
         let resolved = waiters.on_applied(Term(4), LogIndex(5), false);
         assert_eq!(
             resolved,
-            [(ProposalOutcome::Dropped, "old"), (ProposalOutcome::Applied, "new")]
+            [
+                (ProposalOutcome::Dropped, "old"),
+                (ProposalOutcome::Applied, "new")
+            ]
         );
     }
 
@@ -124,7 +139,10 @@ mod tests {
         let mut waiters = waiting(&[(2, 5, "a"), (2, 6, "b"), (2, 9, "c")]);
         assert_eq!(
             waiters.take_up_to(LogIndex(6)),
-            [(ProposalOutcome::Unknown, "a"), (ProposalOutcome::Unknown, "b")]
+            [
+                (ProposalOutcome::Unknown, "a"),
+                (ProposalOutcome::Unknown, "b")
+            ]
         );
         assert_eq!(waiters.abandon(), [(ProposalOutcome::Unknown, "c")]);
         assert!(waiters.abandon().is_empty());

@@ -91,7 +91,9 @@ impl WriteBatcher {
         }
         if let Some(first) = write.entries.first() {
             // New entries replace older ones from the first one's index on.
-            let retained = next.entries.partition_point(|entry| entry.index < first.index);
+            let retained = next
+                .entries
+                .partition_point(|entry| entry.index < first.index);
             next.entries.truncate(retained);
             next.entries.extend(write.entries);
         }
@@ -107,8 +109,13 @@ impl WriteBatcher {
         if self.in_flight.is_some() || !self.next.must_sync {
             return None;
         }
-        let PendingWrite { number, snapshot, entries, messages, .. } =
-            std::mem::take(&mut self.next);
+        let PendingWrite {
+            number,
+            snapshot,
+            entries,
+            messages,
+            ..
+        } = std::mem::take(&mut self.next);
         // The numbers increase over the lifetime of the replica.
         self.next.number = number;
         self.last_token += 1;
@@ -121,7 +128,12 @@ impl WriteBatcher {
             installs_snapshot,
             messages,
         });
-        Some(PersistRequest { token, snapshot, entries, hard_state: self.hard_state })
+        Some(PersistRequest {
+            token,
+            snapshot,
+            entries,
+            hard_state: self.hard_state,
+        })
     }
 
     /// If no write is in flight or needed, releases the waiting messages and returns the number up
@@ -140,7 +152,10 @@ impl WriteBatcher {
         };
         self.durable_term = in_flight.term;
         self.released.extend(in_flight.messages);
-        CompletedWrite { number: in_flight.number, installed_snapshot: in_flight.installs_snapshot }
+        CompletedWrite {
+            number: in_flight.number,
+            installed_snapshot: in_flight.installs_snapshot,
+        }
     }
 
     pub(crate) fn take_released(&mut self) -> Vec<OutgoingMessage> {
@@ -150,7 +165,10 @@ impl WriteBatcher {
     /// Whether a snapshot from the leader is not yet durable.
     pub(crate) fn is_installing_snapshot(&self) -> bool {
         self.next.snapshot.is_some()
-            || self.in_flight.as_ref().is_some_and(|in_flight| in_flight.installs_snapshot)
+            || self
+                .in_flight
+                .as_ref()
+                .is_some_and(|in_flight| in_flight.installs_snapshot)
     }
 
     pub(crate) fn is_durable_term(&self, term: u64) -> bool {
@@ -168,19 +186,40 @@ mod tests {
 
     fn entry(index: u64, term: u64) -> LogEntry {
         let (index, term) = (LogIndex(index), Term(term));
-        LogEntry { index, term, kind: EntryKind::Data, data: Bytes::new() }
+        LogEntry {
+            index,
+            term,
+            kind: EntryKind::Data,
+            data: Bytes::new(),
+        }
     }
 
     fn ready_write(number: u64, entries: &[(u64, u64)]) -> ReadyWrite {
-        let entries: Vec<_> = entries.iter().map(|(index, term)| entry(*index, *term)).collect();
-        let messages =
-            vec![OutgoingMessage { to: ReplicaId(number), bytes: Vec::new(), snapshot: None }];
+        let entries: Vec<_> = entries
+            .iter()
+            .map(|(index, term)| entry(*index, *term))
+            .collect();
+        let messages = vec![OutgoingMessage {
+            to: ReplicaId(number),
+            bytes: Vec::new(),
+            snapshot: None,
+        }];
         let must_sync = !entries.is_empty();
-        ReadyWrite { number, entries, must_sync, messages, ..ReadyWrite::default() }
+        ReadyWrite {
+            number,
+            entries,
+            must_sync,
+            messages,
+            ..ReadyWrite::default()
+        }
     }
 
     fn released(writes: &mut WriteBatcher) -> Vec<u64> {
-        writes.take_released().iter().map(|message| message.to.0).collect()
+        writes
+            .take_released()
+            .iter()
+            .map(|message| message.to.0)
+            .collect()
     }
 
     #[test]
@@ -221,7 +260,11 @@ mod tests {
     fn a_snapshot_replaces_queued_entries() {
         let mut writes = WriteBatcher::new(HardState::default());
         writes.push(ready_write(1, &[(2, 1)]));
-        let meta = SnapshotMeta { index: LogIndex(9), term: Term(2), ..Default::default() };
+        let meta = SnapshotMeta {
+            index: LogIndex(9),
+            term: Term(2),
+            ..Default::default()
+        };
         writes.push(ReadyWrite {
             number: 2,
             snapshot: Some(meta.clone()),
@@ -240,8 +283,16 @@ mod tests {
     fn a_term_is_durable_with_the_write_that_holds_it_and_not_before() {
         let mut writes = WriteBatcher::new(HardState::default());
         let vote = |number, term| {
-            let hard_state = Some(HardState { term: Term(term), ..HardState::default() });
-            ReadyWrite { number, hard_state, must_sync: true, ..ReadyWrite::default() }
+            let hard_state = Some(HardState {
+                term: Term(term),
+                ..HardState::default()
+            });
+            ReadyWrite {
+                number,
+                hard_state,
+                must_sync: true,
+                ..ReadyWrite::default()
+            }
         };
         writes.push(vote(1, 2));
         let first = writes.start_write().unwrap();

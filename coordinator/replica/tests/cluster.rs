@@ -12,13 +12,20 @@ fn nothing_acknowledged_is_lost_and_no_two_replicas_differ() {
     let mut totals = simulation::Totals::default();
     for seed in 0..200 {
         let mut simulation = Simulation::new(seed, 3, DiskMode::Durable);
-        simulation.run(STEPS).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
-        simulation.heal().unwrap_or_else(|violation| panic!("seed {seed}, healed: {violation}"));
+        simulation
+            .run(STEPS)
+            .unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+        simulation
+            .heal()
+            .unwrap_or_else(|violation| panic!("seed {seed}, healed: {violation}"));
         totals.add(&simulation.totals);
     }
     // The faults must really have happened, or nothing was tested.
     assert!(totals.acknowledged > 50_000, "{totals:?}");
-    assert!(totals.crashes > 1_000 && totals.partitions > 500, "{totals:?}");
+    assert!(
+        totals.crashes > 1_000 && totals.partitions > 500,
+        "{totals:?}"
+    );
     assert!(totals.elections > 500 && totals.installs > 20, "{totals:?}");
     assert!(totals.reads > 10_000 && totals.dropped > 100, "{totals:?}");
 }
@@ -40,7 +47,13 @@ fn equal_seeds_give_equal_histories() {
 fn disks_that_lose_acknowledged_writes_are_detected() {
     let detected = (0..60).filter(|seed| {
         let mut simulation = Simulation::new(*seed, 3, DiskMode::LosesWrites);
-        simulation.run(STEPS).and_then(|()| simulation.heal()).is_err()
+        simulation
+            .run(STEPS)
+            .and_then(|()| simulation.heal())
+            .is_err()
     });
-    assert!(detected.count() > 20, "this test would not see a lost write");
+    assert!(
+        detected.count() > 20,
+        "this test would not see a lost write"
+    );
 }

@@ -28,9 +28,14 @@ struct Cluster {
 
 impl Cluster {
     fn add(&mut self, id: ReplicaId, recovered: RecoveredLog) {
-        let config = ReplicaConfig { id, seed: id.0, boot_nonce: id.0 };
+        let config = ReplicaConfig {
+            id,
+            seed: id.0,
+            boot_nonce: id.0,
+        };
         self.members.insert(id, recovered.base.membership.clone());
-        self.replicas.insert(id, Replica::new(config, recovered).unwrap());
+        self.replicas
+            .insert(id, Replica::new(config, recovered).unwrap());
     }
 
     fn leader(&self) -> Option<ReplicaId> {
@@ -52,8 +57,14 @@ impl Cluster {
             self.replicas.values_mut().for_each(Replica::tick);
             self.run_until_idle();
         }
-        let statuses = self.replicas.iter().map(|(id, replica)| (id, replica.status()));
-        panic!("the condition was never met: {:?}", statuses.collect::<Vec<_>>());
+        let statuses = self
+            .replicas
+            .iter()
+            .map(|(id, replica)| (id, replica.status()));
+        panic!(
+            "the condition was never met: {:?}",
+            statuses.collect::<Vec<_>>()
+        );
     }
 
     fn run_until_idle(&mut self) {
@@ -65,9 +76,14 @@ impl Cluster {
         let ids: Vec<_> = self.replicas.keys().copied().collect();
         let mut busy = false;
         for id in ids {
-            let Some(work) = self.replica(id).ready() else { continue };
+            let Some(work) = self.replica(id).ready() else {
+                continue;
+            };
             busy = true;
-            if work.role_state.is_some_and(|role_state| role_state.role == RaftRole::Leader) {
+            if work
+                .role_state
+                .is_some_and(|role_state| role_state.role == RaftRole::Leader)
+            {
                 self.past_leaders.insert(id);
             }
             if let Some(persist) = work.persist {
@@ -127,15 +143,25 @@ fn cluster_of_three() -> Cluster {
     cluster.replica(A).propose(b"before".to_vec()).unwrap();
     cluster.run_until_idle();
     for learner in [B, C] {
-        cluster.replica(A).change_membership(MembershipChange::AddLearner(learner)).unwrap();
+        cluster
+            .replica(A)
+            .change_membership(MembershipChange::AddLearner(learner))
+            .unwrap();
         cluster.run_until_idle();
         cluster.add(learner, RecoveredLog::joining());
         cluster.tick_until(|cluster| cluster.members[&learner].learners == [learner]);
-        cluster.replica(A).change_membership(MembershipChange::Promote(learner)).unwrap();
+        cluster
+            .replica(A)
+            .change_membership(MembershipChange::Promote(learner))
+            .unwrap();
         cluster.tick_until(|cluster| cluster.members[&learner].voters.contains(&learner));
     }
-    cluster
-        .tick_until(|cluster| cluster.members.values().all(|members| members.voters == [A, B, C]));
+    cluster.tick_until(|cluster| {
+        cluster
+            .members
+            .values()
+            .all(|members| members.voters == [A, B, C])
+    });
     cluster
 }
 
@@ -144,7 +170,12 @@ fn a_new_member_learns_from_a_snapshot_and_is_promoted() {
     let mut cluster = cluster_of_three();
     cluster.replica(A).propose(b"after".to_vec()).unwrap();
     cluster.tick_until(|cluster| cluster.data.values().all(|data| data.len() == 2));
-    assert!(cluster.data.values().all(|data| data[..] == [b"before".to_vec(), b"after".to_vec()]));
+    assert!(
+        cluster
+            .data
+            .values()
+            .all(|data| data[..] == [b"before".to_vec(), b"after".to_vec()])
+    );
 }
 
 #[test]
@@ -152,7 +183,10 @@ fn a_leader_transfers_leadership_and_is_removed_by_the_next() {
     let mut cluster = cluster_of_three();
     cluster.replica(A).transfer_leadership(B);
     cluster.tick_until(|cluster| cluster.leader() == Some(B));
-    cluster.replica(B).change_membership(MembershipChange::Remove(A)).unwrap();
+    cluster
+        .replica(B)
+        .change_membership(MembershipChange::Remove(A))
+        .unwrap();
     cluster.tick_until(|cluster| cluster.members[&C].voters == [B, C]);
     cluster.replica(B).propose(b"without A".to_vec()).unwrap();
     cluster.tick_until(|cluster| cluster.data[&C].ends_with(&[b"without A".to_vec()]));
@@ -162,7 +196,10 @@ fn a_leader_transfers_leadership_and_is_removed_by_the_next() {
 #[test]
 fn a_leader_that_finds_itself_removed_steps_down() {
     let mut cluster = cluster_of_three();
-    cluster.replica(A).change_membership(MembershipChange::Remove(B)).unwrap();
+    cluster
+        .replica(A)
+        .change_membership(MembershipChange::Remove(B))
+        .unwrap();
     // One turn: the entry is sent, and durable at B and C; then A is cut off before it commits.
     cluster.turn();
     cluster.partitioned.insert(A);
@@ -180,8 +217,13 @@ fn a_leader_that_finds_itself_removed_steps_down() {
     cluster.tick_until(|cluster| cluster.members[&A].voters == [A, C]);
     cluster.tick_until(|cluster| cluster.leader().is_some_and(|leader| leader != B));
     let leader = cluster.leader().unwrap();
-    cluster.replica(leader).propose(b"without B".to_vec()).unwrap();
+    cluster
+        .replica(leader)
+        .propose(b"without B".to_vec())
+        .unwrap();
     cluster.tick_until(|cluster| {
-        [A, C].iter().all(|id| cluster.data[id].ends_with(&[b"without B".to_vec()]))
+        [A, C]
+            .iter()
+            .all(|id| cluster.data[id].ends_with(&[b"without B".to_vec()]))
     });
 }

@@ -58,20 +58,39 @@ pub fn write(
     run_log: RunLog,
     extras: ArchiveExtras<'_>,
 ) -> Result<ArchiveManifest, Error> {
-    let RunLog { record, graph, entries } = run_log;
-    install(history, &record.run_id.clone(), record.generation, |staging, put| {
-        // First, because reading the entries of a download is what fetches its logs.
-        let segments = write_segments(entries, put)?;
-        let logs =
-            extras.logs.map_or(Ok(Vec::new()), |logs| link_logs(logs, &staging.join(LOGS_DIR)))?;
-        finish(ArchiveManifest { logs, ..manifest(record, extras.pipeline, segments) }, &graph, put)
-    })
+    let RunLog {
+        record,
+        graph,
+        entries,
+    } = run_log;
+    install(
+        history,
+        &record.run_id.clone(),
+        record.generation,
+        |staging, put| {
+            // First, because reading the entries of a download is what fetches its logs.
+            let segments = write_segments(entries, put)?;
+            let logs = extras.logs.map_or(Ok(Vec::new()), |logs| {
+                link_logs(logs, &staging.join(LOGS_DIR))
+            })?;
+            finish(
+                ArchiveManifest {
+                    logs,
+                    ..manifest(record, extras.pipeline, segments)
+                },
+                &graph,
+                put,
+            )
+        },
+    )
 }
 
 /// Copies an archive into a directory, with the same guarantees as [`write`].
 pub fn copy_into(history: &ArchiveDirectory, archive: &Archive) -> Result<ArchiveManifest, Error> {
     let record = &archive.manifest.record;
-    install(history, &record.run_id, record.generation, |_, put| archive.copy_files(put))
+    install(history, &record.run_id, record.generation, |_, put| {
+        archive.copy_files(put)
+    })
 }
 
 fn install(
@@ -139,7 +158,13 @@ pub fn encode(
 
 fn manifest(record: RunRecord, pipeline: &str, segments: Vec<SegmentInfo>) -> ArchiveManifest {
     let (pipeline, binary_version) = (pipeline.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
-    ArchiveManifest { record, pipeline, segments, logs: Vec::new(), binary_version }
+    ArchiveManifest {
+        record,
+        pipeline,
+        segments,
+        logs: Vec::new(),
+        binary_version,
+    }
 }
 
 fn finish(
@@ -147,7 +172,10 @@ fn finish(
     graph: &[u8],
     put: &mut PutFile<'_>,
 ) -> Result<ArchiveManifest, Error> {
-    put(GRAPH_FILE, &envelope::seal(EnvelopeKind::Graph, GRAPH_VERSION, graph))?;
+    put(
+        GRAPH_FILE,
+        &envelope::seal(EnvelopeKind::Graph, GRAPH_VERSION, graph),
+    )?;
     put(MANIFEST_FILE, &seal_manifest(&manifest)).map(|()| manifest)
 }
 
@@ -162,7 +190,8 @@ pub fn is_archive_file(path: &str) -> bool {
 }
 
 fn is_log_segment(name: &str) -> bool {
-    name.strip_suffix(".log").is_some_and(|number| number.parse::<u64>().is_ok())
+    name.strip_suffix(".log")
+        .is_some_and(|number| number.parse::<u64>().is_ok())
 }
 
 fn segment_file(segment: &SegmentInfo) -> String {
@@ -177,7 +206,9 @@ fn write_segments(
     let (mut folder, mut folded) = (FrameFolder::default(), Vec::new());
     let (mut writer, mut names) = (SegmentWriter::default(), Vec::new());
     let mut write_segment = |full: Option<(SegmentInfo, Vec<u8>)>| -> Result<(), Error> {
-        let Some((name, bytes)) = full else { return Ok(()) };
+        let Some((name, bytes)) = full else {
+            return Ok(());
+        };
         put(&segment_file(&name), &bytes)?;
         names.push(name);
         if names.len() > ARCHIVE_SEGMENTS_MAX {
@@ -243,7 +274,10 @@ pub struct Archive {
 #[derive(Clone)]
 enum Contents {
     Stored(ArchiveFiles),
-    Draft { graph: Bytes, entries: Arc<[RunLogEntry]> },
+    Draft {
+        graph: Bytes,
+        entries: Arc<[RunLogEntry]>,
+    },
 }
 
 #[derive(Clone)]
@@ -288,19 +322,41 @@ impl Archive {
         folder.finish(&mut entries);
         let record = run_log.record;
         let (pipeline, segments, logs, binary_version) = Default::default();
-        let manifest = ArchiveManifest { record, pipeline, segments, logs, binary_version };
-        let contents = Contents::Draft { graph: run_log.graph, entries: entries.into() };
-        Ok(Archive { manifest, contents, history: Some(history) })
+        let manifest = ArchiveManifest {
+            record,
+            pipeline,
+            segments,
+            logs,
+            binary_version,
+        };
+        let contents = Contents::Draft {
+            graph: run_log.graph,
+            entries: entries.into(),
+        };
+        Ok(Archive {
+            manifest,
+            contents,
+            history: Some(history),
+        })
     }
 
     /// Opens the newest generation of a run; None if the run has no archive.
     pub fn newest(history: &dyn RunHistory, run: &RunId) -> Result<Option<Archive>, Error> {
-        history.generations(run)?.pop().map(|newest| history.open(run, newest)).transpose()
+        history
+            .generations(run)?
+            .pop()
+            .map(|newest| history.open(run, newest))
+            .transpose()
     }
 
     /// Opens all generations of a run, newest first.
     pub fn all_generations(history: &dyn RunHistory, run: &RunId) -> Result<Vec<Archive>, Error> {
-        history.generations(run)?.into_iter().rev().map(|it| history.open(run, it)).collect()
+        history
+            .generations(run)?
+            .into_iter()
+            .rev()
+            .map(|it| history.open(run, it))
+            .collect()
     }
 
     /// Opens the earlier generations of the run, newest first.
@@ -310,7 +366,9 @@ impl Archive {
         };
         let generations = history.generations(&record.run_id)?.into_iter().rev();
         let earlier = generations.filter(|generation| *generation < record.generation);
-        earlier.map(|generation| history.open(&record.run_id, generation)).collect()
+        earlier
+            .map(|generation| history.open(&record.run_id, generation))
+            .collect()
     }
 
     /// Opens an archive that was copied to `dir`, every byte verified.
@@ -329,16 +387,25 @@ impl Archive {
 
     fn open(files: ArchiveFiles) -> Result<Archive, Error> {
         let manifest = files.decode(MANIFEST_FILE, open_manifest)?;
-        Ok(Archive { manifest, contents: Contents::Stored(files), history: None })
+        Ok(Archive {
+            manifest,
+            contents: Contents::Stored(files),
+            history: None,
+        })
     }
 
     pub fn in_history(self, history: Arc<dyn RunHistory>) -> Archive {
-        Archive { history: Some(history), ..self }
+        Archive {
+            history: Some(history),
+            ..self
+        }
     }
 
     /// See [`RunHistory::reserve`].
     pub(crate) fn reserve(&self, bytes: u64) -> Result<(), Error> {
-        self.history.as_ref().map_or(Ok(()), |history| history.reserve(bytes))
+        self.history
+            .as_ref()
+            .map_or(Ok(()), |history| history.reserve(bytes))
     }
 
     /// The directory of the log segments. The path is empty unless the archive is a directory.
@@ -352,9 +419,17 @@ impl Archive {
     /// Passes on every file, unverified, and returns the manifest.
     pub fn copy_files(&self, put: &mut PutFile<'_>) -> Result<ArchiveManifest, Error> {
         let Contents::Stored(files) = &self.contents else {
-            return Err(Error::new(Code::Internal, "a draft of an archive has no files"));
+            return Err(Error::new(
+                Code::Internal,
+                "a draft of an archive has no files",
+            ));
         };
-        let ArchiveManifest { segments, logs, record, .. } = &self.manifest;
+        let ArchiveManifest {
+            segments,
+            logs,
+            record,
+            ..
+        } = &self.manifest;
         // The names become paths, and anybody may have written the manifest.
         if !logs.iter().all(|name| is_log_segment(name)) {
             let message = format!("the archive of {} has an invalid file name", record.run_id);
@@ -378,12 +453,22 @@ impl Archive {
         locate_blob: &'a BlobLocator,
         logs: &'a dyn LogReader,
     ) -> Result<EndedRun<'a>, Error> {
-        let ArchiveManifest { record, pipeline, .. } = &self.manifest;
+        let ArchiveManifest {
+            record, pipeline, ..
+        } = &self.manifest;
         let code = &record.context.code_identities[..];
         let (graph, entries) = (self.graph()?, Box::new(|| self.entries()));
         let read_log: Box<ReadAttemptLog<'a>> =
             Box::new(move |attempt, visit| read_attempt(logs, attempt, visit));
-        Ok(EndedRun { record, pipeline, code, graph, entries, locate_blob, read_log })
+        Ok(EndedRun {
+            record,
+            pipeline,
+            code,
+            graph,
+            entries,
+            locate_blob,
+            read_log,
+        })
     }
 
     /// Hard-links the log segments into the directory of a later generation, whose worker numbers
@@ -415,16 +500,22 @@ impl Archive {
                 return Box::new((0..entries.len()).map(move |at| Ok(entries[at].clone())));
             }
         };
-        Box::new(self.manifest.segments.clone().into_iter().flat_map(move |segment| {
-            let mut entries = Vec::new();
-            let read = files.decode(&segment_file(&segment), |bytes| {
-                read_segment(&segment, bytes, &mut |entry| {
-                    entries.push(Ok(entry));
-                    Ok(())
-                })
-            });
-            read.map_or_else(|error| vec![Err(error)], |()| entries)
-        }))
+        Box::new(
+            self.manifest
+                .segments
+                .clone()
+                .into_iter()
+                .flat_map(move |segment| {
+                    let mut entries = Vec::new();
+                    let read = files.decode(&segment_file(&segment), |bytes| {
+                        read_segment(&segment, bytes, &mut |entry| {
+                            entries.push(Ok(entry));
+                            Ok(())
+                        })
+                    });
+                    read.map_or_else(|error| vec![Err(error)], |()| entries)
+                }),
+        )
     }
 
     pub fn run_log(&self) -> Result<RunLog, Error> {
@@ -436,9 +527,13 @@ impl Archive {
     }
 
     pub fn verify_segments(&self) -> Result<(), Error> {
-        let Contents::Stored(files) = &self.contents else { return Ok(()) };
+        let Contents::Stored(files) = &self.contents else {
+            return Ok(());
+        };
         self.manifest.segments.iter().try_for_each(|segment| {
-            files.decode(&segment_file(segment), |bytes| verify_segment(segment, bytes))
+            files.decode(&segment_file(segment), |bytes| {
+                verify_segment(segment, bytes)
+            })
         })
     }
 
@@ -446,11 +541,19 @@ impl Archive {
     fn verify(&self) -> Result<(), Error> {
         self.graph()?;
         self.verify_segments()?;
-        match self.manifest.logs.iter().find(|name| !self.logs().join(name).is_file()) {
+        match self
+            .manifest
+            .logs
+            .iter()
+            .find(|name| !self.logs().join(name).is_file())
+        {
             None => Ok(()),
             Some(name) => {
                 let path = self.logs().join(name);
-                Err(Error::new(Code::Damaged, format!("{} not found", path.display())))
+                Err(Error::new(
+                    Code::Damaged,
+                    format!("{} not found", path.display()),
+                ))
             }
         }
     }
@@ -463,7 +566,10 @@ fn damaged(path: &Path, error: &ArchiveDecodeError) -> Error {
     let error = decode_error(&path.display().to_string(), error);
     // The run's directory is the parent of the generation's.
     let is_generation = |ancestor: &&Path| {
-        ancestor.file_name().and_then(|name| name.to_str()?.parse::<u32>().ok()).is_some()
+        ancestor
+            .file_name()
+            .and_then(|name| name.to_str()?.parse::<u32>().ok())
+            .is_some()
     };
     let run_directory = path.ancestors().find(is_generation).and_then(Path::parent);
     match run_directory.filter(|_| error.code == Code::Damaged) {

@@ -53,8 +53,10 @@ impl ArchivedRuns {
     fn refuse<T>(&self) -> Result<T, Error> {
         let record = &self.archive.manifest.record;
         let (run, status) = (&record.run_id, display::run_status_label(record.status));
-        Err(Error::new(Code::RunEnded, format!("{run} has ended: {status}"))
-            .with_help(format!("dagmar show {run}")))
+        Err(
+            Error::new(Code::RunEnded, format!("{run} has ended: {status}"))
+                .with_help(format!("dagmar show {run}")),
+        )
     }
 }
 
@@ -97,18 +99,28 @@ impl RunAccess for ArchivedRuns {
         let (mut steps, omitted_step_count) = select_steps(steps.into_iter(), max_steps);
         if steps.iter().any(|step| step.frame_count > 0) {
             let graph = self.archive.run_log()?.decode_graph()?;
-            steps.iter_mut().for_each(|step| step.is_map = graph.is_map(&step.name));
+            steps
+                .iter_mut()
+                .for_each(|step| step.is_map = graph.is_map(&step.name));
         }
         let summary = self.archive.summary();
-        Ok(RunProgress { summary, steps, omitted_step_count, nested_maps: Vec::new() })
+        Ok(RunProgress {
+            summary,
+            steps,
+            omitted_step_count,
+            nested_maps: Vec::new(),
+        })
     }
 
     fn watch(&self, _run: &RunId, _detail: WatchDetail) -> Result<Receiver<RunChange>, Error> {
         let record = &self.archive.manifest.record;
         let (sender, receiver) = bounded(1);
         let at = record.ended_at.unwrap_or(record.submitted_at);
-        let end =
-            RunChange::Ended { at, status: record.status, reason: record.reason.as_str().into() };
+        let end = RunChange::Ended {
+            at,
+            status: record.status,
+            reason: record.reason.as_str().into(),
+        };
         // The channel has capacity, and its receiver still exists.
         let _ = sender.send(end);
         Ok(receiver)
@@ -120,8 +132,9 @@ impl RunAccess for ArchivedRuns {
         detail: WatchDetail,
         after: LogIndex,
     ) -> Result<Receiver<RunChange>, Error> {
-        let (record, reserve) =
-            (&self.archive.manifest.record, |bytes| self.archive.reserve(bytes));
+        let (record, reserve) = (&self.archive.manifest.record, |bytes| {
+            self.archive.reserve(bytes)
+        });
         let replayed = missed_changes(self.archive.entries(), detail, after, record, &reserve)?;
         let (sender, receiver) = bounded(replayed.len() + 1);
         let end = self.watch(run, detail)?;
@@ -146,18 +159,24 @@ impl RunAccess for ArchivedRuns {
     }
 
     fn diagram(&self, request: &v1::GetDiagramRequest) -> Result<v1::GetDiagramResponse, Error> {
-        scan(self.archive.run_log()?, |run| crate::diagram::lay_out(run, request))
+        scan(self.archive.run_log()?, |run| {
+            crate::diagram::lay_out(run, request)
+        })
     }
 
     fn failures(
         &self,
         request: &v1::ListFailuresRequest,
     ) -> Result<v1::ListFailuresResponse, Error> {
-        scan(self.archive.run_log()?, |run| crate::failures::list(run, request))
+        scan(self.archive.run_log()?, |run| {
+            crate::failures::list(run, request)
+        })
     }
 
     fn items(&self, request: &v1::ListItemsRequest) -> Result<v1::ListItemsResponse, Error> {
-        scan(self.archive.run_log()?, |run| crate::items::list(run, &*self.logs, request))
+        scan(self.archive.run_log()?, |run| {
+            crate::items::list(run, &*self.logs, request)
+        })
     }
 
     fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {
@@ -178,8 +197,10 @@ impl RunAccess for ArchivedRuns {
     }
 
     fn approve(&self, run: &RunId, _approval: &ApprovalRequest) -> Result<Arc<str>, Error> {
-        Err(Error::new(Code::NotFound, format!("{run} is not waiting for approval"))
-            .with_help(format!("dagmar why {run}")))
+        Err(
+            Error::new(Code::NotFound, format!("{run} is not waiting for approval"))
+                .with_help(format!("dagmar why {run}")),
+        )
     }
 
     fn retry_steps(
@@ -218,7 +239,9 @@ fn step_progress(node: &NodeRecord) -> StepProgress {
         status: node.status,
         attempt: last.map_or(0, |last| last.number),
         started_at: first.map(|first| first.started_at),
-        duration: last.filter(|last| last.status.has_duration()).map(|last| last.duration),
+        duration: last
+            .filter(|last| last.status.has_duration())
+            .map(|last| last.duration),
         is_map: false,
         frame_count: node.frame_count,
         succeeded_frame_count: 0,

@@ -65,7 +65,12 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
             let limit = decode_settings(&graph).ok()?.deadline;
             Some((
                 run,
-                run_deadline(&record.context, record.generation, record.submitted_at, limit),
+                run_deadline(
+                    &record.context,
+                    record.generation,
+                    record.submitted_at,
+                    limit,
+                ),
             ))
         };
         Ok(runs.into_iter().filter_map(read).collect())
@@ -96,7 +101,10 @@ pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
         _record: &RunRecord,
         deployment: &RunDeployment,
     ) -> Result<Submission, Error> {
-        let message = format!("the versions of {} are kept by a coordinator", deployment.pipeline);
+        let message = format!(
+            "the versions of {} are kept by a coordinator",
+            deployment.pipeline
+        );
         Err(Error::new(Code::Usage, message).with_help("select its cluster with --on"))
     }
 

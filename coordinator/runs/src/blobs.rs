@@ -20,7 +20,11 @@ pub(crate) fn copy_missing(
     blobs: &[Digest],
     into: &BlobStore,
 ) -> Result<(), Error> {
-    let mut missing = blobs.iter().copied().filter(|blob| !into.contains(*blob)).peekable();
+    let mut missing = blobs
+        .iter()
+        .copied()
+        .filter(|blob| !into.contains(*blob))
+        .peekable();
     if missing.peek().is_none() {
         return Ok(());
     }
@@ -58,7 +62,10 @@ pub fn follow_run(references: &mut References<'_>, run_log: RunLog) -> Result<()
         match entry? {
             RunLogEntry::Node(node) => follow_step(references, &node)?,
             RunLogEntry::Repeated(folded) => {
-                folded.nodes.iter().try_for_each(|node| follow_step(references, node))?;
+                folded
+                    .nodes
+                    .iter()
+                    .try_for_each(|node| follow_step(references, node))?;
             }
             RunLogEntry::Frame(_) => {}
         }
@@ -80,13 +87,17 @@ pub fn follow_snapshots(
     context: &RunContext,
 ) -> Result<(), Error> {
     crate::reproduce::follow(references, context)?;
-    code_snapshots::all_snapshots(context).into_iter().try_for_each(|it| references.snapshot(it))
+    code_snapshots::all_snapshots(context)
+        .into_iter()
+        .try_for_each(|it| references.snapshot(it))
 }
 
 /// The inputs count too: those of a kept step may come from a step that has run again since.
 fn follow_step(references: &mut References<'_>, node: &NodeRecord) -> Result<(), Error> {
     references.values(&node.outputs)?;
-    node.attempts.iter().try_for_each(|attempt| references.values(&attempt.parameters))
+    node.attempts
+        .iter()
+        .try_for_each(|attempt| references.values(&attempt.parameters))
 }
 
 /// Copies the blobs that `follow` reaches into a store. `fetch` copies some from their origin.
@@ -99,7 +110,9 @@ pub fn download(
     let mut requested = HashSet::new();
     let uses = loop {
         let uses = BlobUses::collect(into, follow)?;
-        let new = uses.whole().filter(|blob| requested.insert(*blob) && !into.contains(*blob));
+        let new = uses
+            .whole()
+            .filter(|blob| requested.insert(*blob) && !into.contains(*blob));
         match Vec::from_iter(new) {
             new if new.is_empty() => break uses,
             new => fetch(&new)?,
@@ -163,9 +176,13 @@ mod tests {
         let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
         for name in names {
             std::fs::write(dir.path().join(name), name).unwrap();
-            writer.add_file(name.into(), File::open(dir.path().join(name)).unwrap()).unwrap();
+            writer
+                .add_file(name.into(), File::open(dir.path().join(name)).unwrap())
+                .unwrap();
         }
-        let stored = writer.finish(&mut |name| File::open(dir.path().join(name))).unwrap();
+        let stored = writer
+            .finish(&mut |name| File::open(dir.path().join(name)))
+            .unwrap();
         sink.commit().unwrap();
         stored
     }
@@ -192,16 +209,26 @@ mod tests {
         let (_dir, store) = open_store();
         let [code, put, data] =
             [["a", "b"], ["c", "d"], ["e", "f"]].map(|it| store_tree(&store, it));
-        let dir = DataRef::Dir { name: "raw".into(), tree: data.reference }.to_value();
+        let dir = DataRef::Dir {
+            name: "raw".into(),
+            tree: data.reference,
+        }
+        .to_value();
         let list = store_text(&store, &format!("[{}]", dir.raw_json()));
         let expected = store.list().unwrap().into_iter().collect();
         store_text(&store, "of another run");
 
-        let artifact = ArtifactTree { base: "out".into(), tree: put.reference, is_stored: true };
+        let artifact = ArtifactTree {
+            base: "out".into(),
+            tree: put.reference,
+            is_stored: true,
+        };
         let output = artifact.to_output(put.tree.paths_hash());
         let mut step = node("step", NodeStatus::Succeeded);
-        step.outputs =
-            vec![(output.key, output.value), ("x".into(), large_value::reference(list, 9))];
+        step.outputs = vec![
+            (output.key, output.value),
+            ("x".into(), large_value::reference(list, 9)),
+        ];
         let blobs = downloaded(&store, &|references| {
             let mut run_log = run_log_of(vec![RunLogEntry::Node(step.clone())]);
             run_log.record.context.code_snapshot = Some(code.reference.root);
@@ -215,11 +242,16 @@ mod tests {
         let (_dir, store) = open_store();
         let stored = store_tree(&store, ["a", "b"]);
         let root = stored.reference.root;
-        store.remove(&Vec::from_iter(stored.tree.content_blobs())).unwrap();
+        store
+            .remove(&Vec::from_iter(stored.tree.content_blobs()))
+            .unwrap();
         let first = store_text(&store, "a");
         assert_eq!(downloaded(&store, &|it| it.tree(root)), Err(Code::NotFound));
         let second = store_text(&store, "b");
-        assert_eq!(downloaded(&store, &|it| it.tree(root)), Ok([root, first, second].into()));
+        assert_eq!(
+            downloaded(&store, &|it| it.tree(root)),
+            Ok([root, first, second].into())
+        );
     }
 
     #[test]

@@ -26,7 +26,11 @@ pub fn missed_changes(
 ) -> Result<Vec<StepChange>, Error> {
     let (mut changes, mut enclosing_frame, mut bytes) = (Vec::new(), None, 0);
     // The first entry of a retry imports all steps that it keeps.
-    let after = if run.generation > 0 { after.max(run.first_index) } else { after };
+    let after = if run.generation > 0 {
+        after.max(run.first_index)
+    } else {
+        after
+    };
     for entry in entries {
         unfold::<Error>(entry?, &mut |entry| {
             match entry {
@@ -85,9 +89,13 @@ fn latest_change(node: &NodeRecord, enclosing_frame: Option<&FrameRecord>) -> Op
         .filter(|last| last.status != AttemptStatus::Running)
         .and_then(|last| attempt_end(node, last.number));
     let is_inside = |frame: &&FrameRecord| {
-        node.path.rsplit_once('.').is_some_and(|(path, _)| path == &*frame.path)
+        node.path
+            .rsplit_once('.')
+            .is_some_and(|(path, _)| path == &*frame.path)
     };
-    let item = enclosing_frame.filter(is_inside).filter(|_| node.status == NodeStatus::Failed);
+    let item = enclosing_frame
+        .filter(is_inside)
+        .filter(|_| node.status == NodeStatus::Failed);
     Some(StepChange {
         at: ended.as_ref().map_or(WallTime(0), |(at, _)| *at),
         path: node.path.clone(),
@@ -96,7 +104,9 @@ fn latest_change(node: &NodeRecord, enclosing_frame: Option<&FrameRecord>) -> Op
         ended: ended.map(|(_, end)| end),
         reason: node.reason.clone(),
         item: item.map(|frame| frame.label.clone()).unwrap_or_default(),
-        index: node.end_index.or_else(|| last.map(|last| last.grant_index))?,
+        index: node
+            .end_index
+            .or_else(|| last.map(|last| last.grant_index))?,
     })
 }
 
@@ -124,10 +134,18 @@ mod tests {
     fn only_later_changes_are_replayed_in_order() {
         let ended = |path: &str, status, index| {
             let ended = Some(LogIndex(index));
-            Ok(RunLogEntry::Node(NodeRecord { end_index: ended, ..node(path, status) }))
+            Ok(RunLogEntry::Node(NodeRecord {
+                end_index: ended,
+                ..node(path, status)
+            }))
         };
         let first_index = LogIndex(2);
-        let run = RunRecord { submitted_at: WallTime(5), generation: 1, first_index, ..record() };
+        let run = RunRecord {
+            submitted_at: WallTime(5),
+            generation: 1,
+            first_index,
+            ..record()
+        };
         let replayed = |detail, after| {
             let entries = vec![
                 ended("late", NodeStatus::Succeeded, 9),
@@ -141,7 +159,10 @@ mod tests {
             let changes =
                 missed_changes(entries, detail, LogIndex(after), &run, &|_| Ok(())).unwrap();
             assert!(changes.iter().all(|change| change.at == WallTime(5)));
-            changes.iter().map(|change| change.path.to_string()).collect::<Vec<_>>()
+            changes
+                .iter()
+                .map(|change| change.path.to_string())
+                .collect::<Vec<_>>()
         };
         assert_eq!(replayed(WatchDetail::Steps, 3), ["map.1.bad", "late"]);
         assert_eq!(replayed(WatchDetail::Steps, 9), [""; 0]);
@@ -155,11 +176,19 @@ mod tests {
     fn a_replay_is_counted_and_bounded() {
         let replay = |reserve: &dyn Fn(u64) -> Result<(), Error>| {
             let step = node(&"s".repeat(1 << 20), NodeStatus::Succeeded);
-            let step = NodeRecord { end_index: Some(LogIndex(9)), ..step };
+            let step = NodeRecord {
+                end_index: Some(LogIndex(9)),
+                ..step
+            };
             let entries = Box::new(std::iter::repeat_n(RunLogEntry::Node(step), 100).map(Ok));
             missed_changes(entries, WatchDetail::Steps, LogIndex(0), &record(), reserve)
         };
         assert_eq!(replay(&|_| Ok(())).unwrap_err().code, Code::Usage);
-        assert_eq!(replay(&|_| Err(Error::new(Code::Busy, "busy"))).unwrap_err().code, Code::Busy);
+        assert_eq!(
+            replay(&|_| Err(Error::new(Code::Busy, "busy")))
+                .unwrap_err()
+                .code,
+            Code::Busy
+        );
     }
 }

@@ -23,8 +23,13 @@ const PINNED_STEPS_MAX: usize = 5_000;
 pub fn inherit(next: &mut RunContext, record: &RunRecord) {
     let (last, snapshot) = (&record.context, next.snapshot());
     // The middle between two generations tolerates the most clock skew of workers.
-    let until =
-        WallTime(record.ended_at.unwrap_or(record.submitted_at).0.midpoint(clock::wall().0));
+    let until = WallTime(
+        record
+            .ended_at
+            .unwrap_or(record.submitted_at)
+            .0
+            .midpoint(clock::wall().0),
+    );
     next.step_snapshots.clear();
     next.replaced_snapshots.clone_from(&last.replaced_snapshots);
     if last.snapshot() != snapshot {
@@ -36,9 +41,19 @@ pub fn inherit(next: &mut RunContext, record: &RunRecord) {
         };
         next.replaced_snapshots.push(replaced);
     }
-    let identity = next.identity_of(snapshot).or_else(|| last.identity_of(Some(snapshot?)));
-    let identity = identity.map(|identity| CodeIdentity { since: until, ..identity.clone() });
-    next.code_identities = last.code_identities.iter().cloned().chain(identity).collect();
+    let identity = next
+        .identity_of(snapshot)
+        .or_else(|| last.identity_of(Some(snapshot?)));
+    let identity = identity.map(|identity| CodeIdentity {
+        since: until,
+        ..identity.clone()
+    });
+    next.code_identities = last
+        .code_identities
+        .iter()
+        .cloned()
+        .chain(identity)
+        .collect();
 }
 
 /// Makes steps run in copies of the recorded code of `run`. Without a snapshot, they run in place.
@@ -64,8 +79,14 @@ pub fn use_recorded(
             snapshot => snapshot?,
         };
         let mut uses = BlobUses::default();
-        snapshot.files().filter_map(|(_, file)| BlobUse::of(file)).for_each(|it| uses.insert(it));
-        if !uses.unsatisfied(&|digests| blobs::missing(backend, digests))?.is_empty() {
+        snapshot
+            .files()
+            .filter_map(|(_, file)| BlobUse::of(file))
+            .for_each(|it| uses.insert(it));
+        if !uses
+            .unsatisfied(&|digests| blobs::missing(backend, digests))?
+            .is_empty()
+        {
             return Err(missing_snapshot_error(run));
         }
     }
@@ -73,11 +94,14 @@ pub fn use_recorded(
 }
 
 pub(crate) fn missing_snapshot_error(run: &RunId) -> Error {
-    Error::new(Code::FilesMissing, format!("the code snapshot of {run} is not available"))
-        .with_detail("the run was imported without its files")
-        .with_help(format!(
-            "dagmar export {run}    on the original machine, then import the file here"
-        ))
+    Error::new(
+        Code::FilesMissing,
+        format!("the code snapshot of {run} is not available"),
+    )
+    .with_detail("the run was imported without its files")
+    .with_help(format!(
+        "dagmar export {run}    on the original machine, then import the file here"
+    ))
 }
 
 /// Gives each step of a new run the snapshot in which it last ran according to `run_log`. Returns
@@ -98,14 +122,27 @@ pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, 
             }
             Ok(())
         })?;
-        let snapshot =
-            |index: usize| replaced.get(index).map_or(last, |entry| entry.snapshot).or(last);
+        let snapshot = |index: usize| {
+            replaced
+                .get(index)
+                .map_or(last, |entry| entry.snapshot)
+                .or(last)
+        };
         // The list is shortest if the most common snapshot is the default.
-        let common = (0..paths.len()).max_by_key(|index| paths[*index].len()).unwrap_or_default();
+        let common = (0..paths.len())
+            .max_by_key(|index| paths[*index].len())
+            .unwrap_or_default();
         default = snapshot(common);
-        for (index, paths) in paths.iter().enumerate().filter(|(index, _)| *index != common) {
-            pinned
-                .extend(paths.iter().filter_map(|path| Some((path.to_string(), snapshot(index)?))));
+        for (index, paths) in paths
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| *index != common)
+        {
+            pinned.extend(
+                paths
+                    .iter()
+                    .filter_map(|path| Some((path.to_string(), snapshot(index)?))),
+            );
         }
     }
     if pinned.is_empty() && default == last || pinned.len() > PINNED_STEPS_MAX {
@@ -117,7 +154,10 @@ pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, 
 
 /// Every snapshot that attempts of a run had, the latest first.
 pub fn all_snapshots(context: &RunContext) -> Vec<Digest> {
-    let replaced = context.replaced_snapshots.iter().filter_map(|entry| entry.snapshot);
+    let replaced = context
+        .replaced_snapshots
+        .iter()
+        .filter_map(|entry| entry.snapshot);
     let mut snapshots = Vec::from_iter(context.snapshot());
     for snapshot in replaced.chain(context.step_snapshots.values().copied()) {
         if !snapshots.contains(&snapshot) {

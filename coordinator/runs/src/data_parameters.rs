@@ -22,8 +22,15 @@ pub fn check(
     source: &dyn BlobSource,
     find_missing: FindMissing<'_>,
 ) -> Result<(), Error> {
-    if let Some((name, _)) = submission.parameters.iter().find(|(_, value)| has_markers(value)) {
-        let message = format!("parameter {} names data that was not uploaded", sanitize(name));
+    if let Some((name, _)) = submission
+        .parameters
+        .iter()
+        .find(|(_, value)| has_markers(value))
+    {
+        let message = format!(
+            "parameter {} names data that was not uploaded",
+            sanitize(name)
+        );
         return Err(Error::new(Code::Usage, message)
             .with_detail("a coordinator does not read paths or list buckets for a submitter")
             .with_help("submit the run with the command line or the Python API"));
@@ -31,8 +38,13 @@ pub fn check(
     // `apply` rejects a malformed graph with a better message.
     let declared = graph::decode_parameters(&submission.graph).unwrap_or_default();
     for Parameter { name, kind, .. } in declared.iter().filter(|it| it.kind.is_data()) {
-        let mut values = submission.parameters.iter().filter(|(other, _)| **other == **name);
-        let value = values.next().filter(|(_, it)| kind.accepts(it) && values.next().is_none());
+        let mut values = submission
+            .parameters
+            .iter()
+            .filter(|(other, _)| **other == **name);
+        let value = values
+            .next()
+            .filter(|(_, it)| kind.accepts(it) && values.next().is_none());
         let (name, kind) = (sanitize(name), kind.as_str());
         let upload = format!("dagmar run FILE -p {name}=PATH    uploads a path, or pins a URL");
         let Some(reference) = value.and_then(|(_, value)| DataRef::from_value(value)) else {
@@ -64,7 +76,9 @@ fn is_stored(
     if matches!(reference, DataRef::File { content, .. } if !content.is_available()) {
         return Ok(false);
     }
-    let uses = BlobUses::collect(source, |references| references.value("", &reference.to_value()))?;
+    let uses = BlobUses::collect(source, |references| {
+        references.value("", &reference.to_value())
+    })?;
     let find_missing = |blobs: &[Digest]| Ok(HashSet::from_iter(find_missing(blobs)?));
     Ok(uses.unsatisfied(&find_missing)?.is_empty())
 }

@@ -33,7 +33,10 @@ pub fn lay_out(
     run: RunScan<'_>,
     request: &v1::GetDiagramRequest,
 ) -> Result<v1::GetDiagramResponse, Error> {
-    let diagram = cached_layout(&run, request.folded.iter().map(|id| to_dot_path(id)).collect())?;
+    let diagram = cached_layout(
+        &run,
+        request.folded.iter().map(|id| to_dot_path(id)).collect(),
+    )?;
     let states = StepStates::with_times(&diagram, run.record, run.entries)?;
     let unknown = ShapeState::default();
     let node = |shape: &Shape| node(shape, states.get(&shape.path).unwrap_or(&unknown));
@@ -56,14 +59,21 @@ fn cached_layout(run: &RunScan<'_>, folded: HashSet<String>) -> Result<Arc<Diagr
     }
 
     let evaluator = Evaluator::for_request(&run.record.context.namespace().unwrap_or_default());
-    let job = LayOutDiagram { graph: graph::encode(run.graph), folded };
+    let job = LayOutDiagram {
+        graph: graph::encode(run.graph),
+        folded,
+    };
     let diagram = match evaluator.run(&job, &NoBlobs) {
         Err(error) if error.code.is_transient() => return Err(error),
         result => result.map(Arc::new),
     };
 
     let mut layouts = lock();
-    layouts.push_front(CachedLayout { graph, folded: folded_digest, diagram: diagram.clone() });
+    layouts.push_front(CachedLayout {
+        graph,
+        folded: folded_digest,
+        diagram: diagram.clone(),
+    });
     layouts.truncate(CACHED_LAYOUTS_MAX);
     diagram
 }
@@ -88,7 +98,11 @@ fn node(shape: &Shape, state: &ShapeState) -> v1::DiagramNode {
         counts: Some(state.frames().unwrap_or(state.counts).into()),
         cached_count: state.cached_count,
         start_time: state.times.start().map(timestamp),
-        end_time: state.times.end().filter(|_| state.has_ended()).map(timestamp),
+        end_time: state
+            .times
+            .end()
+            .filter(|_| state.has_ended())
+            .map(timestamp),
     }
 }
 
@@ -97,6 +111,10 @@ fn edge(line: &Line) -> v1::DiagramEdge {
         source: format_step_path(&line.source),
         target: format_step_path(&line.target),
         kind: edge_kind_to_wire(line.kind),
-        points: line.points.iter().flat_map(|(x, y)| [*x as f32, *y as f32]).collect(),
+        points: line
+            .points
+            .iter()
+            .flat_map(|(x, y)| [*x as f32, *y as f32])
+            .collect(),
     }
 }

@@ -51,7 +51,13 @@ impl StepForecast {
     }
 
     fn into_plan(self, default_obstacle: &str) -> v1::PlannedStep {
-        let StepForecast { hits, misses, unknown, reasons, obstacle } = self;
+        let StepForecast {
+            hits,
+            misses,
+            unknown,
+            reasons,
+            obstacle,
+        } = self;
         let (action, rerun_count, reasons) = if misses > 0 {
             (StepAction::Run, misses, reasons)
         } else if unknown > 0 || hits == 0 {
@@ -111,22 +117,43 @@ fn plan_from_cache(
     };
     let step = |(path, task): (String, &Task)| {
         let step = match task.cache {
-            Some(_) => forecast.remove(&path).unwrap_or_default().into_plan(obstacle),
-            None => v1::PlannedStep { action: StepAction::Run.into(), ..Default::default() },
+            Some(_) => forecast
+                .remove(&path)
+                .unwrap_or_default()
+                .into_plan(obstacle),
+            None => v1::PlannedStep {
+                action: StepAction::Run.into(),
+                ..Default::default()
+            },
         };
-        v1::PlannedStep { path: format_step_path(&path), ..step }
+        v1::PlannedStep {
+            path: format_step_path(&path),
+            ..step
+        }
     };
     let mut steps = graph.steps();
-    let listed = steps.by_ref().take(Listing::All.limit()).map(step).collect();
-    v1::RunPlan { steps: listed, omitted_step_count: steps.count() as u64, ..Default::default() }
+    let listed = steps
+        .by_ref()
+        .take(Listing::All.limit())
+        .map(step)
+        .collect();
+    v1::RunPlan {
+        steps: listed,
+        omitted_step_count: steps.count() as u64,
+        ..Default::default()
+    }
 }
 
 /// The parameters that the first steps of a run see.
 pub fn initial_scope(submission: &Submission) -> Scope {
     let values = submission.parameters.iter();
-    let overlay =
-        values.fold(ValueView::default(), |view, (name, value)| view.with(name, 0, value.clone()));
-    Scope { overlay, base: None }
+    let overlay = values.fold(ValueView::default(), |view, (name, value)| {
+        view.with(name, 0, value.clone())
+    });
+    Scope {
+        overlay,
+        base: None,
+    }
 }
 
 fn depends_on_states(condition: &Condition) -> bool {
@@ -139,9 +166,13 @@ fn false_conditions(
     graph: &Graph,
     evaluator: &Evaluator,
 ) -> Result<BTreeSet<String>, Error> {
-    let decidable = graph.conditions.iter().filter(|condition| !depends_on_states(condition));
-    let expressions: BTreeSet<&String> =
-        decidable.filter_map(|condition| condition.when.as_ref()).collect();
+    let decidable = graph
+        .conditions
+        .iter()
+        .filter(|condition| !depends_on_states(condition));
+    let expressions: BTreeSet<&String> = decidable
+        .filter_map(|condition| condition.when.as_ref())
+        .collect();
     if expressions.is_empty() {
         return Ok(BTreeSet::new());
     }
@@ -152,7 +183,10 @@ fn false_conditions(
     };
     let are_false = evaluator.run(&job, &NoBlobs)?;
     let results = job.expressions.into_iter().zip(are_false);
-    Ok(results.filter(|(_, is_false)| *is_false).map(|(when, _)| when).collect())
+    Ok(results
+        .filter(|(_, is_false)| *is_false)
+        .map(|(when, _)| when)
+        .collect())
 }
 
 /// The steps that the pipeline and its parameters disable, by path, each with the reason.
@@ -181,7 +215,9 @@ fn skipped_steps(graph: &Graph, false_conditions: &BTreeSet<String>) -> BTreeMap
                 pending.push((number, next, format!("depends on {name}")));
             }
         }
-        let NodeKind::Composite(composite) = section.kind(node) else { continue };
+        let NodeKind::Composite(composite) = section.kind(node) else {
+            continue;
+        };
         for body in graph.composite(composite).sections() {
             let inner = graph.section(body).nodes();
             pending.extend(inner.map(|inner| (body, inner, format!("part of {name}"))));
@@ -194,14 +230,26 @@ fn add_workers(plan: &mut v1::RunPlan, graph: &Graph, mut workers: Vec<v1::Worke
     workers.retain(|worker| !worker.draining && worker.status() != WorkerStatus::Lost);
     plan.worker_count = Some(workers.len() as u32);
     let capacities = workers.iter().map(|worker| {
-        let amounts = worker.resources.iter().map(|entry| (entry.name.clone(), entry.amount));
-        let labels = worker.labels.iter().map(|entry| (entry.key.clone(), entry.value.clone()));
-        (worker, amounts.collect::<Vec<_>>(), labels.collect::<Vec<_>>())
+        let amounts = worker
+            .resources
+            .iter()
+            .map(|entry| (entry.name.clone(), entry.amount));
+        let labels = worker
+            .labels
+            .iter()
+            .map(|entry| (entry.key.clone(), entry.value.clone()));
+        (
+            worker,
+            amounts.collect::<Vec<_>>(),
+            labels.collect::<Vec<_>>(),
+        )
     });
     let (capacities, tasks): (Vec<_>, BTreeMap<_, _>) =
         (capacities.collect(), graph.steps().collect());
     for step in &mut plan.steps {
-        let Some(task) = tasks.get(&to_dot_path(&step.path)) else { continue };
+        let Some(task) = tasks.get(&to_dot_path(&step.path)) else {
+            continue;
+        };
         let requirements = task.requirements();
         for (worker, amounts, labels) in &capacities {
             if task.resources.cpu_millis <= worker.cpu_millis && requirements.fits(amounts, labels)

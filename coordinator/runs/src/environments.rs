@@ -27,9 +27,16 @@ pub fn of_step(
 /// locks. A step whose `python` has changed since is left alone.
 pub fn pin(blobs: &dyn BlobSource, archive: &Archive, next: &mut Submission) -> Result<(), Error> {
     let graph = graph::decode(&next.graph).map_err(|error| {
-        Error::new(Code::Damaged, format!("cannot read the graph of {}: {error}", next.run))
+        Error::new(
+            Code::Damaged,
+            format!("cannot read the graph of {}: {error}", next.run),
+        )
     })?;
-    if graph.tasks.iter().all(|task| task.environment.python.is_none()) {
+    if graph
+        .tasks
+        .iter()
+        .all(|task| task.environment.python.is_none())
+    {
         return Ok(());
     }
     let pins = recorded_pins(blobs, archive, &graph)?;
@@ -56,7 +63,9 @@ fn recorded_pins(
     let mut by_task = BTreeMap::<&Task, _>::new();
     let mut by_definition = BTreeMap::<&PythonEnvironment, Digest>::new();
     for_each_step(run_log.entries, |step| {
-        let recorded = original.task_at(&step.path).and_then(|it| it.environment.python.as_ref());
+        let recorded = original
+            .task_at(&step.path)
+            .and_then(|it| it.environment.python.as_ref());
         let Some((recorded, blob)) = recorded.zip(HostEnvironment::named_in(&step.outputs)) else {
             return Ok(());
         };
@@ -68,7 +77,9 @@ fn recorded_pins(
             return Ok(());
         }
         by_definition.insert(recorded, blob);
-        let task = graph.task_at(&step.path).filter(|it| definition(it).as_ref() == Some(recorded));
+        let task = graph
+            .task_at(&step.path)
+            .filter(|it| definition(it).as_ref() == Some(recorded));
         if let Some(task) = task {
             let attempt = (step.attempts.last().map(|attempt| attempt.started_at), blob);
             let latest = by_task.entry(task).or_insert(attempt);
@@ -78,17 +89,26 @@ fn recorded_pins(
     })?;
     let pin_of = |task: &Task| {
         let own = by_task.get(task).map(|(_, blob)| blob);
-        by_blob.get(own.or(by_definition.get(&definition(task)?))?)?.clone()
+        by_blob
+            .get(own.or(by_definition.get(&definition(task)?))?)?
+            .clone()
     };
     Ok(graph.tasks.iter().map(pin_of).collect())
 }
 
 /// The environment as the pipeline describes it.
 fn definition(task: &Task) -> Option<PythonEnvironment> {
-    Some(PythonEnvironment { pin: None, ..task.environment.python.clone()? })
+    Some(PythonEnvironment {
+        pin: None,
+        ..task.environment.python.clone()?
+    })
 }
 
 fn read_pin(blobs: &dyn BlobSource, blob: Digest) -> Result<Option<PythonPin>, Error> {
-    let python = blobs.read_environment(blob)?.and_then(|environment| environment.python);
-    Ok(python.filter(|python| python.is_managed).and_then(|python| python.pin()))
+    let python = blobs
+        .read_environment(blob)?
+        .and_then(|environment| environment.python);
+    Ok(python
+        .filter(|python| python.is_managed)
+        .and_then(|python| python.pin()))
 }

@@ -20,8 +20,10 @@ pub fn why(
 ) -> Result<Vec<Explanation>, Error> {
     let mut reasons = Vec::new();
     if path.is_none() {
-        let mut message =
-            format!("the run has ended: {}", display::run_status_label(record.status));
+        let mut message = format!(
+            "the run has ended: {}",
+            display::run_status_label(record.status)
+        );
         if !record.reason.is_empty() && !message.ends_with(&record.reason) {
             message += &format!(", {}", record.reason);
         }
@@ -48,7 +50,9 @@ pub fn why(
                 return Ok(());
             }
             if is_selected {
-                let item = item.as_ref().filter(|item| is_inside(&node.path, &item.path));
+                let item = item
+                    .as_ref()
+                    .filter(|item| is_inside(&node.path, &item.path));
                 reasons.push(explain_node(&node, item));
             }
             Ok::<(), Error>(())
@@ -87,7 +91,10 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
         }
     };
     let details = node.attempts.iter().map(|attempt| {
-        let (number, status) = (attempt.number, display::attempt_status_label(attempt.status));
+        let (number, status) = (
+            attempt.number,
+            display::attempt_status_label(attempt.status),
+        );
         let reason = attempt.reason.map(display::exit_reason).unwrap_or_default();
         let mut detail = format!("attempt {number} on {}: {status}", attempt.worker);
         if !reason.is_empty() {
@@ -101,11 +108,18 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
     let item = item
         .filter(|item| !item.label.is_empty())
         .map(|item| format!("item value: {}", item.label));
-    let item = item.into_iter().filter(|_| node.status == NodeStatus::Failed);
-    let cache = CacheStatus::find(&node.outputs).into_iter().flat_map(|status| {
-        let (summary, reasons) = status.explain();
-        std::iter::once(summary).chain(reasons.into_iter().map(|reason| format!("  {reason}")))
-    });
+    let item = item
+        .into_iter()
+        .filter(|_| node.status == NodeStatus::Failed);
+    let cache = CacheStatus::find(&node.outputs)
+        .into_iter()
+        .flat_map(|status| {
+            let (summary, reasons) = status.explain();
+            std::iter::once(summary).chain(reasons.into_iter().map(|reason| format!("  {reason}")))
+        });
     let details = item.chain(details).chain(cache).collect();
-    Explanation { details, ..Explanation::new(node.path.clone(), message) }
+    Explanation {
+        details,
+        ..Explanation::new(node.path.clone(), message)
+    }
 }

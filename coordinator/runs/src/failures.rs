@@ -41,25 +41,43 @@ pub fn list(
     finder.finish().into_iter().for_each(add);
 
     let has_kind = |path: &str, kind| {
-        index.locate(path).is_some_and(|(section, node)| graph.step_kind(section, node) == kind)
+        index
+            .locate(path)
+            .is_some_and(|(section, node)| graph.step_kind(section, node) == kind)
     };
     let is_item = |frame: &&FrameRecord| has_kind(frame.composite(), StepKind::Map);
-    let message = |(is_handled, FailedStep { mut node, frames, .. }): (bool, FailedStep)| {
+    let message = |(
+        is_handled,
+        FailedStep {
+            mut node, frames, ..
+        },
+    ): (bool, FailedStep)| {
         let item = frames.iter().map(|(frame, _)| frame).rfind(is_item);
         let reason = failure_reason(&node);
         let child =
             child_run::named_in(&node.reason).filter(|_| has_kind(&node.path, StepKind::Run));
         // Parameters can be large.
-        let attempt = node.attempts.pop().map(|it| AttemptRecord { parameters: Vec::new(), ..it });
+        let attempt = node.attempts.pop().map(|it| AttemptRecord {
+            parameters: Vec::new(),
+            ..it
+        });
         v1::StepFailure {
             path: format_step_path(&node.path),
-            item: item.map(|frame| frame.label.to_string()).unwrap_or_default(),
+            item: item
+                .map(|frame| frame.label.to_string())
+                .unwrap_or_default(),
             reason,
-            error_line: attempt.as_ref().map_or("", AttemptRecord::error_line).to_owned(),
+            error_line: attempt
+                .as_ref()
+                .map_or("", AttemptRecord::error_line)
+                .to_owned(),
             attempt: attempt.as_ref().map(Into::into),
             is_handled,
             child_run_id: child.map(|it| it.to_string()).unwrap_or_default(),
         }
     };
-    Ok(v1::ListFailuresResponse { failures: listed.into_iter().map(message).collect(), total_size })
+    Ok(v1::ListFailuresResponse {
+        failures: listed.into_iter().map(message).collect(),
+        total_size,
+    })
 }

@@ -25,7 +25,9 @@ pub(crate) fn collect(
     request: &v1::CollectGarbageRequest,
 ) -> Result<v1::CollectGarbageResponse, Error> {
     // A default of zero would delete the uploads of runs that are about to be submitted.
-    let grace = request.grace_period.filter(|period| period.seconds >= 0 && period.nanos >= 0);
+    let grace = request
+        .grace_period
+        .filter(|period| period.seconds >= 0 && period.nanos >= 0);
     let grace = grace.ok_or_else(|| Error::new(Code::Usage, "a grace period is required"))?;
     backend.prepare_deletion()?;
     let now = clock::wall();
@@ -50,7 +52,10 @@ pub(crate) fn collect(
     if !garbage.is_empty() {
         let mut mark = |used: BlobUse| used.candidates().for_each(|blob| _ = garbage.remove(&blob));
         let mut references = References::new(backend, &mut mark);
-        backend.all_checkpoints()?.into_iter().try_for_each(|it| references.tree(it))?;
+        backend
+            .all_checkpoints()?
+            .into_iter()
+            .try_for_each(|it| references.tree(it))?;
     }
     let garbage = Vec::from_iter(garbage);
     let mut sizes = backend.blob_sizes(&garbage)?;
@@ -67,7 +72,12 @@ pub(crate) fn collect(
 
 /// Describes the runs that exist but are not listed because they cannot be read.
 pub fn unreadable_runs(backend: &impl RunBackend) -> Result<Vec<String>, Error> {
-    let archives = backend.history()?.indexed()?.unreadable.into_iter().map(|it| it.message);
+    let archives = backend
+        .history()?
+        .indexed()?
+        .unreadable
+        .into_iter()
+        .map(|it| it.message);
     Ok(archives.chain(backend.unreadable_live_runs()?).collect())
 }
 
@@ -88,7 +98,9 @@ pub fn sweep(
     let mut deleted = Vec::new();
     for batch in garbage.chunks(BATCH_BLOBS) {
         backend.block_submissions(&mut |_| {
-            backend.delete_unused(batch, cutoff).map(|unused| deleted.extend(unused))
+            backend
+                .delete_unused(batch, cutoff)
+                .map(|unused| deleted.extend(unused))
         })?;
     }
     backend.finish_collection(&deleted).map(|()| deleted)
@@ -114,13 +126,16 @@ pub fn unreferenced(
         return Err(unreadable_error(archive.message));
     }
     let mut mark = |used: BlobUse| {
-        used.candidates().for_each(|blob| _ = candidates.borrow_mut().remove(&blob));
+        used.candidates()
+            .for_each(|blob| _ = candidates.borrow_mut().remove(&blob));
     };
     // One for all runs, which share most of their listings.
     let mut references = References::new(backend, &mut mark);
     references.collect_hash_only();
     let keep = |blobs: HashSet<Digest>| {
-        blobs.iter().for_each(|blob| _ = candidates.borrow_mut().remove(blob));
+        blobs
+            .iter()
+            .for_each(|blob| _ = candidates.borrow_mut().remove(blob));
     };
     let live = live.into_iter().map(|run| (Ok(run.run_id), true));
     for (run, is_live) in live.chain(index.all_ids().map(|run| (run, false))) {
@@ -137,7 +152,9 @@ pub fn unreferenced(
                 return blobs::follow_run(&mut references, current);
             }
             let archives = Archive::all_generations(&*history, &run)?;
-            archives.iter().try_for_each(|it| blobs::follow_run(&mut references, it.run_log()?))
+            archives
+                .iter()
+                .try_for_each(|it| blobs::follow_run(&mut references, it.run_log()?))
         };
         // A run that another process has removed in the meantime needs nothing.
         if let Err(error) = follow()
@@ -154,7 +171,10 @@ pub fn unreferenced(
 
 /// When the oldest run that has not ended was submitted.
 pub(crate) fn oldest_live_submission(runs: &[RunSummary]) -> Option<WallTime> {
-    runs.iter().filter(|run| run.ended_at.is_none()).map(|run| run.submitted_at).min()
+    runs.iter()
+        .filter(|run| run.ended_at.is_none())
+        .map(|run| run.submitted_at)
+        .min()
 }
 
 fn minus(time: WallTime, span: Span) -> WallTime {

@@ -20,20 +20,29 @@ pub type ImagesByName = BTreeMap<String, Vec<String>>;
 pub(crate) fn moved_on_client(earlier: &RunContext, current: &RunContext) -> ImagesByName {
     let images = current.client_images.iter();
     let moved = images.filter(|(name, image)| earlier.client_images.get(*name) != Some(*image));
-    moved.map(|(name, image)| (name.clone(), image.digests.clone())).collect()
+    moved
+        .map(|(name, image)| (name.clone(), image.digests.clone()))
+        .collect()
 }
 
 /// The digest of the image in which a step ran.
 pub(crate) fn image_of(step: &NodeRecord) -> Option<String> {
     let is_image = |key: &str| OutputKind::CodeIdentity.name_in(key) == Some(code_identity::IMAGE);
-    step.outputs.iter().find(|(key, _)| is_image(key)).map(|(_, digest)| digest.unquoted())
+    step.outputs
+        .iter()
+        .find(|(key, _)| is_image(key))
+        .map(|(_, digest)| digest.unquoted())
 }
 
 /// The graph of a run, with tasks that ask for the images in which they last ran. With `only_step`,
 /// the images of other steps are ignored.
 pub fn pinned_graph(run_log: RunLog, only_step: Option<&str>) -> Result<Graph, Error> {
     let mut graph = unpinned(run_log.decode_graph()?);
-    if graph.tasks.iter().all(|task| task.environment.container.is_none()) {
+    if graph
+        .tasks
+        .iter()
+        .all(|task| task.environment.container.is_none())
+    {
         return Ok(graph);
     }
     let mut last = BTreeMap::<&Task, _>::new();
@@ -41,12 +50,19 @@ pub fn pinned_graph(run_log: RunLog, only_step: Option<&str>) -> Result<Graph, E
         let is_selected = only_step.is_none_or(|path| *path == *step.path);
         if let Some(task) = graph.task_at(&step.path).filter(|_| is_selected) {
             let started = step.attempts.last().map(|attempt| attempt.started_at);
-            if last.get(task).is_none_or(|(latest_start, _)| *latest_start < started) {
+            if last
+                .get(task)
+                .is_none_or(|(latest_start, _)| *latest_start < started)
+            {
                 last.insert(task, (started, digest));
             }
         }
     })?;
-    let digests: Vec<_> = graph.tasks.iter().map(|task| last.get(task).cloned()).collect();
+    let digests: Vec<_> = graph
+        .tasks
+        .iter()
+        .map(|task| last.get(task).cloned())
+        .collect();
     for (task, digest) in graph.tasks.iter_mut().zip(digests) {
         task.environment
             .env
@@ -59,8 +75,13 @@ pub fn pinned_graph(run_log: RunLog, only_step: Option<&str>) -> Result<Graph, E
 /// The graph as its pipeline describes it.
 pub fn unpinned(mut graph: Graph) -> Graph {
     for task in &mut graph.tasks {
-        task.environment.env.retain(|(name, _)| name != PINNED_IMAGE_VARIABLE);
-        task.environment.python.iter_mut().for_each(|python| python.pin = None);
+        task.environment
+            .env
+            .retain(|(name, _)| name != PINNED_IMAGE_VARIABLE);
+        task.environment
+            .python
+            .iter_mut()
+            .for_each(|python| python.pin = None);
     }
     graph
 }

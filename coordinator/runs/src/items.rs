@@ -37,7 +37,11 @@ pub fn list(
     request: &v1::ListItemsRequest,
 ) -> Result<v1::ListItemsResponse, Error> {
     let path = parse_step_path(&request.path)?;
-    let RunScan { graph, record, entries } = run;
+    let RunScan {
+        graph,
+        record,
+        entries,
+    } = run;
     let index = StepIndex::of(graph);
     let (mut table, mut arguments) = (Table::new(request)?, Arguments::new(graph, record));
     let (mut frames, mut item) = (None::<FrameCounts>, None::<Item>);
@@ -47,7 +51,9 @@ pub fn list(
             RunLogEntry::Frame(frame) => {
                 if frame.composite() == path {
                     table.extend(item.take());
-                    let is_item = frames.as_mut().is_some_and(|it| it.add(frame.status, 1) > 0);
+                    let is_item = frames
+                        .as_mut()
+                        .is_some_and(|it| it.add(frame.status, 1) > 0);
                     item = is_item.then(|| Item::new(frame.clone()));
                 }
                 arguments.enter(frame);
@@ -56,19 +62,24 @@ pub fn list(
                 frames.get_or_insert_default().open(&node);
             }
             RunLogEntry::Node(node) => {
-                let Some(item) = item.as_mut().filter(|it| is_inside(&node.path, &it.frame.path))
+                let Some(item) = item
+                    .as_mut()
+                    .filter(|it| is_inside(&node.path, &it.frame.path))
                 else {
                     return Ok(());
                 };
                 item.add_step(&node, record);
-                let Some(NodeKind::Task(task)) = index.kind(&node.path) else { return Ok(()) };
+                let Some(NodeKind::Task(task)) = index.kind(&node.path) else {
+                    return Ok(());
+                };
                 logs_read += usize::from(node.status == NodeStatus::Leased);
                 item.add_task(&node, Some(logs).filter(|_| logs_read <= LOGS_READ_MAX));
                 // The items of an inner map say nothing about this one.
                 let mut inner_keys = node.path[item.frame.path.len()..].split('.').step_by(2);
                 if !inner_keys.any(|key| key.parse::<u32>().is_ok()) {
                     let attempt = node.deciding_attempt();
-                    item.arguments.extend(arguments.of(&node.path, graph.task(task), attempt));
+                    item.arguments
+                        .extend(arguments.of(&node.path, graph.task(task), attempt));
                 }
             }
             RunLogEntry::Repeated(_) => {}
@@ -90,10 +101,16 @@ pub fn list(
     table.extend(item);
     let frames = frames.ok_or_else(|| no_such_step(&record.run_id, &path))?;
     if !matches!(index.kind(&path), Some(NodeKind::Composite(_))) {
-        let message = format!("{} has no items, branches or iterations", sanitize(&request.path));
+        let message = format!(
+            "{} has no items, branches or iterations",
+            sanitize(&request.path)
+        );
         return Err(Error::new(Code::Usage, message).with_help("use the path of a composite step"));
     }
-    Ok(v1::ListItemsResponse { counts: Some(frames.counts().into()), ..table.finish() })
+    Ok(v1::ListItemsResponse {
+        counts: Some(frames.counts().into()),
+        ..table.finish()
+    })
 }
 
 /// A frame, and what its steps have contributed so far.
@@ -113,7 +130,15 @@ struct Item {
 impl Item {
     fn new(frame: FrameRecord) -> Item {
         let (times, arguments, metrics) = Default::default();
-        Item { frame, times, arguments, metrics, steps: None, failure: None, is_cached: None }
+        Item {
+            frame,
+            times,
+            arguments,
+            metrics,
+            steps: None,
+            failure: None,
+            is_cached: None,
+        }
     }
 
     fn add_step(&mut self, node: &NodeRecord, run: &RunRecord) {
@@ -123,7 +148,10 @@ impl Item {
         // A failed step explains the failure of the composite around it.
         if node.status == NodeStatus::Failed
             && self.frame.status != NodeStatus::Succeeded
-            && self.failure.as_ref().is_none_or(|(outer, _)| is_inside(&node.path, outer))
+            && self
+                .failure
+                .as_ref()
+                .is_none_or(|(outer, _)| is_inside(&node.path, outer))
         {
             self.failure = Some((node.path.clone(), failure_summary(node)));
         }
@@ -158,7 +186,11 @@ impl Item {
                 .into_iter()
                 .filter(|it| arguments.contains(&it.0))
                 .collect(),
-            metrics_json: self.metrics.into_iter().filter(|it| metrics.contains(&it.0)).collect(),
+            metrics_json: self
+                .metrics
+                .into_iter()
+                .filter(|it| metrics.contains(&it.0))
+                .collect(),
             step: format_step_path(&step),
             error,
             is_cached: self.is_cached == Some(true),
@@ -184,8 +216,11 @@ impl<'a> Column<'a> {
             ("duration", _) => Ok(Column::Duration),
             (_, Some(("argument", name))) => Ok(Column::Argument(name)),
             (_, Some(("metric", name))) => Ok(Column::Metric(name)),
-            _ => Err(Error::new(Code::Usage, format!("cannot sort by `{}`", sanitize(order_by)))
-                .with_help("use `index`, `duration`, `argument.NAME` or `metric.NAME`")),
+            _ => Err(Error::new(
+                Code::Usage,
+                format!("cannot sort by `{}`", sanitize(order_by)),
+            )
+            .with_help("use `index`, `duration`, `argument.NAME` or `metric.NAME`")),
         }
     }
 
@@ -197,9 +232,9 @@ impl<'a> Column<'a> {
                 _ => 2.0,
             }),
             Column::Index => SortKey::Number(index as f64),
-            Column::Duration => {
-                item.duration().map_or(SortKey::Missing, |span| SortKey::Number(span.0 as f64))
-            }
+            Column::Duration => item
+                .duration()
+                .map_or(SortKey::Missing, |span| SortKey::Number(span.0 as f64)),
             Column::Argument(name) => SortKey::of(item.arguments.get(name)),
             Column::Metric(name) => SortKey::of(item.metrics.get(name)),
         }
@@ -218,7 +253,9 @@ enum SortKey {
 
 impl SortKey {
     fn of(json: Option<&String>) -> SortKey {
-        let Some(json) = json.filter(|json| *json != "null") else { return SortKey::Missing };
+        let Some(json) = json.filter(|json| *json != "null") else {
+            return SortKey::Missing;
+        };
         match step_metrics::number(json) {
             Some(number) if number.is_nan() => SortKey::NotANumber,
             Some(number) => SortKey::Number(number),
@@ -229,7 +266,11 @@ impl SortKey {
     fn compare(&self, other: &SortKey, descending: bool) -> Ordering {
         let order = self.partial_cmp(other).unwrap_or(Ordering::Equal);
         let is_same_kind = std::mem::discriminant(self) == std::mem::discriminant(other);
-        if descending && is_same_kind { order.reverse() } else { order }
+        if descending && is_same_kind {
+            order.reverse()
+        } else {
+            order
+        }
     }
 }
 
@@ -288,7 +329,8 @@ impl<'a> Table<'a> {
         let statuses = &self.request.statuses;
         if statuses.is_empty() || statuses.contains(&node_status_to_wire(item.frame.status)) {
             self.matching_count += 1;
-            self.rows.push((self.column.key(&item, self.item_count), item));
+            self.rows
+                .push((self.column.key(&item, self.item_count), item));
             if self.rows.len() / 2 >= self.end {
                 self.sort_and_truncate();
             }
@@ -305,10 +347,14 @@ impl<'a> Table<'a> {
     fn finish(mut self) -> v1::ListItemsResponse {
         self.sort_and_truncate();
         let is_single = self.item_count == 1;
-        let varying =
-            self.arguments.into_iter().filter(|(_, common)| is_single || common.is_none());
-        let argument_names: Vec<_> =
-            varying.map(|(name, _)| name).take(ARGUMENT_NAMES_MAX).collect();
+        let varying = self
+            .arguments
+            .into_iter()
+            .filter(|(_, common)| is_single || common.is_none());
+        let argument_names: Vec<_> = varying
+            .map(|(name, _)| name)
+            .take(ARGUMENT_NAMES_MAX)
+            .collect();
         let metric_names = Vec::from_iter(self.metrics);
         let page = self.rows.into_iter().skip(self.offset);
         v1::ListItemsResponse {
@@ -330,7 +376,15 @@ mod tests {
     #[test]
     fn numbers_sort_by_value_and_nan_comes_last_in_both_directions() {
         let sorted = |descending| {
-            let mut values = ["null", "10", "\"NaN\"", "\"a\"", "9", "\"-Infinity\"", "1e-3"];
+            let mut values = [
+                "null",
+                "10",
+                "\"NaN\"",
+                "\"a\"",
+                "9",
+                "\"-Infinity\"",
+                "1e-3",
+            ];
             let key = |json: &str| SortKey::of(Some(&json.to_owned()));
             values.sort_by(|a, b| key(a).compare(&key(b), descending));
             values.join(" ")

@@ -15,7 +15,11 @@ use crate::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch, use_cached};
 const TRANSFERRED_GENERATION_MAX: u32 = 10_000;
 
 pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<StartedRun, Error> {
-    let SubmitRequest { submission, reuse, mode } = request;
+    let SubmitRequest {
+        submission,
+        reuse,
+        mode,
+    } = request;
     // Run ids become directory names.
     check_run_id(submission.run.as_str())?;
     let import = match reuse {
@@ -40,7 +44,10 @@ pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<Start
 
 /// A client can claim any result, so an approval with restricted approvers has to ask again.
 fn is_transferable(graph: &Graph, step: &NodeRecord) -> bool {
-    let Some(last) = graph.resolve_path(&step.path).and_then(|mut path| path.pop()) else {
+    let Some(last) = graph
+        .resolve_path(&step.path)
+        .and_then(|mut path| path.pop())
+    else {
         // A section that is yet to be generated could have such an approval at this path.
         return false;
     };
@@ -68,8 +75,9 @@ pub fn resume(
         }
         if summary.state() != RunState::Paused {
             let message = format!("{run} is neither paused nor interrupted");
-            return Err(Error::new(Code::StillRunning, message)
-                .with_help(format!("dagmar why {run}    shows what the run is waiting for")));
+            return Err(Error::new(Code::StillRunning, message).with_help(format!(
+                "dagmar why {run}    shows what the run is waiting for"
+            )));
         }
         access.pause(run, request, None)
     })?;
@@ -83,7 +91,12 @@ pub fn cancel(
     request: RequestId,
     reason: &Cancellation,
 ) -> Result<(), Error> {
-    let recovered = backend.recover(run, RecoveryAction::Cancel { reason: reason.clone() })?;
+    let recovered = backend.recover(
+        run,
+        RecoveryAction::Cancel {
+            reason: reason.clone(),
+        },
+    )?;
     let Some(foreground) = recovered.and_then(|started| started.foreground) else {
         return backend.with_run(run, |access| access.cancel(run, request, reason));
     };

@@ -22,11 +22,18 @@ pub(crate) fn list(backend: &impl RunBackend, query: &ListRunsQuery) -> Result<R
     let filter = ParameterFilter::new(&query.parameters);
     let has_parameters = |run: &RunSummary| filter.matches(&ParameterHashes::of(&read(run)));
     let (mut page, unreadable) = query_index(&*history, |indexed| {
-        Ok((paging::page(live.clone(), &indexed.index, query, has_parameters)?, indexed.unreadable))
+        Ok((
+            paging::page(live.clone(), &indexed.index, query, has_parameters)?,
+            indexed.unreadable,
+        ))
     })?;
     for run in page.runs.iter().filter(|_| query.include_parameters) {
-        let values = read(run).into_iter().filter(|(name, _)| !parameter::is_hidden(name));
-        let values = values.take(PARAMETERS_MAX).map(|(name, value)| (name, for_display(&value)));
+        let values = read(run)
+            .into_iter()
+            .filter(|(name, _)| !parameter::is_hidden(name));
+        let values = values
+            .take(PARAMETERS_MAX)
+            .map(|(name, value)| (name, for_display(&value)));
         page.parameters.insert(run.run_id.clone(), values.collect());
     }
     backend.annotate_list(&mut page.runs, &unreadable);
@@ -43,6 +50,8 @@ fn parameters(
     let archive = (run.status != RunStatus::Running).then(|| history.open(id, run.generation).ok());
     match archive.flatten() {
         Some(archive) => archive.manifest.record.initial_parameters,
-        None => backend.with_run(id, |access| access.initial_parameters(id)).unwrap_or_default(),
+        None => backend
+            .with_run(id, |access| access.initial_parameters(id))
+            .unwrap_or_default(),
     }
 }

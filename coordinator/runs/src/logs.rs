@@ -115,7 +115,9 @@ pub fn stream_stored(
             }
             let sent = entry.and_then(|entry| {
                 unfold(entry, &mut |entry| {
-                    let RunLogEntry::Node(node) = entry else { return Ok(()) };
+                    let RunLogEntry::Node(node) = entry else {
+                        return Ok(());
+                    };
                     for attempt in selected_attempts(&query, &node) {
                         let mut send = |fragment| fragments.send(Ok(fragment)).is_ok();
                         // Damaged output of one step must not hide that of the others.
@@ -155,9 +157,16 @@ pub fn selected_attempts<'a>(
     query: &LogQuery,
     node: &'a NodeRecord,
 ) -> impl Iterator<Item = &'a AttemptRecord> {
-    let is_inside = query.path.as_ref().is_none_or(|path| is_inside(&node.path, path));
+    let is_inside = query
+        .path
+        .as_ref()
+        .is_none_or(|path| is_inside(&node.path, path));
     let selected = query.attempt.and_then(|number| node.attempt(number));
-    let all = if query.attempt.is_none() { &node.attempts[..] } else { &[] };
+    let all = if query.attempt.is_none() {
+        &node.attempts[..]
+    } else {
+        &[]
+    };
     all.iter().chain(selected).filter(move |_| is_inside)
 }
 
@@ -171,7 +180,9 @@ pub fn send_attempt(
     mut from: u64,
     send: &mut dyn FnMut(LogFragment) -> bool,
 ) -> Result<bool, Error> {
-    let Some(location) = attempt.log else { return Ok(true) };
+    let Some(location) = attempt.log else {
+        return Ok(true);
+    };
     let (mut is_connected, mut omitted) = (true, 0);
     logs.read(&location, &mut |text| {
         if text.stream == LogStream::Metrics {
@@ -186,16 +197,39 @@ pub fn send_attempt(
         is_connected
     })?;
     let is_truncated = attempt.status == AttemptStatus::Lost || location.is_truncated();
-    let end =
-        LogEnd { dropped_bytes: location.dropped_bytes.saturating_sub(omitted), is_truncated };
-    let empty =
-        LogText { stream: LogStream::Stdout, at: None, omitted_bytes: 0, bytes: Vec::new() };
+    let end = LogEnd {
+        dropped_bytes: location.dropped_bytes.saturating_sub(omitted),
+        is_truncated,
+    };
+    let empty = LogText {
+        stream: LogStream::Stdout,
+        at: None,
+        omitted_bytes: 0,
+        bytes: Vec::new(),
+    };
     let last = fragment(path, attempt, empty);
-    Ok(is_connected && send(LogFragment { end: Some(end), ..last }))
+    Ok(is_connected
+        && send(LogFragment {
+            end: Some(end),
+            ..last
+        }))
 }
 
 pub fn fragment(path: &Arc<str>, attempt: &AttemptRecord, text: LogText<Vec<u8>>) -> LogFragment {
-    let LogText { stream, at, omitted_bytes, bytes } = text;
+    let LogText {
+        stream,
+        at,
+        omitted_bytes,
+        bytes,
+    } = text;
     let (path, attempt) = (path.clone(), attempt.number);
-    LogFragment { path, attempt, stream, at, omitted_bytes, bytes, end: None }
+    LogFragment {
+        path,
+        attempt,
+        stream,
+        at,
+        omitted_bytes,
+        bytes,
+        end: None,
+    }
 }

@@ -37,9 +37,16 @@ pub fn page(
         query.parameters.is_empty() || !live_ids.contains(&run.run_id) || has_parameters(run)
     });
     let runs: Vec<RunSummary> = matching.by_ref().take(limit).collect();
-    let last = matching.next().and(runs.last().map(SortKey::of)).or(ended.stopped_at);
+    let last = matching
+        .next()
+        .and(runs.last().map(SortKey::of))
+        .or(ended.stopped_at);
     let token = last.map(|SortKey(time, run)| format!("{}:{run}", time.0));
-    Ok(RunPage { runs, next_page_token: token.unwrap_or_default(), ..RunPage::default() })
+    Ok(RunPage {
+        runs,
+        next_page_token: token.unwrap_or_default(),
+        ..RunPage::default()
+    })
 }
 
 fn parse_token(text: &str) -> Result<Option<SortKey>, Error> {
@@ -49,7 +56,12 @@ fn parse_token(text: &str) -> Result<Option<SortKey>, Error> {
     let key = text
         .split_once(':')
         .and_then(|(time, run)| Some(SortKey(WallTime(time.parse().ok()?), RunId::new(run))));
-    let invalid = || Error::new(Code::Usage, format!("invalid page token \"{}\"", sanitize(text)));
+    let invalid = || {
+        Error::new(
+            Code::Usage,
+            format!("invalid page token \"{}\"", sanitize(text)),
+        )
+    };
     key.ok_or_else(invalid).map(Some)
 }
 
@@ -62,7 +74,10 @@ mod tests {
 
     fn run(number: usize, status: RunStatus) -> RunSummary {
         let submitted = WallTime(number as i64);
-        RunSummary { submitted_at: submitted, ..summary(&format!("r{number:05}"), status) }
+        RunSummary {
+            submitted_at: submitted,
+            ..summary(&format!("r{number:05}"), status)
+        }
     }
 
     fn pages(live: &[RunSummary], index: &RunIndex, query: &ListRunsQuery) -> Vec<Vec<i64>> {
@@ -80,38 +95,82 @@ mod tests {
     #[test]
     fn pages_have_every_run_once_and_the_newest_first() {
         let ended = (0..60).filter(|number| number % 7 != 0);
-        let index = index_of(&Vec::from_iter(ended.map(|it| run(it, RunStatus::Succeeded))));
+        let index = index_of(&Vec::from_iter(
+            ended.map(|it| run(it, RunStatus::Succeeded)),
+        ));
         // The last two are also in the index: one has just ended, and one is being retried.
-        let live = (0..60).step_by(7).chain([58, 59]).map(|it| run(it, RunStatus::Running));
+        let live = (0..60)
+            .step_by(7)
+            .chain([58, 59])
+            .map(|it| run(it, RunStatus::Running));
         let live = Vec::from_iter(live);
         for limit in [1, 7, 60, 1_000] {
-            let pages = pages(&live, &index, &ListRunsQuery { limit, ..ListRunsQuery::default() });
-            assert_eq!(pages.concat(), Vec::from_iter((0..60).rev()), "{limit} a page");
+            let pages = pages(
+                &live,
+                &index,
+                &ListRunsQuery {
+                    limit,
+                    ..ListRunsQuery::default()
+                },
+            );
+            assert_eq!(
+                pages.concat(),
+                Vec::from_iter((0..60).rev()),
+                "{limit} a page"
+            );
             assert!(pages.last().is_some_and(|last| !last.is_empty()));
         }
     }
 
     #[test]
     fn a_page_examines_a_bounded_number_of_runs() {
-        let index = index_of(&Vec::from_iter((0..10_010).map(|it| run(it, RunStatus::Failed))));
-        let query = ListRunsQuery { limit: 9, search: "r00007".into(), ..ListRunsQuery::default() };
+        let index = index_of(&Vec::from_iter(
+            (0..10_010).map(|it| run(it, RunStatus::Failed)),
+        ));
+        let query = ListRunsQuery {
+            limit: 9,
+            search: "r00007".into(),
+            ..ListRunsQuery::default()
+        };
         assert_eq!(pages(&[], &index, &query), [vec![], vec![7]]);
     }
 
     #[test]
     fn a_run_that_ends_between_two_pages_is_not_missed() {
         let running = |number| run(number, RunStatus::Running);
-        let query = ListRunsQuery { limit: 1, ..ListRunsQuery::default() };
-        let first = page(vec![running(2), running(1)], &index_of(&[]), &query, |_| true).unwrap();
-        let query = ListRunsQuery { page_token: first.next_page_token, ..query };
-        assert_eq!(pages(&[running(2)], &index_of(&[run(1, RunStatus::Failed)]), &query), [[1]]);
+        let query = ListRunsQuery {
+            limit: 1,
+            ..ListRunsQuery::default()
+        };
+        let first = page(vec![running(2), running(1)], &index_of(&[]), &query, |_| {
+            true
+        })
+        .unwrap();
+        let query = ListRunsQuery {
+            page_token: first.next_page_token,
+            ..query
+        };
+        assert_eq!(
+            pages(
+                &[running(2)],
+                &index_of(&[run(1, RunStatus::Failed)]),
+                &query
+            ),
+            [[1]]
+        );
     }
 
     #[test]
     fn invalid_tokens_are_refused() {
         for token in ["x", "ended:7", ":r"] {
-            let query = ListRunsQuery { page_token: token.into(), ..ListRunsQuery::default() };
-            assert!(page(Vec::new(), &index_of(&[]), &query, |_| true).is_err(), "{token}");
+            let query = ListRunsQuery {
+                page_token: token.into(),
+                ..ListRunsQuery::default()
+            };
+            assert!(
+                page(Vec::new(), &index_of(&[]), &query, |_| true).is_err(),
+                "{token}"
+            );
         }
     }
 }

@@ -16,8 +16,16 @@ use dagmar_storage::credential_files::has_credential_name;
 use dagmar_storage::trace::Trace;
 
 const PACKAGE_DIRS: [&str; 2] = ["site-packages", "dist-packages"];
-const SYSTEM_DIRS: [&str; 8] =
-    ["/usr", "/lib", "/lib32", "/lib64", "/bin", "/sbin", "/etc", "/nix/store"];
+const SYSTEM_DIRS: [&str; 8] = [
+    "/usr",
+    "/lib",
+    "/lib32",
+    "/lib64",
+    "/bin",
+    "/sbin",
+    "/etc",
+    "/nix/store",
+];
 
 /// Well-known modules whose packages have another name.
 const PACKAGES_OF_MODULES: [(&str, &str); 8] = [
@@ -56,9 +64,10 @@ impl PathOwner {
             return match names.next().map(|name| name.to_string_lossy()) {
                 // Python reads these whenever it starts.
                 Some(top) if top.ends_with(".pth") => PathOwner::Python,
-                Some(top) if !top.ends_with("-info") => {
-                    PathOwner::Package { name: package_of_module(&top), inner }
-                }
+                Some(top) if !top.ends_with("-info") => PathOwner::Package {
+                    name: package_of_module(&top),
+                    inner,
+                },
                 _ => PathOwner::PackageIndex,
             };
         }
@@ -76,7 +85,10 @@ impl PathOwner {
 
 fn is_part_of_python(path: &Path) -> bool {
     let is_python = |name: &str| {
-        let rest = name.strip_prefix("lib").unwrap_or(name).strip_prefix("python");
+        let rest = name
+            .strip_prefix("lib")
+            .unwrap_or(name)
+            .strip_prefix("python");
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('3'))
     };
     let names: Vec<&str> = path.iter().filter_map(|name| name.to_str()).collect();
@@ -87,13 +99,17 @@ fn is_part_of_python(path: &Path) -> bool {
         _ => false,
     };
     names.windows(2).any(is_installed)
-        || names.last().is_some_and(|name| *name == "pyvenv.cfg" || name.starts_with("libpython3"))
+        || names
+            .last()
+            .is_some_and(|name| *name == "pyvenv.cfg" || name.starts_with("libpython3"))
 }
 
 /// `numpy.libs` and `six.py` belong to `numpy` and `six`.
 fn package_of_module(entry: &str) -> String {
     let name = normalize_package_name(entry.split('.').next().unwrap_or(entry));
-    let known = PACKAGES_OF_MODULES.iter().find(|(module, _)| *module == name);
+    let known = PACKAGES_OF_MODULES
+        .iter()
+        .find(|(module, _)| *module == name);
     known.map_or(name, |(_, package)| (*package).to_owned())
 }
 
@@ -104,7 +120,9 @@ pub(crate) fn installed_version(entry: &str) -> Option<(String, String)> {
 }
 
 fn normalize_package_name(name: &str) -> String {
-    name.trim_start_matches('_').to_lowercase().replace(['_', '.'], "-")
+    name.trim_start_matches('_')
+        .to_lowercase()
+        .replace(['_', '.'], "-")
 }
 
 /// Recognizes credential files: well-known ones, and those from which pipelines take secrets.
@@ -142,7 +160,9 @@ pub(crate) fn complete_trace(
     blobs: &dyn BlobSource,
     step: &NodeRecord,
 ) -> Result<Option<Trace>, Error> {
-    let Some(blob) = Trace::named_in(&step.outputs) else { return Ok(None) };
+    let Some(blob) = Trace::named_in(&step.outputs) else {
+        return Ok(None);
+    };
     Ok(if_available(Trace::load(blobs, blob))?.filter(Trace::is_complete))
 }
 
@@ -158,10 +178,16 @@ pub(crate) fn commit<'r>(
     record: &'r RunRecord,
     step: Option<&NodeRecord>,
 ) -> Option<&'r CodeIdentity> {
-    let started = step.and_then(|step| step.attempts.last()).map(|last| last.started_at);
+    let started = step
+        .and_then(|step| step.attempts.last())
+        .map(|last| last.started_at);
     let all = &record.context.code_identities;
-    let current = all.iter().rfind(|code| started.is_none_or(|at| code.since <= at));
-    current.or(all.first()).filter(|code| !code.identifier.is_empty())
+    let current = all
+        .iter()
+        .rfind(|code| started.is_none_or(|at| code.since <= at));
+    current
+        .or(all.first())
+        .filter(|code| !code.identifier.is_empty())
 }
 
 /// A parameter that a step was given.
@@ -181,27 +207,48 @@ pub(crate) fn given_values(
     let task = graph.task_at(&step.path);
     let sees_all = task.is_none_or(|task| task.arguments.is_none());
     let initial = record.initial_parameters.iter().filter(|_| sees_all);
-    let recorded = step.attempts.last().into_iter().flat_map(|attempt| &attempt.parameters);
+    let recorded = step
+        .attempts
+        .last()
+        .into_iter()
+        .flat_map(|attempt| &attempt.parameters);
     let given = |(name, value): &(Arc<str>, Value)| {
         let source = match task.and_then(|task| task.argument(name)) {
             Some(StepArgument::Value { .. }) => return None,
             Some(StepArgument::Parameter { from, .. }) => from.as_str().into(),
             None => name.clone(),
         };
-        Some((name.clone(), GivenValue { source, value: value.clone() }))
+        Some((
+            name.clone(),
+            GivenValue {
+                source,
+                value: value.clone(),
+            },
+        ))
     };
-    let parameters = initial.chain(recorded).filter(|(key, _)| OutputKind::Parameter.matches(key));
+    let parameters = initial
+        .chain(recorded)
+        .filter(|(key, _)| OutputKind::Parameter.matches(key));
     parameters.filter_map(given).collect()
 }
 
 pub(crate) fn initial_value<'r>(record: &'r RunRecord, name: &str) -> Option<&'r Value> {
-    record.initial_parameters.iter().find(|(key, _)| **key == *name).map(|(_, value)| value)
+    record
+        .initial_parameters
+        .iter()
+        .find(|(key, _)| **key == *name)
+        .map(|(_, value)| value)
 }
 
 /// The directory of a step, relative to the project.
 pub(crate) fn working_dir(graph: &Graph, step: &str) -> PathBuf {
-    let dir = graph.task_at(step).and_then(|task| task.environment.working_dir.as_deref());
-    Path::new(dir.unwrap_or_default()).iter().filter(|name| *name != ".").collect()
+    let dir = graph
+        .task_at(step)
+        .and_then(|task| task.environment.working_dir.as_deref());
+    Path::new(dir.unwrap_or_default())
+        .iter()
+        .filter(|name| *name != ".")
+        .collect()
 }
 
 #[cfg(test)]
@@ -210,16 +257,27 @@ mod tests {
 
     #[test]
     fn paths_are_attributed_to_their_owners() {
-        let package =
-            |name: &str, inner: &str| PathOwner::Package { name: name.into(), inner: inner.into() };
+        let package = |name: &str, inner: &str| PathOwner::Package {
+            name: name.into(),
+            inner: inner.into(),
+        };
         for (path, owner) in [
-            (".venv/lib/python3.12/site-packages/six.py", package("six", "six.py")),
+            (
+                ".venv/lib/python3.12/site-packages/six.py",
+                package("six", "six.py"),
+            ),
             (
                 "/usr/lib/python3/dist-packages/sklearn/a.py",
                 package("scikit-learn", "sklearn/a.py"),
             ),
-            ("/e/site-packages/numpy.libs/x.so", package("numpy", "numpy.libs/x.so")),
-            ("/e/site-packages/six-1.0.dist-info/METADATA", PathOwner::PackageIndex),
+            (
+                "/e/site-packages/numpy.libs/x.so",
+                package("numpy", "numpy.libs/x.so"),
+            ),
+            (
+                "/e/site-packages/six-1.0.dist-info/METADATA",
+                PathOwner::PackageIndex,
+            ),
             ("/e/site-packages/my.pth", PathOwner::Python),
             ("/e/site-packages", PathOwner::PackageIndex),
             ("/usr/lib/python3.12/os.py", PathOwner::Python),

@@ -26,14 +26,24 @@ pub(crate) fn remove(
     backend.prepare_deletion()?;
     let runs: BTreeSet<RunId> = match (&*request.run_ids, &request.policy) {
         ([], policy) => select(backend, &policy.clone().unwrap_or_default())?,
-        (ids, None) => ids.iter().map(|id| check_run_id(id)).collect::<Result<_, _>>()?,
+        (ids, None) => ids
+            .iter()
+            .map(|id| check_run_id(id))
+            .collect::<Result<_, _>>()?,
         (_, Some(_)) => {
-            return Err(Error::new(Code::Usage, "specify either run ids or a policy, not both"));
+            return Err(Error::new(
+                Code::Usage,
+                "specify either run ids or a policy, not both",
+            ));
         }
     };
-    runs.iter().try_for_each(|run| backend.await_archive(run).map(drop))?;
+    runs.iter()
+        .try_for_each(|run| backend.await_archive(run).map(drop))?;
     let run_ids = runs.iter().map(RunId::to_string).collect();
-    let mut response = v1::RemoveRunsResponse { run_ids, ..Default::default() };
+    let mut response = v1::RemoveRunsResponse {
+        run_ids,
+        ..Default::default()
+    };
     if request.dry_run || runs.is_empty() {
         return Ok(response);
     }
@@ -43,7 +53,9 @@ pub(crate) fn remove(
         match add_footprint(backend, &*history, run, &mut footprint) {
             // Otherwise a damaged run could never be removed.
             Err(error) if matches!(error.code, Code::Damaged | Code::Newer | Code::Storage) => {
-                response.warnings.push(format!("data of {run} may remain: {error}"));
+                response
+                    .warnings
+                    .push(format!("data of {run} may remain: {error}"));
             }
             result => result?,
         }
@@ -53,13 +65,17 @@ pub(crate) fn remove(
     match delete_blobs_of(backend, &runs, footprint.blobs.clone(), &mut deleted) {
         Ok(retained) => response.retained_blob_count = retained as u64,
         // Garbage collection deletes them later.
-        Err(error) => {
-            response.warnings.push(format!("cannot delete the files of these runs: {error}"))
-        }
+        Err(error) => response
+            .warnings
+            .push(format!("cannot delete the files of these runs: {error}")),
     }
     response.deleted_blob_count = deleted.len() as u64;
     backend.finish_removal(&runs, footprint, &deleted)?;
-    tracing::info!(runs = runs.len(), files = deleted.len(), "removed runs on request");
+    tracing::info!(
+        runs = runs.len(),
+        files = deleted.len(),
+        "removed runs on request"
+    );
     Ok(response)
 }
 
@@ -133,7 +149,11 @@ fn select(
     let live = backend.live_outlines()?;
     let live_ids: HashSet<RunId> = live.iter().map(|run| run.run_id.clone()).collect();
     let pipeline = policy.pipeline.clone().unwrap_or_default();
-    let query = ListRunsQuery { pipeline, match_file_names: true, ..ListRunsQuery::default() };
+    let query = ListRunsQuery {
+        pipeline,
+        match_file_names: true,
+        ..ListRunsQuery::default()
+    };
     let mut ending = live;
     ending.retain(|run| matches(policy, run));
     let mut newest_first = Vec::from_iter(ending.iter().map(Candidate::of));
@@ -144,7 +164,9 @@ fn select(
         }
     }
     newest_first.sort_by(|a, b| b.key.cmp(&a.key));
-    let fitting = policy.keep_bytes.map(|bytes| count_fitting(backend, &newest_first, bytes));
+    let fitting = policy
+        .keep_bytes
+        .map(|bytes| count_fitting(backend, &newest_first, bytes));
     let fitting = fitting.transpose()?;
     if let (Some(0), None, Some(newest)) = (fitting, policy.keep_count, newest_first.first()) {
         let run = &newest.key.1;
@@ -155,10 +177,15 @@ fn select(
             .with_help(format!("dagmar rm {run}    removes only that run"))
             .with_help("add --keep 1    keeps the newest run, whatever its size"));
     }
-    let keep = policy.keep_count.map(|count| usize::try_from(count).unwrap_or(usize::MAX));
+    let keep = policy
+        .keep_count
+        .map(|count| usize::try_from(count).unwrap_or(usize::MAX));
     let before = policy.ended_before.as_ref().map(wall_time);
     let is_old = |run: &Candidate| before.is_none_or(|at| run.ended_at.is_some_and(|e| e < at));
-    let selected = newest_first.into_iter().skip(fitting.max(keep).unwrap_or(0)).filter(is_old);
+    let selected = newest_first
+        .into_iter()
+        .skip(fitting.max(keep).unwrap_or(0))
+        .filter(is_old);
     Ok(selected.map(|run| run.key.1).collect())
 }
 
@@ -170,7 +197,10 @@ struct Candidate {
 
 impl Candidate {
     fn of(run: &RunSummary) -> Self {
-        Candidate { key: SortKey::of(run), ended_at: run.ended_at }
+        Candidate {
+            key: SortKey::of(run),
+            ended_at: run.ended_at,
+        }
     }
 }
 
@@ -188,9 +218,16 @@ fn count_fitting(
         }
         let mut footprint = RunFootprint::default();
         add_footprint(backend, &*history, run, &mut footprint)?;
-        let new: Vec<_> =
-            footprint.blobs.into_iter().filter(|blob| counted.insert(*blob)).collect();
-        bytes += backend.blob_sizes(&new)?.iter().map(|(_, size)| size).sum::<u64>();
+        let new: Vec<_> = footprint
+            .blobs
+            .into_iter()
+            .filter(|blob| counted.insert(*blob))
+            .collect();
+        bytes += backend
+            .blob_sizes(&new)?
+            .iter()
+            .map(|(_, size)| size)
+            .sum::<u64>();
         bytes += history.bytes_of(run)?;
         // The archives of a directory contain the output; those of a cluster do not.
         if Archive::newest(&*history, run)?.is_some_and(|archive| archive.manifest.logs.is_empty())
@@ -209,13 +246,20 @@ fn matches(policy: &v1::RetentionPolicy, run: &RunSummary) -> bool {
     let status = run_status_to_wire(run.status);
     run.status != RunStatus::Running
         && (policy.statuses.is_empty() || policy.statuses.contains(&status))
-        && policy.pipeline.as_ref().is_none_or(|pipeline| run.is_of_pipeline(pipeline))
+        && policy
+            .pipeline
+            .as_ref()
+            .is_none_or(|pipeline| run.is_of_pipeline(pipeline))
         && policy.tag.as_ref().is_none_or(|tag| *tag == run.tag)
-        && policy.submitted_since.as_ref().is_none_or(|since| run.submitted_at >= wall_time(since))
+        && policy
+            .submitted_since
+            .as_ref()
+            .is_none_or(|since| run.submitted_at >= wall_time(since))
 }
 
 /// The error for an attempt to remove a live or interrupted run.
 pub fn not_ended_error(run: &RunId) -> Error {
-    Error::new(Code::StillRunning, format!("{run} has not ended"))
-        .with_help(format!("dagmar cancel {run}    cancels the run so that it can be removed"))
+    Error::new(Code::StillRunning, format!("{run} has not ended")).with_help(format!(
+        "dagmar cancel {run}    cancels the run so that it can be removed"
+    ))
 }

@@ -35,12 +35,17 @@ pub fn resolve(backend: &impl RunBackend, reference: &str) -> Result<RunId, Erro
 fn candidates(backend: &impl RunBackend, reference: &str) -> Result<Vec<RunSummary>, Error> {
     let mut runs = backend.live_outlines()?;
     let ended = query_index(&*backend.available_history()?, |indexed| {
-        let matching = indexed.index.with_prefix(reference, CANDIDATES_MAX as u32)?;
+        let matching = indexed
+            .index
+            .with_prefix(reference, CANDIDATES_MAX as u32)?;
         if !matching.is_empty() {
             return Ok(matching);
         }
         let statuses = Vec::from_iter((reference == "@failed").then_some(RunStatus::Failed));
-        let query = ListRunsQuery { statuses, ..ListRunsQuery::default() };
+        let query = ListRunsQuery {
+            statuses,
+            ..ListRunsQuery::default()
+        };
         Ok(indexed.index.scan(&query, None, CANDIDATES_MAX)?.runs)
     })?;
     let live: HashSet<RunId> = runs.iter().map(|run| run.run_id.clone()).collect();
@@ -69,21 +74,32 @@ fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Error> {
     if let Some(exact) = runs.iter().find(|run| run.run_id.as_str() == name) {
         return Ok(exact.run_id.clone());
     }
-    let by_prefix = runs.iter().rev().filter(|run| run.run_id.as_str().starts_with(name));
+    let by_prefix = runs
+        .iter()
+        .rev()
+        .filter(|run| run.run_id.as_str().starts_with(name));
     let matches: Vec<&RunSummary> = by_prefix.collect();
     match matches.as_slice() {
         [run] => Ok(run.run_id.clone()),
         [] => {
-            let error = Error::new(Code::NotFound, format!("run \"{}\" not found", sanitize(name)));
+            let error = Error::new(
+                Code::NotFound,
+                format!("run \"{}\" not found", sanitize(name)),
+            );
             if matches!(name, "latest" | "failed") {
-                return Err(error.with_detail(format!("did you mean @{name}?")).with_help(
-                    "@latest for the newest run, or @failed for the newest failed run",
-                ));
+                return Err(error
+                    .with_detail(format!("did you mean @{name}?"))
+                    .with_help(
+                        "@latest for the newest run, or @failed for the newest failed run",
+                    ));
             }
-            let similar = runs.iter().map(|run| run.run_id.as_str()).filter_map(|run| {
-                let distance = strsim::damerau_levenshtein(run, name);
-                (distance <= 1 + name.len() / 4).then_some((distance, run))
-            });
+            let similar = runs
+                .iter()
+                .map(|run| run.run_id.as_str())
+                .filter_map(|run| {
+                    let distance = strsim::damerau_levenshtein(run, name);
+                    (distance <= 1 + name.len() / 4).then_some((distance, run))
+                });
             Err(match similar.min() {
                 Some((_, run)) => error.with_detail(format!("did you mean {run}?")),
                 None => error,
@@ -91,9 +107,16 @@ fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Error> {
             .with_help("dagmar ls --all"))
         }
         candidates => {
-            let names: Vec<&str> =
-                candidates.iter().take(LISTED_MATCHES_MAX).map(|run| run.run_id.as_str()).collect();
-            let more = if candidates.len() > LISTED_MATCHES_MAX { ", …" } else { "" };
+            let names: Vec<&str> = candidates
+                .iter()
+                .take(LISTED_MATCHES_MAX)
+                .map(|run| run.run_id.as_str())
+                .collect();
+            let more = if candidates.len() > LISTED_MATCHES_MAX {
+                ", …"
+            } else {
+                ""
+            };
             let count = match candidates.len() {
                 CANDIDATES_MAX.. => format!("at least {CANDIDATES_MAX}"),
                 count => count.to_string(),
@@ -119,7 +142,9 @@ mod tests {
         ];
         let choose = |name: &str| {
             let chosen = choose(name, &runs);
-            chosen.map(|run| run.as_str().to_owned()).map_err(|error| (error.code, error))
+            chosen
+                .map(|run| run.as_str().to_owned())
+                .map_err(|error| (error.code, error))
         };
         assert_eq!(choose("etl").unwrap(), "etl");
         assert_eq!(choose("train").unwrap(), "train-1");
@@ -129,9 +154,18 @@ mod tests {
         assert_eq!(code, Code::Ambiguous);
         assert_eq!(error.message, "\"etl-\" matches 2 runs: etl-2042, etl-2041");
         let (code, error) = choose("trian-1").unwrap_err();
-        assert_eq!((code, &*error.details[0]), (Code::NotFound, "did you mean train-1?"));
-        assert_eq!(&*choose("latest").unwrap_err().1.details[0], "did you mean @latest?");
-        assert_eq!(&*choose("failed").unwrap_err().1.details[0], "did you mean @failed?");
+        assert_eq!(
+            (code, &*error.details[0]),
+            (Code::NotFound, "did you mean train-1?")
+        );
+        assert_eq!(
+            &*choose("latest").unwrap_err().1.details[0],
+            "did you mean @latest?"
+        );
+        assert_eq!(
+            &*choose("failed").unwrap_err().1.details[0],
+            "did you mean @failed?"
+        );
         let empty = super::choose("@latest", &[]);
         assert_eq!(empty.map_err(|error| error.code), Err(Code::NotFound));
     }

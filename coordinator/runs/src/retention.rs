@@ -112,7 +112,12 @@ impl RunFootprint {
             hash_only.extend(references.take_hash_only());
             Ok(())
         })?;
-        self.blobs.extend(backend.blob_sizes(&hash_only)?.into_iter().map(|(blob, _)| blob));
+        self.blobs.extend(
+            backend
+                .blob_sizes(&hash_only)?
+                .into_iter()
+                .map(|(blob, _)| blob),
+        );
         for_each_step(entries, |step| {
             for log in step.attempts.iter().filter_map(|attempt| attempt.log) {
                 if self.attempts.insert(log.fence) {
@@ -141,7 +146,8 @@ impl RunFootprint {
     ) -> Result<(), Error> {
         let mut uses = BlobUses::default();
         let followed = follow(&mut References::new(backend, &mut |used| uses.insert(used)));
-        self.blobs.extend(uses.footprint(&|digests| blobs::missing(backend, digests))?);
+        self.blobs
+            .extend(uses.footprint(&|digests| blobs::missing(backend, digests))?);
         followed
     }
 }

@@ -28,16 +28,30 @@ pub(crate) fn stream(
     runs: &Runs<impl RunBackend>,
     request: v1::GetRunLogRequest,
 ) -> Result<JsonChunks, Error> {
-    let v1::GetRunLogRequest { run_id, path, attempt } = request;
+    let v1::GetRunLogRequest {
+        run_id,
+        path,
+        attempt,
+    } = request;
     let run = check_run_id(&run_id)?;
-    let series = v1::GetMetricsRequest { run_id, path, include_series: true, ..Default::default() };
+    let series = v1::GetMetricsRequest {
+        run_id,
+        path,
+        include_series: true,
+        ..Default::default()
+    };
     let path = parse_step_path(&series.path)?;
-    let filter =
-        StepFilter::new((!path.is_empty()).then_some(path), (attempt > 0).then_some(attempt));
+    let filter = StepFilter::new(
+        (!path.is_empty()).then_some(path),
+        (attempt > 0).then_some(attempt),
+    );
     let (run_log, runs) = (runs.run_log(&run)?, runs.clone());
     let (sender, receiver) = bounded(CHUNKS_MAX);
     spawn_thread("run-log-json", move || {
-        let mut out = Chunker { buffer: Vec::new(), sender };
+        let mut out = Chunker {
+            buffer: Vec::new(),
+            sender,
+        };
         let read_metrics = || runs.metrics(&series);
         let result = isolated(|| write(&mut out, run_log, filter, &runs.0, &read_metrics));
         // The last chunk is withheld after an error, so that the document is never well-formed.
@@ -58,9 +72,16 @@ fn write(
     let record = &run_log.record;
     let to_error = |error: io::Error| {
         let run = &record.run_id;
-        Error::new(Code::Damaged, format!("cannot write the run log of {run}: {error}"))
+        Error::new(
+            Code::Damaged,
+            format!("cannot write the run log of {run}: {error}"),
+        )
     };
-    let header = RunLogHeader { record, graph: &graph, code: &record.context.code_identities };
+    let header = RunLogHeader {
+        record,
+        graph: &graph,
+        code: &record.context.code_identities,
+    };
     let lister = StoreLister::new(store);
     let read_environment = |blob| store.read_environment(blob).ok().flatten();
     let writer = RunLogWriter::begin(out, header, &lister).map_err(to_error)?;
@@ -90,7 +111,12 @@ struct Chunker {
 impl Chunker {
     /// Takes the buffer, except for an incomplete character at its end.
     fn take_text(&mut self) -> String {
-        let text = self.buffer.utf8_chunks().next().map_or("", |chunk| chunk.valid()).to_owned();
+        let text = self
+            .buffer
+            .utf8_chunks()
+            .next()
+            .map_or("", |chunk| chunk.valid())
+            .to_owned();
         self.buffer.drain(..text.len());
         text
     }
@@ -100,7 +126,9 @@ impl Write for Chunker {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.buffer.len() >= CHUNK_BYTES {
             let chunk = self.take_text();
-            self.sender.send(Ok(chunk)).map_err(|_| io::ErrorKind::BrokenPipe)?;
+            self.sender
+                .send(Ok(chunk))
+                .map_err(|_| io::ErrorKind::BrokenPipe)?;
         }
         let length = bytes.len().min(CHUNK_BYTES);
         self.buffer.extend_from_slice(&bytes[..length]);
@@ -120,7 +148,10 @@ mod tests {
     fn chunks_do_not_split_characters() {
         let text = "€".repeat(CHUNK_BYTES);
         let (sender, receiver) = bounded(8);
-        let mut out = Chunker { buffer: Vec::new(), sender };
+        let mut out = Chunker {
+            buffer: Vec::new(),
+            sender,
+        };
         out.write_all(text.as_bytes()).unwrap();
         let mut chunks: Vec<String> = receiver.try_iter().map(Result::unwrap).collect();
         assert_eq!(chunks.len(), 2);

@@ -161,7 +161,8 @@ impl<B: RunBackend> RunAccess for Runs<B> {
     }
 
     fn progress(&self, run: &RunId, max_steps: usize) -> Result<RunProgress, Error> {
-        self.0.with_run(run, |access| access.progress(run, max_steps))
+        self.0
+            .with_run(run, |access| access.progress(run, max_steps))
     }
 
     fn summary(&self, run: &RunId) -> Result<RunSummary, Error> {
@@ -174,7 +175,9 @@ impl<B: RunBackend> RunAccess for Runs<B> {
 
     fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error> {
         let mut explanations = self.0.with_run(run, |access| access.explain(run, path))?;
-        explanations.iter_mut().for_each(|it| catalog::shown_files::resolve(&self.0, it));
+        explanations
+            .iter_mut()
+            .for_each(|it| catalog::shown_files::resolve(&self.0, it));
         Ok(explanations)
     }
 
@@ -188,7 +191,8 @@ impl<B: RunBackend> RunAccess for Runs<B> {
         detail: WatchDetail,
         after: LogIndex,
     ) -> Result<Receiver<RunChange>, Error> {
-        self.0.with_run(run, |access| access.watch_after(run, detail, after))
+        self.0
+            .with_run(run, |access| access.watch_after(run, detail, after))
     }
 
     fn logs(
@@ -196,7 +200,8 @@ impl<B: RunBackend> RunAccess for Runs<B> {
         run: &RunId,
         query: LogQuery,
     ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
-        self.0.with_run(run, |access| access.logs(run, query.clone()))
+        self.0
+            .with_run(run, |access| access.logs(run, query.clone()))
     }
 
     fn for_stream(&self, closed: Receiver<()>) -> Option<Box<dyn RunAccess>> {
@@ -204,22 +209,30 @@ impl<B: RunBackend> RunAccess for Runs<B> {
     }
 
     fn diagram(&self, request: &v1::GetDiagramRequest) -> Result<v1::GetDiagramResponse, Error> {
-        self.0.with_run(&check_run_id(&request.run_id)?, |access| access.diagram(request))
+        self.0.with_run(&check_run_id(&request.run_id)?, |access| {
+            access.diagram(request)
+        })
     }
 
     fn failures(
         &self,
         request: &v1::ListFailuresRequest,
     ) -> Result<v1::ListFailuresResponse, Error> {
-        self.0.with_run(&check_run_id(&request.run_id)?, |access| access.failures(request))
+        self.0.with_run(&check_run_id(&request.run_id)?, |access| {
+            access.failures(request)
+        })
     }
 
     fn items(&self, request: &v1::ListItemsRequest) -> Result<v1::ListItemsResponse, Error> {
-        self.0.with_run(&check_run_id(&request.run_id)?, |access| access.items(request))
+        self.0.with_run(&check_run_id(&request.run_id)?, |access| {
+            access.items(request)
+        })
     }
 
     fn metrics(&self, request: &v1::GetMetricsRequest) -> Result<MetricPages, Error> {
-        self.0.with_run(&check_run_id(&request.run_id)?, |access| access.metrics(request))
+        self.0.with_run(&check_run_id(&request.run_id)?, |access| {
+            access.metrics(request)
+        })
     }
 
     fn cancel(&self, run: &RunId, request: RequestId, reason: &Cancellation) -> Result<(), Error> {
@@ -232,11 +245,14 @@ impl<B: RunBackend> RunAccess for Runs<B> {
         request: RequestId,
         reason: &Cancellation,
     ) -> Result<(), Error> {
-        self.0.with_run(run, |access| access.cancel_without_finalizers(run, request, reason))
+        self.0.with_run(run, |access| {
+            access.cancel_without_finalizers(run, request, reason)
+        })
     }
 
     fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
-        self.0.with_run(run, |access| access.pause(run, request, by))
+        self.0
+            .with_run(run, |access| access.pause(run, request, by))
     }
 
     fn approve(&self, run: &RunId, approval: &ApprovalRequest) -> Result<Arc<str>, Error> {
@@ -250,6 +266,8 @@ impl<B: RunBackend> RunAccess for Runs<B> {
         selection: RetrySelection,
         by: Option<&str>,
     ) -> Result<(), Error> {
-        self.0.with_run(run, |access| access.retry_steps(run, request, selection.clone(), by))
+        self.0.with_run(run, |access| {
+            access.retry_steps(run, request, selection.clone(), by)
+        })
     }
 }

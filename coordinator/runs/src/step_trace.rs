@@ -11,10 +11,16 @@ use crate::blobs::ServiceBlobs;
 /// Downloads a trace, and merges its shared inputs into its own.
 pub fn download(service: &dyn RunService, blob: Digest) -> Result<Trace, Error> {
     let temp = files::private_temp_dir()?;
-    let blobs = ServiceBlobs { service, cache: &BlobStore::open(temp.path())? };
+    let blobs = ServiceBlobs {
+        service,
+        cache: &BlobStore::open(temp.path())?,
+    };
     let mut trace = Trace::load(&blobs, blob)?;
     let shared = trace.load_shared_inputs(&blobs)?;
     trace.inputs.extend(shared.0);
     trace.inputs.sort_unstable();
-    Ok(Trace { shared_inputs: None, ..trace })
+    Ok(Trace {
+        shared_inputs: None,
+        ..trace
+    })
 }

@@ -19,7 +19,11 @@ pub fn scan<T>(
     read: impl FnOnce(RunScan<'_>) -> Result<T, Error>,
 ) -> Result<T, Error> {
     let graph = run_log.decode_graph()?;
-    read(RunScan { graph: &graph, record: &run_log.record, entries: &mut run_log.entries })
+    read(RunScan {
+        graph: &graph,
+        record: &run_log.record,
+        entries: &mut run_log.entries,
+    })
 }
 
 /// Visits every step, including each step of frames that are stored folded.
@@ -70,6 +74,8 @@ impl<'g> TaskIndex<'g> {
     }
 
     pub fn get(&self, path: &str) -> Option<&'g Task> {
-        self.by_pattern.get(&wildcard_path(path))?.or_else(|| self.graph.task_at(path))
+        self.by_pattern
+            .get(&wildcard_path(path))?
+            .or_else(|| self.graph.task_at(path))
     }
 }

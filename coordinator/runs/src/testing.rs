@@ -37,22 +37,34 @@ pub fn record() -> RunRecord {
         initial_parameters: Vec::new(),
         final_parameters: vec![("items".into(), Value::infer("[1,2]"))],
         context: Default::default(),
-        counts: NodeCounts { succeeded: 2, failed: 1, ..NodeCounts::default() },
+        counts: NodeCounts {
+            succeeded: 2,
+            failed: 1,
+            ..NodeCounts::default()
+        },
         first_index: LogIndex(2),
         last_index: LogIndex(9),
     }
 }
 
 pub fn summary(run: &str, status: RunStatus) -> RunSummary {
-    let record = RunRecord { run_id: RunId::new(run), status, ..record() };
+    let record = RunRecord {
+        run_id: RunId::new(run),
+        status,
+        ..record()
+    };
     RunSummary::of(&record, "hello.yaml")
 }
 
 pub fn index_of(runs: &[RunSummary]) -> RunIndex {
-    let indexed =
-        |run: &RunSummary| IndexedRun { summary: run.clone(), parameters: Default::default() };
+    let indexed = |run: &RunSummary| IndexedRun {
+        summary: run.clone(),
+        parameters: Default::default(),
+    };
     let index = RunIndex::in_memory().unwrap();
-    index.put(&Vec::from_iter(runs.iter().map(indexed))).unwrap();
+    index
+        .put(&Vec::from_iter(runs.iter().map(indexed)))
+        .unwrap();
     index
 }
 
@@ -75,13 +87,24 @@ pub fn node(path: &str, status: NodeStatus) -> NodeRecord {
 pub fn entries() -> Vec<RunLogEntry> {
     let (path, label) = ("square.0".into(), "1".into());
     vec![
-        RunLogEntry::Node(NodeRecord { frame_count: 1, ..node("square", NodeStatus::Failed) }),
-        RunLogEntry::Frame(FrameRecord { path, label, status: NodeStatus::Failed }),
+        RunLogEntry::Node(NodeRecord {
+            frame_count: 1,
+            ..node("square", NodeStatus::Failed)
+        }),
+        RunLogEntry::Frame(FrameRecord {
+            path,
+            label,
+            status: NodeStatus::Failed,
+        }),
         RunLogEntry::Node(node("square.0.work", NodeStatus::Failed)),
     ]
 }
 
 pub fn run_log_of(entries: Vec<RunLogEntry>) -> RunLog {
     let entries = Box::new(entries.into_iter().map(Ok));
-    RunLog { record: record(), graph: GRAPH.into(), entries }
+    RunLog {
+        record: record(),
+        graph: GRAPH.into(),
+        entries,
+    }
 }

@@ -21,11 +21,28 @@ pub(crate) fn submit(
     submission.context.original_run_id = Some(source.to_string());
     let (archive, plan) = plan(backend, &submission, source, SecretLookups::Allowed)?;
     if let Some(tree) = backend.working_tree() {
-        tree.restore(&archive, &mut submission, &plan.steps, &plan.findings.written)?;
+        tree.restore(
+            &archive,
+            &mut submission,
+            &plan.steps,
+            &plan.findings.written,
+        )?;
     }
-    let import = ImportedSteps { generation: 0, steps: plan.steps.encode_steps() };
-    let started = backend.start(RunLaunch { submission, import: Some(import) }, mode)?;
-    Ok(StartedRun { plan: Some(plan::describe(&plan, Listing::Notable)), ..started })
+    let import = ImportedSteps {
+        generation: 0,
+        steps: plan.steps.encode_steps(),
+    };
+    let started = backend.start(
+        RunLaunch {
+            submission,
+            import: Some(import),
+        },
+        mode,
+    )?;
+    Ok(StartedRun {
+        plan: Some(plan::describe(&plan, Listing::Notable)),
+        ..started
+    })
 }
 
 pub(crate) fn plan(
@@ -34,9 +51,14 @@ pub(crate) fn plan(
     source: &RunId,
     secrets: SecretLookups,
 ) -> Result<(Archive, ReusePlan), Error> {
-    let archive = backend.archive_if_ended(source)?.ok_or_else(|| not_ended_error(source))?;
+    let archive = backend
+        .archive_if_ended(source)?
+        .ok_or_else(|| not_ended_error(source))?;
     crate::check_not_reproduction(&archive.manifest.record)?;
-    let (recorded, graph) = (archive.run_log()?.decode_graph()?, submission.decode_graph()?);
+    let (recorded, graph) = (
+        archive.run_log()?.decode_graph()?,
+        submission.decode_graph()?,
+    );
     let (changes, findings) = changes::find(
         backend,
         &archive,
@@ -45,6 +67,9 @@ pub(crate) fn plan(
         InvalidationScope::NewRun,
         secrets,
     )?;
-    let steps = plan::build(&archive, RetryPlanner::reusing(&graph, source.clone(), changes))?;
+    let steps = plan::build(
+        &archive,
+        RetryPlanner::reusing(&graph, source.clone(), changes),
+    )?;
     Ok((archive, ReusePlan { steps, findings }))
 }

@@ -40,11 +40,19 @@ impl AuditArchiver {
     }
 
     fn serve(&self) {
-        let sweep_interval = self.retention.unwrap_or(SWEEP_INTERVAL).min(SWEEP_INTERVAL).as_std();
+        let sweep_interval = self
+            .retention
+            .unwrap_or(SWEEP_INTERVAL)
+            .min(SWEEP_INTERVAL)
+            .as_std();
         let (mut open, mut next_sweep, mut was_healthy) = (None, Instant::now(), true);
         loop {
             std::thread::sleep(INTERVAL);
-            if self.roster.as_ref().is_some_and(|it| it.leader() != LeaderLocation::Local) {
+            if self
+                .roster
+                .as_ref()
+                .is_some_and(|it| it.leader() != LeaderLocation::Local)
+            {
                 continue;
             }
             let mut result = self.store_backlog(&mut open);
@@ -61,7 +69,10 @@ impl AuditArchiver {
 
     fn store_backlog(&self, open: &mut Option<OpenSegment>) -> Result<(), Error> {
         let (mut position, backlog) = self.driver.monotonic().read(|state| {
-            (state.audit().start(), Vec::from_iter(state.audit().records().cloned()))
+            (
+                state.audit().start(),
+                Vec::from_iter(state.audit().records().cloned()),
+            )
         })?;
         for chunk in backlog.chunks(SEGMENT_RECORDS) {
             let (replaced, earlier) = open.take().map(|it| (it.name, it.records)).unzip();
@@ -84,8 +95,14 @@ impl AuditArchiver {
 
     fn expire(&self) -> Result<(), Error> {
         // A single clock that is ahead would expire everything.
-        let now = self.roster.as_deref().map_or_else(|| Some(clock::wall()), Roster::quorum_time);
-        let Some((now, retention)) = now.zip(self.retention) else { return Ok(()) };
-        self.runtime.block_on(self.segments.expire(now.minus(retention)))
+        let now = self
+            .roster
+            .as_deref()
+            .map_or_else(|| Some(clock::wall()), Roster::quorum_time);
+        let Some((now, retention)) = now.zip(self.retention) else {
+            return Ok(());
+        };
+        self.runtime
+            .block_on(self.segments.expire(now.minus(retention)))
     }
 }

@@ -29,18 +29,31 @@ const REASON_CHARS_MAX: usize = 256;
 /// The record of a request that has just arrived. Without a rule, its path is unknown.
 pub fn record_of(rule: Option<&MethodRule>, request: &Extensions) -> AuditRecord {
     let time = clock::wall();
-    let address = request.get().map(|ClientAddress(address)| address.ip().to_canonical());
+    let address = request
+        .get()
+        .map(|ClientAddress(address)| address.ip().to_canonical());
     let is_namespaced = rule.is_some_and(|rule| rule.scope == Scope::Namespace);
     AuditRecord {
-        key: AuditKey { time, nonce: RandomState::new().hash_one(time.0) },
+        key: AuditKey {
+            time,
+            nonce: RandomState::new().hash_one(time.0),
+        },
         caller: match Caller::of(request) {
             Caller::Local => LOCAL_CALLER.to_owned(),
             Caller::Member(member) => member.name.clone(),
             Caller::Anonymous => String::new(),
         },
-        address: address.map(|address| address.to_string()).unwrap_or_default(),
-        namespace: request.get::<Namespace>().filter(|_| is_namespaced).cloned(),
-        method: rule.and_then(|rule| rule.path.rsplit('/').next()).unwrap_or_default().to_owned(),
+        address: address
+            .map(|address| address.to_string())
+            .unwrap_or_default(),
+        namespace: request
+            .get::<Namespace>()
+            .filter(|_| is_namespaced)
+            .cloned(),
+        method: rule
+            .and_then(|rule| rule.path.rsplit('/').next())
+            .unwrap_or_default()
+            .to_owned(),
         count: 1,
         ..AuditRecord::default()
     }
@@ -49,7 +62,10 @@ pub fn record_of(rule: Option<&MethodRule>, request: &Extensions) -> AuditRecord
 /// Records that a call ended with this error.
 pub async fn record_error(outbox: &Outbox, mut record: AuditRecord, error: &Error) {
     (record.outcome, record.reason) = match error.code {
-        Code::Forbidden => (AuditOutcome::Denied, shorten(error.message.clone(), REASON_CHARS_MAX)),
+        Code::Forbidden => (
+            AuditOutcome::Denied,
+            shorten(error.message.clone(), REASON_CHARS_MAX),
+        ),
         // Other messages may quote parameters.
         code => (AuditOutcome::Failed, code.reason().to_owned()),
     };
@@ -90,7 +106,10 @@ async fn serve_audited(
     let scope = AuditScope::new(record, authorization);
     let response = match request {
         Some(request) => scope.run(next.run(request)).await,
-        None => reject(Code::Usage, "the request is incomplete, malformed or too large"),
+        None => reject(
+            Code::Usage,
+            "the request is incomplete, malformed or too large",
+        ),
     };
     let record = scope.record();
     match error_of(&response) {

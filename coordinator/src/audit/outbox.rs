@@ -47,12 +47,18 @@ pub struct Outbox {
 
 impl Outbox {
     pub fn start(driver: DriverHandle, peers: Peers, runtime: &Handle) -> Outbox {
-        describe_counter!(DENIED_CALLS, "Number of requests without valid credentials or a role");
+        describe_counter!(
+            DENIED_CALLS,
+            "Number of requests without valid credentials or a role"
+        );
         for authenticated in ["true", "false"] {
             counter!(DENIED_CALLS, "authenticated" => authenticated).increment(0);
         }
         let (queue, queued) = mpsc::channel(QUEUED_RECORDS_MAX);
-        let outbox = Outbox { queue, limiter: Arc::default() };
+        let outbox = Outbox {
+            queue,
+            limiter: Arc::default(),
+        };
         runtime.spawn(deliver_all(queued, driver, peers));
         runtime.spawn(outbox.clone().report_counts());
         outbox
@@ -67,8 +73,12 @@ impl Outbox {
             let authenticated = (!refusal.caller.is_empty()).to_string();
             counter!(DENIED_CALLS, "authenticated" => authenticated).increment(1);
         }
-        let Ok(slot) = self.queue.try_reserve() else { return self.limiter().count(refusal) };
-        let Some(refusal) = self.limiter().admit(refusal) else { return };
+        let Ok(slot) = self.queue.try_reserve() else {
+            return self.limiter().count(refusal);
+        };
+        let Some(refusal) = self.limiter().admit(refusal) else {
+            return;
+        };
         log_if_denied(&refusal);
         let (pending, committed) = oneshot::channel();
         slot.send((refusal, pending));
@@ -99,7 +109,14 @@ impl Outbox {
 }
 
 fn log_if_denied(record: &AuditRecord) {
-    let AuditRecord { caller, address, method, reason, count, .. } = record;
+    let AuditRecord {
+        caller,
+        address,
+        method,
+        reason,
+        count,
+        ..
+    } = record;
     if record.outcome == AuditOutcome::Denied {
         tracing::info!(caller, address, method, count, "refused: {reason}");
     }
@@ -122,15 +139,23 @@ async fn deliver(
     peers: &Peers,
 ) -> Result<(), Error> {
     let no_leader = || Error::new(Code::Unreachable, "the leader is unreachable");
-    match peers.as_ref().map(|(roster, network)| (roster.leader(), network)) {
+    match peers
+        .as_ref()
+        .map(|(roster, network)| (roster.leader(), network))
+    {
         None | Some((LeaderLocation::Local, _)) => {
             block_in_place(|| propose_durably(driver, &Command::Audit(records.to_vec())))
         }
         Some((LeaderLocation::Remote(address), network)) => {
             let mut leader = AuditServiceClient::new(network.forwarding_channel(&address).await?);
-            let request = v1::AppendAuditRecordsRequest { segment: segments::encode(records) };
+            let request = v1::AppendAuditRecordsRequest {
+                segment: segments::encode(records),
+            };
             let response = timeout(PEER_TIMEOUT, leader.append_audit_records(request)).await;
-            response.map_err(|_| no_leader())?.map(drop).map_err(|status| from_status(&status))
+            response
+                .map_err(|_| no_leader())?
+                .map(drop)
+                .map_err(|status| from_status(&status))
         }
         Some((LeaderLocation::Unknown, _)) => Err(no_leader()),
     }

@@ -41,13 +41,22 @@ impl RefusalLimiter {
         } else {
             addresses.entry(String::new())
         };
-        summary.and_modify(|summary| summary.absorb(&refusal)).or_insert(refusal);
+        summary
+            .and_modify(|summary| summary.absorb(&refusal))
+            .or_insert(refusal);
     }
 
     /// Returns the counts, and starts the next window.
     pub fn end_window(&mut self) -> Vec<AuditRecord> {
-        let RefusalLimiter { by_caller, by_address, .. } = take(self);
-        by_caller.into_values().chain(by_address.into_values()).collect()
+        let RefusalLimiter {
+            by_caller,
+            by_address,
+            ..
+        } = take(self);
+        by_caller
+            .into_values()
+            .chain(by_address.into_values())
+            .collect()
     }
 }
 
@@ -57,7 +66,12 @@ mod tests {
 
     fn refusal(caller: &str, host: u32) -> AuditRecord {
         let (caller, address) = (caller.to_owned(), format!("2001:db8::{host:x}"));
-        AuditRecord { caller, address, count: 1, ..AuditRecord::default() }
+        AuditRecord {
+            caller,
+            address,
+            count: 1,
+            ..AuditRecord::default()
+        }
     }
 
     #[test]
@@ -74,9 +88,20 @@ mod tests {
     #[test]
     fn one_caller_cannot_use_up_the_records_of_another() {
         let mut limiter = RefusalLimiter::default();
-        assert_eq!((0..150).filter_map(|_| limiter.admit(refusal("bob", 1))).count(), 100);
+        assert_eq!(
+            (0..150)
+                .filter_map(|_| limiter.admit(refusal("bob", 1)))
+                .count(),
+            100
+        );
         assert!(limiter.admit(refusal("anna", 1)).is_some());
-        assert_eq!(limiter.end_window(), [AuditRecord { count: 50, ..refusal("bob", 1) }]);
+        assert_eq!(
+            limiter.end_window(),
+            [AuditRecord {
+                count: 50,
+                ..refusal("bob", 1)
+            }]
+        );
         assert!(limiter.admit(refusal("bob", 1)).is_some());
     }
 }

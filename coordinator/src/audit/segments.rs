@@ -44,13 +44,21 @@ impl AuditSegmentName {
         let mut parts = file_name.splitn(3, '-');
         let mut time = || parts.next()?.parse().ok().map(WallTime);
         let (last, first) = (time()?, time()?);
-        Some(AuditSegmentName { last, first, hash: Digest::from_hex(parts.next()?)? })
+        Some(AuditSegmentName {
+            last,
+            first,
+            hash: Digest::from_hex(parts.next()?)?,
+        })
     }
 }
 
 impl fmt::Display for AuditSegmentName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{AUDIT_DIR}/{:020}-{:020}-{}", self.last.0, self.first.0, self.hash)
+        write!(
+            f,
+            "{AUDIT_DIR}/{:020}-{:020}-{}",
+            self.last.0, self.first.0, self.hash
+        )
     }
 }
 
@@ -90,9 +98,18 @@ pub struct AuditSegments(pub SharedStore);
 impl AuditSegments {
     /// Returns when the segment is durable.
     pub async fn put(&self, records: &[AuditRecord]) -> Result<AuditSegmentName, Error> {
-        let (bytes, times) = (encode(records), || records.iter().map(|record| record.key.time));
-        let (last, first) = (times().max().unwrap_or_default(), times().min().unwrap_or_default());
-        let name = AuditSegmentName { last, first, hash: Digest::of(&bytes) };
+        let (bytes, times) = (encode(records), || {
+            records.iter().map(|record| record.key.time)
+        });
+        let (last, first) = (
+            times().max().unwrap_or_default(),
+            times().min().unwrap_or_default(),
+        );
+        let name = AuditSegmentName {
+            last,
+            first,
+            hash: Digest::of(&bytes),
+        };
         self.put_verified(name, bytes).await.map(|()| name)
     }
 
@@ -102,7 +119,10 @@ impl AuditSegments {
         if self.0.get_bytes(&name.to_string()).await? == bytes {
             return Ok(());
         }
-        Err(Error::new(Code::Damaged, format!("{name} is corrupt in {}", self.0.url())))
+        Err(Error::new(
+            Code::Damaged,
+            format!("{name} is corrupt in {}", self.0.url()),
+        ))
     }
 
     pub async fn remove(&self, name: AuditSegmentName) -> Result<(), Error> {
@@ -111,7 +131,12 @@ impl AuditSegments {
 
     /// Removes the segments whose records are all older than `horizon`.
     pub async fn expire(&self, horizon: WallTime) -> Result<(), Error> {
-        for name in self.list_since(WallTime(0)).await?.into_iter().filter(|it| it.last < horizon) {
+        for name in self
+            .list_since(WallTime(0))
+            .await?
+            .into_iter()
+            .filter(|it| it.last < horizon)
+        {
             self.remove(name).await?;
         }
         Ok(())
@@ -120,7 +145,8 @@ impl AuditSegments {
     /// Moves all segments of another store into this one.
     pub async fn take_over(&self, other: &AuditSegments) -> Result<(), Error> {
         for name in other.list_since(WallTime(0)).await? {
-            self.put_verified(name, other.0.get_bytes(&name.to_string()).await?).await?;
+            self.put_verified(name, other.0.get_bytes(&name.to_string()).await?)
+                .await?;
             other.remove(name).await?;
         }
         Ok(())
@@ -135,11 +161,19 @@ impl AuditSegments {
     ) -> Result<AuditPage, Error> {
         'attempts: for _ in 0..READ_ATTEMPTS_MAX {
             let mut page = AuditPage::default();
-            backlog.iter().for_each(|record| query.offer(record, &mut page));
+            backlog
+                .iter()
+                .for_each(|record| query.offer(record, &mut page));
             let mut names = self.list_since(query.range.start.time).await?;
             names.retain(|name| name.first <= query.range.end.time);
             while let Some(name) = names.pop_if(|name| !query.is_complete(&page, name.last)) {
-                match self.0.get_bytes_if_exists(&name.to_string()).await?.as_deref().map(decode) {
+                match self
+                    .0
+                    .get_bytes_if_exists(&name.to_string())
+                    .await?
+                    .as_deref()
+                    .map(decode)
+                {
                     Some(Ok(records)) => records.iter().for_each(|it| query.offer(it, &mut page)),
                     Some(Err(error)) => page.warnings.push(format!("{name} {error}")),
                     None => continue 'attempts,
@@ -152,8 +186,14 @@ impl AuditSegments {
 
     /// The segments with records from this time on, ordered by their newest record.
     async fn list_since(&self, time: WallTime) -> Result<Vec<AuditSegmentName>, Error> {
-        let names = self.0.list_after(AUDIT_DIR, &format!("{:020}", time.0.max(0))).await?;
-        Ok(names.iter().filter_map(|name| AuditSegmentName::parse(name)).collect())
+        let names = self
+            .0
+            .list_after(AUDIT_DIR, &format!("{:020}", time.0.max(0)))
+            .await?;
+        Ok(names
+            .iter()
+            .filter_map(|name| AuditSegmentName::parse(name))
+            .collect())
     }
 }
 
@@ -165,7 +205,10 @@ mod tests {
     use super::*;
 
     fn key(time: i64) -> AuditKey {
-        AuditKey { time: WallTime(time), nonce: 0 }
+        AuditKey {
+            time: WallTime(time),
+            nonce: 0,
+        }
     }
 
     fn record(time: i64) -> AuditRecord {
@@ -185,7 +228,10 @@ mod tests {
     async fn store_with(segments: &[&[i64]]) -> AuditSegments {
         let store = AuditSegments(SharedStore::open("memory:").unwrap());
         for times in segments {
-            store.put(&Vec::from_iter(times.iter().copied().map(record))).await.unwrap();
+            store
+                .put(&Vec::from_iter(times.iter().copied().map(record)))
+                .await
+                .unwrap();
         }
         store
     }
@@ -193,9 +239,16 @@ mod tests {
     /// With record 8 in the backlog.
     async fn search(store: &AuditSegments, times: Range<i64>, limit: usize) -> (Vec<i64>, usize) {
         let (range, filter) = (key(times.start)..key(times.end), |_: &AuditRecord| true);
-        let query = AuditQuery { range, filter, limit };
+        let query = AuditQuery {
+            range,
+            filter,
+            limit,
+        };
         let page = store.search(&[Arc::new(record(8))], &query).await.unwrap();
-        (page.records.keys().map(|key| key.time.0).collect(), page.warnings.len())
+        (
+            page.records.keys().map(|key| key.time.0).collect(),
+            page.warnings.len(),
+        )
     }
 
     #[tokio::test]
@@ -229,8 +282,15 @@ mod tests {
 
     #[test]
     fn a_segment_matches_the_golden_file() {
-        let records = [AuditOutcome::Succeeded, AuditOutcome::Denied, AuditOutcome::Failed]
-            .map(|outcome| AuditRecord { outcome, ..record(7) });
+        let records = [
+            AuditOutcome::Succeeded,
+            AuditOutcome::Denied,
+            AuditOutcome::Failed,
+        ]
+        .map(|outcome| AuditRecord {
+            outcome,
+            ..record(7)
+        });
         let golden = dagmar_golden::frozen("audit-segment-v1.bin", &encode(&records));
         assert_eq!(decode(&golden).unwrap(), records);
     }

@@ -81,13 +81,20 @@ async fn auth_middleware(
     };
     let caller = Caller::of(request.extensions());
     authorizer.mark_authenticated(&request, &caller);
-    let allowance = authorizer.memory.open(Some(attempt.rule), request.extensions());
+    let allowance = authorizer
+        .memory
+        .open(Some(attempt.rule), request.extensions());
     request.extensions_mut().insert(allowance);
     let proof = authorizer.challenge_response(&request);
     let mut response = match caller {
         Caller::Anonymous => serve_anonymous(request, next).await,
         _ if caller.is_peer() => next.run(request).await,
-        _ => authorizer.watchdog(&request, attempt).serve(request, permit, next).await,
+        _ => {
+            authorizer
+                .watchdog(&request, attempt)
+                .serve(request, permit, next)
+                .await
+        }
     };
     if let Some(proof) = proof {
         response.headers_mut().insert(PROOF_HEADER, proof);
@@ -110,7 +117,11 @@ async fn refuse(audit: &Outbox, request: Request, error: Error) -> Response {
     if let (Ok(Ok(body)), Some(audited)) = (body, AuditedRequest::of_method(path))
         && !record.caller.is_empty()
     {
-        let details = if is_grpc { audited.read_grpc(&body) } else { audited.read_json(&body) };
+        let details = if is_grpc {
+            audited.read_grpc(&body)
+        } else {
+            audited.read_json(&body)
+        };
         record.details = details.unwrap_or_default();
     }
     calls::record_error(audit, record, &error).await;
@@ -140,18 +151,30 @@ async fn serve_anonymous(request: Request, next: Next) -> Response {
             "without credentials, the limit is {ANONYMOUS_REQUEST_BYTES_MAX} bytes"
         )),
     };
-    error_response(&Request::from_parts(head, axum::body::Body::empty()), &error)
+    error_response(
+        &Request::from_parts(head, axum::body::Body::empty()),
+        &error,
+    )
 }
 
 impl Authorizer {
     pub fn new(members: Arc<Members>, token: LocalToken, stall_timeout: Span) -> Authorizer {
         let memory = RequestMemory::default();
-        Authorizer { token, members, quotas: Quotas::default(), memory, stall_timeout }
+        Authorizer {
+            token,
+            members,
+            quotas: Quotas::default(),
+            memory,
+            stall_timeout,
+        }
     }
 
     /// Sets `--request-memory`.
     pub fn with_request_memory(self, bytes: u64) -> Authorizer {
-        Authorizer { memory: RequestMemory::new(bytes), ..self }
+        Authorizer {
+            memory: RequestMemory::new(bytes),
+            ..self
+        }
     }
 
     /// Installs the middleware in front of all routes.
@@ -165,8 +188,12 @@ impl Authorizer {
     fn challenge_response(&self, request: &Request) -> Option<HeaderValue> {
         let connection = local_connection(request)?;
         let challenge = request.headers().get(CHALLENGE_HEADER)?;
-        HeaderValue::from_str(&self.token.proof(challenge.as_bytes(), connection.local_address))
-            .ok()
+        HeaderValue::from_str(
+            &self
+                .token
+                .proof(challenge.as_bytes(), connection.local_address),
+        )
+        .ok()
     }
 
     /// Decides on a request. Either way, it adds what it has found out to the extensions.
@@ -201,14 +228,23 @@ impl Authorizer {
         let path = request.uri().path();
         let Some(rule) = rules::of(path) else {
             let version = env!("CARGO_PKG_VERSION");
-            return Err(Error::new(Code::Newer, format!("unknown method {}", sanitize(path)))
-                .with_detail(format!("this coordinator runs version {version}")));
+            return Err(
+                Error::new(Code::Newer, format!("unknown method {}", sanitize(path)))
+                    .with_detail(format!("this coordinator runs version {version}")),
+            );
         };
         let (credential, namespace) = if web::is_signed_url(path) {
             // Its creator's quota, roles and revocation apply, as for any other download.
-            let grant =
-                self.members.authority.tokens.url_signer.verify(request.uri(), clock::wall())?;
-            (Ok(Credential::parse(&grant.creator)), Namespace::from_field(&grant.namespace)?)
+            let grant = self
+                .members
+                .authority
+                .tokens
+                .url_signer
+                .verify(request.uri(), clock::wall())?;
+            (
+                Ok(Credential::parse(&grant.creator)),
+                Namespace::from_field(&grant.namespace)?,
+            )
         } else {
             (self.credential(request), requested_namespace(request)?)
         };
@@ -217,19 +253,28 @@ impl Authorizer {
             Ok(Credential::None) => return Err(unauthenticated_error(request)),
             _ => credential?,
         };
-        Ok(Attempt { rule, credential, namespace })
+        Ok(Attempt {
+            rule,
+            credential,
+            namespace,
+        })
     }
 
     fn credential(&self, request: &Request) -> Result<Credential, Error> {
         let authority = &self.members.authority;
         let connection = request.extensions().get::<ConnectionInfo>();
         if let Some(claims) = connection.and_then(|connection| connection.certificate.as_deref()) {
-            let holder = claims.member.clone().filter(|it| it.cluster == authority.cluster());
+            let holder = claims
+                .member
+                .clone()
+                .filter(|it| it.cluster == authority.cluster());
             let holder = holder.ok_or_else(|| foreign_certificate_error(authority.cluster()))?;
             let is_peer = holder.role == Role::Peer && claims.not_after >= clock::wall();
             let forwarded = forwarded_credential(request.headers()).filter(|_| is_peer);
-            return Ok(forwarded
-                .unwrap_or(Credential::Certificate { holder, expires_at: claims.not_after }));
+            return Ok(forwarded.unwrap_or(Credential::Certificate {
+                holder,
+                expires_at: claims.not_after,
+            }));
         }
         let Some(header) = request.headers().get(header::AUTHORIZATION) else {
             return Ok(Credential::None);
@@ -237,8 +282,13 @@ impl Authorizer {
         if local_connection(request).is_some() && self.token.matches(header.as_bytes()) {
             return Ok(Credential::LocalToken);
         }
-        let token = header.to_str().ok().and_then(|header| header.strip_prefix("Bearer "));
-        Ok(token.and_then(|it| authority.tokens.verify_api_token(it)).unwrap_or(Credential::None))
+        let token = header
+            .to_str()
+            .ok()
+            .and_then(|header| header.strip_prefix("Bearer "));
+        Ok(token
+            .and_then(|it| authority.tokens.verify_api_token(it))
+            .unwrap_or(Credential::None))
     }
 
     async fn decide(&self, attempt: &Attempt) -> Result<Caller, Error> {
@@ -306,7 +356,9 @@ impl Authorizer {
             stall_timeout: self.stall_timeout.as_std(),
             may_idle,
             check_access: Box::new(check_access),
-            connection: connection.map(|connection| connection.calls.clone()).unwrap_or_default(),
+            connection: connection
+                .map(|connection| connection.calls.clone())
+                .unwrap_or_default(),
         }
     }
 }
@@ -319,22 +371,35 @@ fn client_address(request: &Request) -> Option<ClientAddress> {
 
 /// A link cannot set a header, so a download can also name its namespace in the query.
 fn requested_namespace(request: &Request) -> Result<Namespace, Error> {
-    let query = request.uri().query().filter(|_| web::is_download(request.uri().path()));
+    let query = request
+        .uri()
+        .query()
+        .filter(|_| web::is_download(request.uri().path()));
     let parameter = query.and_then(|it| it.split('&').find_map(|it| it.strip_prefix("namespace=")));
-    let header = request.headers().get(NAMESPACE_HEADER).map(HeaderValue::as_bytes);
+    let header = request
+        .headers()
+        .get(NAMESPACE_HEADER)
+        .map(HeaderValue::as_bytes);
     let name = parameter.map(str::as_bytes).or(header).unwrap_or_default();
     Namespace::from_field(&String::from_utf8_lossy(name))
 }
 
 fn foreign_certificate_error(cluster: &str) -> Error {
-    Error::new(Code::Forbidden, "your certificate does not identify a member of this cluster")
-        .with_detail(format!("the certificate must contain the URI dagmar://{cluster}/ROLE/NAME"))
+    Error::new(
+        Code::Forbidden,
+        "your certificate does not identify a member of this cluster",
+    )
+    .with_detail(format!(
+        "the certificate must contain the URI dagmar://{cluster}/ROLE/NAME"
+    ))
 }
 
 /// The connection of a caller on this machine. A proxy on this machine connects over loopback too,
 /// but on behalf of callers elsewhere.
 fn local_connection(request: &Request) -> Option<&ConnectionInfo> {
-    let is_proxied = PROXY_HEADERS.iter().any(|name| request.headers().contains_key(*name));
+    let is_proxied = PROXY_HEADERS
+        .iter()
+        .any(|name| request.headers().contains_key(*name));
     let connection = request.extensions().get::<ConnectionInfo>();
     connection.filter(|connection| connection.is_local && !is_proxied)
 }
@@ -361,7 +426,9 @@ fn unauthenticated_error(request: &Request) -> Error {
 /// An error response in the caller's protocol.
 fn error_response(request: &Request, error: &Error) -> Response {
     if is_grpc(request) {
-        return to_status(error).into_http::<Body>().map(axum::body::Body::new);
+        return to_status(error)
+            .into_http::<Body>()
+            .map(axum::body::Body::new);
     }
     if json::is_call(request) {
         return json::error_response(error).map(axum::body::Body::new);

@@ -49,15 +49,36 @@ pub struct ClientAddress(pub SocketAddr);
 
 impl Identity {
     pub(super) fn with_access(access: Access, role: Role, credential: Credential) -> Identity {
-        let Access { member, name, grants, bounds } = access;
-        Identity { name, id: member, role, grants, role_everywhere: None, bounds, credential }
+        let Access {
+            member,
+            name,
+            grants,
+            bounds,
+        } = access;
+        Identity {
+            name,
+            id: member,
+            role,
+            grants,
+            role_everywhere: None,
+            bounds,
+            credential,
+        }
     }
 
     /// A caller without a row, which has its role in the default scope.
     pub fn unlisted(name: &str, role: Role, credential: Credential) -> Identity {
         let (name, grants) = (name.to_owned(), Grants::new(role, &role.default_scope()));
         let (role_everywhere, bounds) = (grants.cluster, WorkerBounds::default());
-        Identity { name, id: None, role, grants, role_everywhere, bounds, credential }
+        Identity {
+            name,
+            id: None,
+            role,
+            grants,
+            role_everywhere,
+            bounds,
+            credential,
+        }
     }
 }
 
@@ -72,10 +93,14 @@ impl Caller {
     pub fn submitter(&self) -> Submitter {
         match self {
             Caller::Local => user::submitter(),
-            Caller::Member(member) => {
-                Submitter { name: member.name.clone(), role: member.role.to_string() }
-            }
-            Caller::Anonymous => Submitter { name: "anonymous".to_owned(), role: String::new() },
+            Caller::Member(member) => Submitter {
+                name: member.name.clone(),
+                role: member.role.to_string(),
+            },
+            Caller::Anonymous => Submitter {
+                name: "anonymous".to_owned(),
+                role: String::new(),
+            },
         }
     }
 
@@ -85,19 +110,28 @@ impl Caller {
             Caller::Member(member) => (member.id, member.grants.clone()),
             Caller::Anonymous => (None, Grants::default()),
         };
-        Administrator { id, name: self.submitter().name, grants }
+        Administrator {
+            id,
+            name: self.submitter().name,
+            grants,
+        }
     }
 
     /// What `apply` must confirm before it makes a change for this caller. None if no admin can
     /// take the caller's access away.
     pub fn authorization(&self) -> Option<Authorization> {
-        let Caller::Member(member) = self else { return None };
+        let Caller::Member(member) = self else {
+            return None;
+        };
         let principal = match &member.credential {
             Credential::Certificate { holder, .. } => Principal::Certificate(holder.clone()),
             Credential::ApiToken { id, .. } => Principal::ApiToken(*id),
             Credential::None | Credential::LocalToken | Credential::LocalUrl => return None,
         };
-        Some(Authorization { principal, grants: member.grants.clone() })
+        Some(Authorization {
+            principal,
+            grants: member.grants.clone(),
+        })
     }
 
     pub fn certificate(&self) -> Option<&MemberName> {
@@ -154,7 +188,9 @@ impl Caller {
 
     /// The id in a worker's certificate.
     pub fn worker_id(&self) -> Option<WorkerId> {
-        let Caller::Member(member) = self else { return None };
+        let Caller::Member(member) = self else {
+            return None;
+        };
         let id = u128::from_str_radix(&member.name, 16).ok();
         id.filter(|_| member.role == Role::Worker).map(WorkerId)
     }

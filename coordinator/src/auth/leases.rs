@@ -45,9 +45,15 @@ async fn check(
             worker.is_some_and(|worker| state.has_lease_in(worker, &namespace))
         });
         let no_leader = |_| Error::new(Code::Unreachable, "the cluster has no leader");
-        if timeout(LEADER_TIMEOUT, has_lease).await.map_err(no_leader)?? {
+        if timeout(LEADER_TIMEOUT, has_lease)
+            .await
+            .map_err(no_leader)??
+        {
             return Ok(());
         }
     }
-    Err(Error::new(Code::Forbidden, format!("this worker has no lease in namespace {namespace}")))
+    Err(Error::new(
+        Code::Forbidden,
+        format!("this worker has no lease in namespace {namespace}"),
+    ))
 }

@@ -50,8 +50,13 @@ impl Members {
         runtime: &tokio::runtime::Handle,
     ) -> Arc<Members> {
         let (current_at, catch_up_wanted) = (watch::Sender::new(None), Notify::new());
-        let members =
-            Arc::new(Members { authority, driver, is_leader, current_at, catch_up_wanted });
+        let members = Arc::new(Members {
+            authority,
+            driver,
+            is_leader,
+            current_at,
+            catch_up_wanted,
+        });
         runtime.spawn(members.clone().serve_catch_ups());
         members
     }
@@ -82,7 +87,11 @@ impl Members {
         loop {
             let (started_at, (sender, done)) = (Instant::now(), oneshot::channel());
             let read: StateRead = Box::new(move |_, _| sender.send(()).unwrap_or_default());
-            if self.driver.send(DriverInput::Read(read, Consistency::Linearizable)).is_err() {
+            if self
+                .driver
+                .send(DriverInput::Read(read, Consistency::Linearizable))
+                .is_err()
+            {
                 return;
             }
             if done.await.is_ok() {
@@ -101,7 +110,12 @@ impl Members {
 
     pub fn invite(&self, invitation: Invitation) -> Result<IssuedToken, Error> {
         check_new_name(&invitation.name)?;
-        let Invitation { role, token, max_uses, .. } = invitation;
+        let Invitation {
+            role,
+            token,
+            max_uses,
+            ..
+        } = invitation;
         AuditScope::add_detail("name", &invitation.name);
         AuditScope::add_detail("token_id", token.id);
         self.change(MemberChange::Invite(invitation))?;
@@ -149,13 +163,28 @@ impl Members {
 
     fn issued(&self, token: NewToken, text: String) -> Result<IssuedToken, Error> {
         let NewToken { id, expires_at } = token;
-        let member = self.view().members.valid_token(id).map_err(refusal_error)?.1.name.clone();
-        Ok(IssuedToken { id, text, expires_at, member })
+        let member = self
+            .view()
+            .members
+            .valid_token(id)
+            .map_err(refusal_error)?
+            .1
+            .name
+            .clone();
+        Ok(IssuedToken {
+            id,
+            text,
+            expires_at,
+            member,
+        })
     }
 
     /// Exchanges a join token for a certificate in PEM. Also returns the member's name.
     pub fn join(&self, token: &str, signing_request: &[u8]) -> Result<(String, String), Error> {
-        let token = self.authority.tokens.verify_join_token(token, clock::wall())?;
+        let token = self
+            .authority
+            .tokens
+            .verify_join_token(token, clock::wall())?;
         let key = key_id(signing_request)?;
         // The caller is anonymous, so a token that no longer works must not reach the log.
         let table = self.driver.read(|state| state.members().clone())?;
@@ -168,23 +197,40 @@ impl Members {
         self.change(MemberChange::Redeem { token, key })?;
         let (role, name) = match member.kind {
             MemberKind::Fleet(_) => (Role::Worker, format!("{:032x}", key.0)),
-            _ => (member.grants.highest_role().unwrap_or(Role::Viewer), member.name.clone()),
+            _ => (
+                member.grants.highest_role().unwrap_or(Role::Viewer),
+                member.name.clone(),
+            ),
         };
         let cluster = self.authority.cluster().to_owned();
-        let holder = MemberName { cluster, role, name, id: Some(member.id) };
-        Ok((self.authority.sign(signing_request, &holder, clock::wall())?, member.name.clone()))
+        let holder = MemberName {
+            cluster,
+            role,
+            name,
+            id: Some(member.id),
+        };
+        Ok((
+            self.authority
+                .sign(signing_request, &holder, clock::wall())?,
+            member.name.clone(),
+        ))
     }
 
     /// Refuses other credentials than a member's certificate, which the new one would outlive.
     pub fn renew(&self, caller: &Caller, signing_request: &[u8]) -> Result<String, Error> {
-        let Credential::Certificate { holder: holder @ MemberName { id: Some(id), .. }, .. } =
-            caller.credential()
+        let Credential::Certificate {
+            holder: holder @ MemberName { id: Some(id), .. },
+            ..
+        } = caller.credential()
         else {
             let message = "only a certificate that this cluster has issued can be renewed";
             return Err(Error::new(Code::Usage, message));
         };
-        let certificate = self.authority.sign(signing_request, holder, clock::wall())?;
-        self.change(MemberChange::Renew { member: *id }).map(|()| certificate)
+        let certificate = self
+            .authority
+            .sign(signing_request, holder, clock::wall())?;
+        self.change(MemberChange::Renew { member: *id })
+            .map(|()| certificate)
     }
 
     /// Gives the holder of an external CA's certificate a row, which reserves its name and lets
@@ -196,10 +242,15 @@ impl Members {
             && let Ok(new_id) = random_id().map(MemberId)
         {
             let (name, role) = (identity.name.clone(), identity.role);
-            let command =
-                Command::Member(Box::new(MemberChange::RegisterExternal { new_id, name, role }));
-            let _ =
-                self.driver.send(DriverInput::Propose(vec![Proposal { command, reply_to: None }]));
+            let command = Command::Member(Box::new(MemberChange::RegisterExternal {
+                new_id,
+                name,
+                role,
+            }));
+            let _ = self.driver.send(DriverInput::Propose(vec![Proposal {
+                command,
+                reply_to: None,
+            }]));
         }
     }
 }
@@ -215,7 +266,10 @@ fn check_new_name(name: &str) -> Result<(), Error> {
 }
 
 pub(crate) fn new_token(lifetime: Span) -> Result<NewToken, Error> {
-    Ok(NewToken { id: TokenId(random_id()?), expires_at: clock::wall().plus(lifetime) })
+    Ok(NewToken {
+        id: TokenId(random_id()?),
+        expires_at: clock::wall().plus(lifetime),
+    })
 }
 
 pub(crate) fn refusal_error(refusal: MemberRefusal) -> Error {
@@ -231,26 +285,30 @@ pub(crate) fn refusal_error(refusal: MemberRefusal) -> Error {
         .with_detail("their member was removed, or the cluster was restored from an older backup"),
         MemberRefusal::CallerRevoked => invalid("you were removed from this cluster"),
         MemberRefusal::TokenRevoked => invalid("the token was revoked"),
-        MemberRefusal::RolesChanged => {
-            Error::new(Code::Forbidden, "you lost a role while this request was being served")
-                .with_help("try again, if your remaining roles allow it")
-        }
+        MemberRefusal::RolesChanged => Error::new(
+            Code::Forbidden,
+            "you lost a role while this request was being served",
+        )
+        .with_help("try again, if your remaining roles allow it"),
         MemberRefusal::TokenUsedUp => invalid("the token has already been used"),
-        MemberRefusal::NotFound(name) => {
-            Error::new(Code::NotFound, format!("member or token {} not found", sanitize(&name)))
-                .with_help("dagmar member ls")
-                .with_help("dagmar token ls")
-        }
+        MemberRefusal::NotFound(name) => Error::new(
+            Code::NotFound,
+            format!("member or token {} not found", sanitize(&name)),
+        )
+        .with_help("dagmar member ls")
+        .with_help("dagmar token ls"),
         MemberRefusal::NameTaken(name) => usage(format!("a member named {name} already exists"))
             .with_help("choose another name, or pass --reuse to give that member another token"),
-        MemberRefusal::NameConflict(name) => {
-            Error::new(Code::Forbidden, format!("the name {name} belongs to another member"))
-                .with_help(format!(
-                    "dagmar token revoke {name} && dagmar member rm {name}    as an admin, frees it"
-                ))
-        }
-        MemberRefusal::Revoked(name) => usage(format!("{name} is revoked"))
-            .with_help(format!("dagmar member rm {name}    frees the name for a new member")),
+        MemberRefusal::NameConflict(name) => Error::new(
+            Code::Forbidden,
+            format!("the name {name} belongs to another member"),
+        )
+        .with_help(format!(
+            "dagmar token revoke {name} && dagmar member rm {name}    as an admin, frees it"
+        )),
+        MemberRefusal::Revoked(name) => usage(format!("{name} is revoked")).with_help(format!(
+            "dagmar member rm {name}    frees the name for a new member"
+        )),
         MemberRefusal::NotRevoked(name) => usage(format!("{name} still has access"))
             .with_help(format!("dagmar token revoke {name}    revokes it first")),
         MemberRefusal::LastRole(name) => usage(format!("{name} would have no role left"))
@@ -266,23 +324,24 @@ pub(crate) fn refusal_error(refusal: MemberRefusal) -> Error {
             .with_help(
                 "for single sign-on, change the user's groups; for workers, create a new token",
             ),
-        MemberRefusal::NotClusterAdmin => {
-            Error::new(Code::Forbidden, "this requires the role admin in the whole cluster")
-                .with_detail(
-                    "the admin of a namespace cannot grant a role without --namespace, admit \
+        MemberRefusal::NotClusterAdmin => Error::new(
+            Code::Forbidden,
+            "this requires the role admin in the whole cluster",
+        )
+        .with_detail(
+            "the admin of a namespace cannot grant a role without --namespace, admit \
                      workers, revoke members with roles elsewhere, or reuse or remove members \
                      that others have created",
-                )
-                .with_help("ask an admin of the cluster")
-        }
+        )
+        .with_help("ask an admin of the cluster"),
         MemberRefusal::NotNamespaceAdmin(namespace) => {
             let message = format!("namespace {namespace} does not exist, or you are not its admin");
             Error::new(Code::Forbidden, message).with_help("dagmar namespace ls")
         }
-        MemberRefusal::TooManyTokens(name) => {
-            usage(format!("{name} has reached the limit of {TOKENS_PER_MEMBER_MAX} tokens"))
-                .with_help("wait until some expire, and give new ones a shorter lifetime")
-        }
+        MemberRefusal::TooManyTokens(name) => usage(format!(
+            "{name} has reached the limit of {TOKENS_PER_MEMBER_MAX} tokens"
+        ))
+        .with_help("wait until some expire, and give new ones a shorter lifetime"),
         MemberRefusal::NamespaceFull(namespace) => usage(format!(
             "{namespace} has reached the limit of {ROWS_PER_NAMESPACE_MAX} members and tokens"
         ))

@@ -27,7 +27,10 @@ pub(crate) fn random_id() -> Result<u64, Error> {
 fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0_u8; N];
     getrandom::fill(&mut bytes).map_err(|error| {
-        Error::new(Code::Internal, format!("cannot generate random bytes: {error}"))
+        Error::new(
+            Code::Internal,
+            format!("cannot generate random bytes: {error}"),
+        )
     })?;
     Ok(bytes)
 }

@@ -24,21 +24,55 @@ const PUBLIC: MethodRule = MethodRule {
     may_idle: false,
     is_stream: false,
 };
-const USERS: MethodRule = MethodRule { scope: Scope::Any, role: Some(Role::Viewer), ..PUBLIC };
-const STREAM: MethodRule = MethodRule { is_stream: true, ..USERS };
+const USERS: MethodRule = MethodRule {
+    scope: Scope::Any,
+    role: Some(Role::Viewer),
+    ..PUBLIC
+};
+const STREAM: MethodRule = MethodRule {
+    is_stream: true,
+    ..USERS
+};
 
 /// The paths that our `.proto` files do not define.
 const OTHER_PATHS: &[MethodRule] = &[
-    MethodRule { path: "/grpc.health.v1.Health/Check", workers: true, ..USERS },
-    MethodRule { path: "/grpc.health.v1.Health/Watch", workers: true, ..STREAM },
-    MethodRule { path: "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", ..STREAM },
-    MethodRule { path: "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", ..STREAM },
+    MethodRule {
+        path: "/grpc.health.v1.Health/Check",
+        workers: true,
+        ..USERS
+    },
+    MethodRule {
+        path: "/grpc.health.v1.Health/Watch",
+        workers: true,
+        ..STREAM
+    },
+    MethodRule {
+        path: "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+        ..STREAM
+    },
+    MethodRule {
+        path: "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+        ..STREAM
+    },
     // Health checks reveal nothing but the names of the checks that fail.
-    MethodRule { path: "/livez", ..PUBLIC },
-    MethodRule { path: "/healthz", ..PUBLIC },
-    MethodRule { path: "/readyz", ..PUBLIC },
+    MethodRule {
+        path: "/livez",
+        ..PUBLIC
+    },
+    MethodRule {
+        path: "/healthz",
+        ..PUBLIC
+    },
+    MethodRule {
+        path: "/readyz",
+        ..PUBLIC
+    },
     // Labels name pipelines and pools.
-    MethodRule { path: METRICS, scope: Scope::EveryNamespace, ..USERS },
+    MethodRule {
+        path: METRICS,
+        scope: Scope::EveryNamespace,
+        ..USERS
+    },
 ];
 
 /// None if there is no such path.
@@ -71,7 +105,10 @@ pub(super) fn check(
     let member = match caller {
         Caller::Member(member) => member,
         Caller::Anonymous if rule.scope != Scope::Public => {
-            return Err(Error::new(Code::Forbidden, "the request has no certificate or token"));
+            return Err(Error::new(
+                Code::Forbidden,
+                "the request has no certificate or token",
+            ));
         }
         Caller::Local | Caller::Anonymous => return Ok(()),
     };
@@ -95,20 +132,34 @@ pub(crate) fn permits(rule: &MethodRule, member: &Identity, namespace: &Namespac
 }
 
 fn missing_role_error(rule: &MethodRule, member: &Identity, namespace: &Namespace) -> Error {
-    let (name, method) = (&member.name, rule.path.rsplit('/').next().unwrap_or_default());
+    let (name, method) = (
+        &member.name,
+        rule.path.rsplit('/').next().unwrap_or_default(),
+    );
     let Some(role) = rule.role else {
-        let callers = if rule.workers { "workers" } else { "coordinators" };
+        let callers = if rule.workers {
+            "workers"
+        } else {
+            "coordinators"
+        };
         return Error::new(Code::Forbidden, format!("{method} is only for {callers}"));
     };
     let (place, flag) = match rule.scope {
-        Scope::Cluster | Scope::EveryNamespace => {
-            (" in the whole cluster".to_owned(), " --all-namespaces".to_owned())
-        }
-        Scope::Namespace | Scope::Any if !namespace.is_default() => {
-            (format!(" in {namespace}"), format!(" --namespace {namespace}"))
-        }
+        Scope::Cluster | Scope::EveryNamespace => (
+            " in the whole cluster".to_owned(),
+            " --all-namespaces".to_owned(),
+        ),
+        Scope::Namespace | Scope::Any if !namespace.is_default() => (
+            format!(" in {namespace}"),
+            format!(" --namespace {namespace}"),
+        ),
         _ => Default::default(),
     };
-    Error::new(Code::Forbidden, format!("{name} needs the role {role}{place} for {method}"))
-        .with_help(format!("dagmar member set {name} {role}{flag}    as an admin"))
+    Error::new(
+        Code::Forbidden,
+        format!("{name} needs the role {role}{place} for {method}"),
+    )
+    .with_help(format!(
+        "dagmar member set {name} {role}{flag}    as an admin"
+    ))
 }

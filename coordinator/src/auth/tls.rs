@@ -38,10 +38,15 @@ pub fn acceptor(
 ) -> Result<TlsAcceptor, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let to_error = |error: &dyn fmt::Display| {
-        Error::new(Code::Damaged, format!("invalid certificate authority: {error}"))
+        Error::new(
+            Code::Damaged,
+            format!("invalid certificate authority: {error}"),
+        )
     };
     let mut roots = RootCertStore::empty();
-    roots.add(authority.certificate().clone()).map_err(|error| to_error(&error))?;
+    roots
+        .add(authority.certificate().clone())
+        .map_err(|error| to_error(&error))?;
     let external_path = Some(data_dir.join(CERTIFICATE_FILE)).filter(|path| path.exists());
     if let Some(path) = &external_path {
         let chain = MemberCertificate::read(path)?.chain;
@@ -52,7 +57,12 @@ pub fn acceptor(
         .build()
         .map_err(|error| to_error(&error))?;
     let (current, resolver_provider) = (Mutex::new(None), provider.clone());
-    let own = OwnCertificate { authority, external_path, provider: resolver_provider, current };
+    let own = OwnCertificate {
+        authority,
+        external_path,
+        provider: resolver_provider,
+        current,
+    };
     // Fail at startup rather than on the first connection.
     own.get().map_err(|error| to_error(&error))?;
     let config = ServerConfig::builder_with_provider(provider)
@@ -88,7 +98,10 @@ impl OwnCertificate {
             return Ok(key.clone());
         }
         let identity = self.authority.server_identity(now)?;
-        let claims = identity.chain.first().and_then(|leaf| CertificateClaims::from_der(leaf));
+        let claims = identity
+            .chain
+            .first()
+            .and_then(|leaf| CertificateClaims::from_der(leaf));
         let key = self.certified_key(identity.chain, identity.key)?;
         *current = claims.map(|claims| (claims, key.clone()));
         Ok(key)
@@ -120,7 +133,11 @@ impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         match &self.public {
             Some(public) if hello.server_name() != Some(SERVER_NAME) => Some(public.current()),
-            _ => self.own.get().inspect_err(|error| tracing::error!("{error}")).ok(),
+            _ => self
+                .own
+                .get()
+                .inspect_err(|error| tracing::error!("{error}"))
+                .ok(),
         }
     }
 }
@@ -165,7 +182,8 @@ impl ClientCertVerifier for IgnoreValidityPeriod {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        self.0.verify_tls12_signature(message, certificate, signature)
+        self.0
+            .verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -174,7 +192,8 @@ impl ClientCertVerifier for IgnoreValidityPeriod {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        self.0.verify_tls13_signature(message, certificate, signature)
+        self.0
+            .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

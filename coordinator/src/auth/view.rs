@@ -31,7 +31,10 @@ pub struct PublishedAccess(Arc<RwLock<Arc<AccessView>>>);
 
 impl PublishedAccess {
     pub fn get(&self) -> Arc<AccessView> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// The driver calls this after each entry, before it sends the entry's replies.
@@ -79,10 +82,15 @@ impl AccessView {
             Credential::Certificate { holder, .. } => {
                 // An external CA may have signed a name that could not be revoked.
                 if !holder.role.is_for_machines() {
-                    check_client_name(&holder.name)
-                        .map_err(|error| Error { code: Code::Forbidden, ..error })?;
+                    check_client_name(&holder.name).map_err(|error| Error {
+                        code: Code::Forbidden,
+                        ..error
+                    })?;
                 }
-                let access = self.members.certificate_access(holder).map_err(refusal_error)?;
+                let access = self
+                    .members
+                    .certificate_access(holder)
+                    .map_err(refusal_error)?;
                 Identity::with_access(access, holder.role, credential.clone())
             }
             Credential::ApiToken { id, .. } => {
@@ -95,12 +103,26 @@ impl AccessView {
             }
         };
         if !identity.role.is_for_machines() {
-            let Identity { name, grants, role, role_everywhere, .. } = &mut identity;
-            *role = grants.role_in(namespace).or(grants.highest_role()).ok_or_else(|| {
-                Error::new(Code::Forbidden, format!("{name} has no role"))
-                    .with_help(format!("dagmar member set {name} ROLE    as an admin"))
-            })?;
-            *role_everywhere = self.namespaces.iter().map(|it| grants.role_in(it)).min().flatten();
+            let Identity {
+                name,
+                grants,
+                role,
+                role_everywhere,
+                ..
+            } = &mut identity;
+            *role = grants
+                .role_in(namespace)
+                .or(grants.highest_role())
+                .ok_or_else(|| {
+                    Error::new(Code::Forbidden, format!("{name} has no role"))
+                        .with_help(format!("dagmar member set {name} ROLE    as an admin"))
+                })?;
+            *role_everywhere = self
+                .namespaces
+                .iter()
+                .map(|it| grants.role_in(it))
+                .min()
+                .flatten();
         }
         Ok(Caller::Member(Arc::new(identity)))
     }
@@ -115,7 +137,10 @@ impl AccessView {
             Credential::None | Credential::LocalUrl => return None,
         };
         let named = Identity::unlisted(name, Role::Viewer, Credential::None);
-        Some(Caller::Member(Arc::new(Identity { grants: Grants::default(), ..named })))
+        Some(Caller::Member(Arc::new(Identity {
+            grants: Grants::default(),
+            ..named
+        })))
     }
 
     /// Whether the holder of a certificate is known to be revoked.
@@ -125,9 +150,15 @@ impl AccessView {
 }
 
 fn expired_error(expired_at: WallTime, now: WallTime) -> Error {
-    Error::new(Code::Forbidden, format!("your credentials expired at {}", expired_at.rfc3339()))
-        .with_detail(format!("the coordinator's current time is {}", now.rfc3339()))
-        .with_help("dagmar login    if you use single sign-on")
-        .with_help("dagmar token create ROLE --name NAME --reuse    as an admin, for a new token")
-        .with_help("timedatectl set-ntp true    on a machine whose clock is wrong")
+    Error::new(
+        Code::Forbidden,
+        format!("your credentials expired at {}", expired_at.rfc3339()),
+    )
+    .with_detail(format!(
+        "the coordinator's current time is {}",
+        now.rfc3339()
+    ))
+    .with_help("dagmar login    if you use single sign-on")
+    .with_help("dagmar token create ROLE --name NAME --reuse    as an admin, for a new token")
+    .with_help("timedatectl set-ntp true    on a machine whose clock is wrong")
 }

@@ -64,8 +64,10 @@ impl Retention for ClusterBackend {
                 return Ok(false);
             }
             if Instant::now() > deadline {
-                return Err(Error::new(Code::Busy, format!("{run} is still being archived"))
-                    .with_help("try again in a moment"));
+                return Err(
+                    Error::new(Code::Busy, format!("{run} is still being archived"))
+                        .with_help("try again in a moment"),
+                );
             }
             self.history.backlog().flush();
             std::thread::sleep(ARCHIVE_POLL_INTERVAL);
@@ -128,7 +130,9 @@ impl Retention for ClusterBackend {
         }
         self.add_current_checkpoints(runs, footprint)?;
         self.withdraw_alerts(runs)?;
-        self.backups.as_ref().map_or(Ok(()), |backups| backups.replace_all())
+        self.backups
+            .as_ref()
+            .map_or(Ok(()), |backups| backups.replace_all())
     }
 
     fn finish_removal(
@@ -143,9 +147,14 @@ impl Retention for ClusterBackend {
         // From here on, the leader and the other coordinators finish the removal if this one dies.
         self.history.remove(
             runs,
-            Tombstone { namespace: self.live.namespace.clone(), attempts, blobs, since }
-                .encode()
-                .as_bytes(),
+            Tombstone {
+                namespace: self.live.namespace.clone(),
+                attempts,
+                blobs,
+                since,
+            }
+            .encode()
+            .as_bytes(),
         )?;
         self.apply_removals()?;
         self.history.erase(runs)
@@ -204,10 +213,17 @@ impl ClusterBackend {
     pub(crate) fn expire_runs(&self, horizon: WallTime) -> Result<usize, Error> {
         let mut count = 0;
         while self.history.is_leader() {
-            let expired = self.history.index().runs().ended_before(horizon, BATCH_RUNS)?;
+            let expired = self
+                .history
+                .index()
+                .runs()
+                .ended_before(horizon, BATCH_RUNS)?;
             // A run that is being retried has archives, too.
             let runs: BTreeSet<RunId> = self.live.scoped().read(move |state| {
-                expired.into_iter().filter(|run| state.find_run(run).is_none()).collect()
+                expired
+                    .into_iter()
+                    .filter(|run| state.find_run(run).is_none())
+                    .collect()
             })?;
             if runs.is_empty() {
                 self.history.forget_removals(horizon)?;
@@ -238,13 +254,19 @@ impl ClusterBackend {
         }
         let old = self.blobs.expired(now)?.into_iter().collect();
         let garbage = Vec::from_iter(gc::unreferenced(self, old, &BTreeSet::new())?);
-        let cutoff = WallTime(now.0.saturating_sub_unsigned(Span::from(BLOB_RETENTION).0).max(0));
+        let cutoff = WallTime(
+            now.0
+                .saturating_sub_unsigned(Span::from(BLOB_RETENTION).0)
+                .max(0),
+        );
         gc::sweep(self, &garbage, cutoff).map(|deleted| deleted.len())
     }
 
     fn purge(&self, tombstone: &Tombstone) -> Result<(), Error> {
-        self.blobs.remove_local_copies(&Vec::from_iter(tombstone.blobs.iter().copied()))?;
-        self.output.redact(&tombstone.attempts, clock::system(tombstone.since))?;
+        self.blobs
+            .remove_local_copies(&Vec::from_iter(tombstone.blobs.iter().copied()))?;
+        self.output
+            .redact(&tombstone.attempts, clock::system(tombstone.since))?;
         self.output.tombstones.add(tombstone)
     }
 
@@ -253,8 +275,10 @@ impl ClusterBackend {
         let run_logs = isolated(|| Ok((self.live.run_log(run)?, self.live.run_log(run)?)));
         // Before the entries are read: if they crash this process, the run is gone all the same.
         let id = run.clone();
-        let number =
-            self.live.scoped().read(move |state| state.find_run(&id).map(|it| it.number()))?;
+        let number = self
+            .live
+            .scoped()
+            .read(move |state| state.find_run(&id).map(|it| it.number()))?;
         self.history.commit(Vec::from_iter(number))?;
         let added = run_logs.and_then(|(run_log, second_pass)| {
             isolated(|| footprint.add(run_log, second_pass.entries, self))
@@ -274,7 +298,9 @@ impl ClusterBackend {
                 && it.alert.namespace == self.live.namespace
                 && it.alert.run().is_some_and(|run| runs.contains(run))
         });
-        let commands = pending.iter().map(|it| Command::AlertDone { number: it.number });
+        let commands = pending
+            .iter()
+            .map(|it| Command::AlertDone { number: it.number });
         self.live.propose_batch(&Vec::from_iter(commands))
     }
 
@@ -283,12 +309,18 @@ impl ClusterBackend {
         runs: &BTreeSet<RunId>,
         footprint: &mut RunFootprint,
     ) -> Result<(), Error> {
-        footprint.add_trees(self.blobs.current_checkpoints(|run| runs.contains(run)), self)
+        footprint.add_trees(
+            self.blobs.current_checkpoints(|run| runs.contains(run)),
+            self,
+        )
     }
 
     /// The status of a run that is in the state. Unlike a query, this also works in quarantine.
     fn live_status(&self, run: &RunId) -> Result<Option<RunStatus>, Error> {
         let run = run.clone();
-        Ok(self.live.scoped().read(move |state| Some(state.find_run(&run)?.status()))?)
+        Ok(self
+            .live
+            .scoped()
+            .read(move |state| Some(state.find_run(&run)?.status()))?)
     }
 }

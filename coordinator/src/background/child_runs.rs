@@ -46,7 +46,10 @@ struct ChildLauncher {
 
 impl ChildRuns {
     pub fn new(driver: DriverHandle, starter: Option<Arc<dyn ChildStarter>>) -> Self {
-        ChildRuns { launcher: ChildLauncher { driver, starter }, queue: None }
+        ChildRuns {
+            launcher: ChildLauncher { driver, starter },
+            queue: None,
+        }
     }
 
     pub fn enqueue(&mut self, request: &DecisionRequest) -> io::Result<()> {
@@ -55,7 +58,9 @@ impl ChildRuns {
             empty => {
                 let ((sender, steps), launcher) = (unbounded(), self.launcher.clone());
                 let work = move || launcher.serve(&steps).unwrap_or_default();
-                std::thread::Builder::new().name("child runs".to_owned()).spawn(work)?;
+                std::thread::Builder::new()
+                    .name("child runs".to_owned())
+                    .spawn(work)?;
                 empty.insert(sender)
             }
         };
@@ -89,8 +94,15 @@ impl ChildLauncher {
     /// Starts the child or fails the step. False if that has to be tried again.
     fn try_start(&self, (run, node): Step) -> Result<bool, DriverStopped> {
         // The step may have been stopped, paused or served by another leader meanwhile.
-        let request = self.driver.read(move |state| state.decision_request(run, node))?;
-        let Some(DecisionRequest { ticket, kind: DecisionKind::Child(child), .. }) = request else {
+        let request = self
+            .driver
+            .read(move |state| state.decision_request(run, node))?;
+        let Some(DecisionRequest {
+            ticket,
+            kind: DecisionKind::Child(child),
+            ..
+        }) = request
+        else {
             return Ok(true);
         };
         let pipeline = child.pipeline.clone();
@@ -110,7 +122,12 @@ impl ChildLauncher {
         };
         let reason = format!("cannot start {pipeline}: {}", truncate_reason(&reason));
         let decision = NodeDecision::Error(reason.into());
-        let reply = self.driver.propose(Command::Decided { run, node, ticket, decision })?;
+        let reply = self.driver.propose(Command::Decided {
+            run,
+            node,
+            ticket,
+            decision,
+        })?;
         Ok(reply != Reply::Dropped)
     }
 }

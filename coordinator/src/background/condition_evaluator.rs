@@ -47,7 +47,11 @@ pub struct Decisions {
 
 impl Decisions {
     pub fn new(driver: NamespaceHandle, blobs: Arc<dyn BlobSource + Send + Sync>) -> Self {
-        Decisions { driver, blobs, queue: None }
+        Decisions {
+            driver,
+            blobs,
+            queue: None,
+        }
     }
 
     pub fn enqueue(&mut self, request: Request) -> io::Result<()> {
@@ -78,7 +82,9 @@ impl Decisions {
             sent: HashSet::new(),
         };
         let work = move || thread.serve(&requests).unwrap_or_default();
-        std::thread::Builder::new().name("decisions".to_owned()).spawn(work)?;
+        std::thread::Builder::new()
+            .name("decisions".to_owned())
+            .spawn(work)?;
         Ok(sender)
     }
 }
@@ -93,18 +99,27 @@ struct Backlog {
 
 impl Backlog {
     fn push(&mut self, request: Request) {
-        self.by_run.entry(request.run).or_default().push_back(request);
+        self.by_run
+            .entry(request.run)
+            .or_default()
+            .push_back(request);
     }
 
     /// From the run whose turn it is: up to `conditions_max` conditions, or one other request.
     fn next_batch(&mut self, conditions_max: usize) -> Option<Vec<DecisionRequest>> {
-        let mut later = self.last_run.iter().flat_map(|last| self.by_run.range(last..));
+        let mut later = self
+            .last_run
+            .iter()
+            .flat_map(|last| self.by_run.range(last..));
         let next = later.find(|(run, _)| Some(**run) != self.last_run);
         let run = *next.or_else(|| self.by_run.first_key_value())?.0;
         self.last_run = Some(run);
 
         let mut queue = self.by_run.remove(&run)?;
-        let conditions = queue.iter().take(conditions_max).take_while(|next| is_condition(next));
+        let conditions = queue
+            .iter()
+            .take(conditions_max)
+            .take_while(|next| is_condition(next));
         let count = conditions.count().max(1);
         let batch = queue.drain(..count).map(|request| *request).collect();
         if !queue.is_empty() {
@@ -163,7 +178,11 @@ impl DecisionThread {
     }
 
     fn decide_and_propose(&mut self) -> Result<(), DriverStopped> {
-        let conditions_max = if self.slow_queue.is_some() { BATCH_CONDITIONS_MAX } else { 1 };
+        let conditions_max = if self.slow_queue.is_some() {
+            BATCH_CONDITIONS_MAX
+        } else {
+            1
+        };
         let started_at = Instant::now();
         while started_at.elapsed() < COLLECTION_TIME
             && let Some(batch) = self.backlog.next_batch(conditions_max)
@@ -172,7 +191,9 @@ impl DecisionThread {
         }
         self.sent.clear();
         if !self.commands.is_empty() {
-            self.driver.cluster().propose_all(std::mem::take(&mut self.commands))?;
+            self.driver
+                .cluster()
+                .propose_all(std::mem::take(&mut self.commands))?;
         }
         Ok(())
     }
@@ -246,7 +267,8 @@ impl DecisionThread {
             }
             Err(refusal) => {
                 let reason = format!("cannot store it: {}", refusal_error(refusal).message);
-                self.commands.push(decided(request, NodeDecision::Error(reason.into())));
+                self.commands
+                    .push(decided(request, NodeDecision::Error(reason.into())));
                 return Ok(());
             }
         };
@@ -259,7 +281,9 @@ impl DecisionThread {
         };
         if is_staged {
             // A staged payload is taken once, and another run may stage the same one next.
-            self.driver.cluster().propose_with_retries(&decided(request, decision))?;
+            self.driver
+                .cluster()
+                .propose_with_retries(&decided(request, decision))?;
         } else {
             self.commands.push(decided(request, decision));
         }
@@ -282,8 +306,15 @@ fn content_key(request: &DecisionRequest) -> Option<(RunNo, Digest)> {
 }
 
 fn decided(request: &DecisionRequest, decision: NodeDecision) -> Command {
-    let DecisionRequest { run, node, ticket, .. } = *request;
-    Command::Decided { run, node, ticket, decision }
+    let DecisionRequest {
+        run, node, ticket, ..
+    } = *request;
+    Command::Decided {
+        run,
+        node,
+        ticket,
+        decision,
+    }
 }
 
 /// Evaluates a request; `None` if it needs a human or a run. Payloads are inlined, whatever their
@@ -351,11 +382,20 @@ fn evaluate_conditions(
     });
     let expressions: BTreeSet<&String> = expressions.collect();
     let job = FindUsedParameters(expressions.iter().copied().cloned().collect());
-    let used: BTreeMap<_, _> = expressions.into_iter().zip(evaluator.run(&job, blobs)?).collect();
+    let used: BTreeMap<_, _> = expressions
+        .into_iter()
+        .zip(evaluator.run(&job, blobs)?)
+        .collect();
 
     let mut conditions = Vec::new();
     for request in batch {
-        if let DecisionKind::Condition { when, parameters, states, has_failed } = &request.kind {
+        if let DecisionKind::Condition {
+            when,
+            parameters,
+            states,
+            has_failed,
+        } = &request.kind
+        {
             conditions.push(Condition {
                 when: when.clone(),
                 parameters: used[when].select(parameters),
@@ -412,14 +452,24 @@ mod tests {
     }
 
     fn request(run: u64, kind: DecisionKind) -> DecisionRequest {
-        DecisionRequest { run: RunNo(run), node: 0, ticket: 1, kind }
+        DecisionRequest {
+            run: RunNo(run),
+            node: 0,
+            ticket: 1,
+            kind,
+        }
     }
 
     fn condition(when: &str) -> DecisionKind {
         let mut parameters = Scope::default();
         parameters.overlay = parameters.overlay.with(&"large".into(), 0, large_value());
         let when = when.to_owned();
-        DecisionKind::Condition { when, parameters, states: Vec::new(), has_failed: false }
+        DecisionKind::Condition {
+            when,
+            parameters,
+            states: Vec::new(),
+            has_failed: false,
+        }
     }
 
     fn kinds_that_read_a_blob() -> [DecisionKind; 3] {
@@ -432,7 +482,11 @@ mod tests {
             cache_defaults: Default::default(),
             value_defaults: Default::default(),
         };
-        [condition("params.large == 1"), section, DecisionKind::Items(items.unwrap())]
+        [
+            condition("params.large == 1"),
+            section,
+            DecisionKind::Items(items.unwrap()),
+        ]
     }
 
     fn decide(kinds: Vec<DecisionKind>, blobs: &Broken) -> Result<Vec<NodeDecision>, Error> {
@@ -445,18 +499,32 @@ mod tests {
         let buggy = Broken(|| panic!("a bug"));
         for kind in kinds_that_read_a_blob() {
             let decisions = decide(vec![kind], &buggy).unwrap();
-            let [NodeDecision::Error(reason)] = &decisions[..] else { panic!("{decisions:?}") };
+            let [NodeDecision::Error(reason)] = &decisions[..] else {
+                panic!("{decisions:?}")
+            };
             assert!(reason.starts_with("internal error: a bug"), "{reason}");
         }
-        assert!(decide(vec![condition("1 < 2"), condition("params.large == 1")], &buggy).is_err());
-        assert_eq!(decide(vec![condition("1 < 2")], &buggy), Ok(vec![NodeDecision::True]));
+        assert!(
+            decide(
+                vec![condition("1 < 2"), condition("params.large == 1")],
+                &buggy
+            )
+            .is_err()
+        );
+        assert_eq!(
+            decide(vec![condition("1 < 2")], &buggy),
+            Ok(vec![NodeDecision::True])
+        );
     }
 
     #[test]
     fn an_outage_decides_nothing() {
         let unreachable = Broken(|| Error::new(Code::Unreachable, "the store is down"));
         for kind in kinds_that_read_a_blob() {
-            assert_eq!(decide(vec![kind], &unreachable).unwrap_err().code, Code::Unreachable);
+            assert_eq!(
+                decide(vec![kind], &unreachable).unwrap_err().code,
+                Code::Unreachable
+            );
         }
     }
 

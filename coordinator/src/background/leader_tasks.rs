@@ -54,11 +54,18 @@ impl TaskThreads {
         child_starter: Option<Arc<dyn ChildStarter>>,
     ) -> Self {
         let child_runs = ChildRuns::new(driver.cluster().clone(), child_starter);
-        TaskThreads { decisions: Decisions::new(driver, blobs), child_runs, archiver: None }
+        TaskThreads {
+            decisions: Decisions::new(driver, blobs),
+            child_runs,
+            archiver: None,
+        }
     }
 
     pub fn with_archiver(self, history: ClusterHistory, run_sinks: RunSinks) -> io::Result<Self> {
-        Ok(TaskThreads { archiver: Some(Archiver::start(history, run_sinks)?), ..self })
+        Ok(TaskThreads {
+            archiver: Some(Archiver::start(history, run_sinks)?),
+            ..self
+        })
     }
 }
 
@@ -66,7 +73,9 @@ impl TaskQueue for TaskThreads {
     fn enqueue(&mut self, _: &Namespace, task: LeaderTask) -> io::Result<()> {
         match task {
             LeaderTask::Archive(run) => {
-                self.archiver.iter().for_each(|archiver| archiver.archive(run));
+                self.archiver
+                    .iter()
+                    .for_each(|archiver| archiver.archive(run));
                 Ok(())
             }
             LeaderTask::Decide(request) if matches!(request.kind, DecisionKind::Child(_)) => {

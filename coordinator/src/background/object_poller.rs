@@ -61,7 +61,12 @@ impl ObjectPoller {
         roster: Option<Arc<Roster>>,
         allowed: AllowedPrefixes,
     ) -> Result<Self, Error> {
-        let poller = Arc::new(Poller { driver, roster, allowed, polls: Mutex::default() });
+        let poller = Arc::new(Poller {
+            driver,
+            roster,
+            allowed,
+            polls: Mutex::default(),
+        });
         let weak = Arc::downgrade(&poller);
         spawn_thread("object-poller", move || serve(&weak))?;
         Ok(ObjectPoller(poller))
@@ -70,14 +75,17 @@ impl ObjectPoller {
     /// Lists the prefix of a version that is about to become current, for its `Activation`. Fails
     /// if the prefix is not allowed or cannot be listed. Blocks; call it outside an async runtime.
     pub fn baseline(&self, settings: &PipelineSettings) -> Result<Option<ObjectWatch>, Error> {
-        let Some(pattern) = ObjectPattern::of(settings)? else { return Ok(None) };
+        let Some(pattern) = ObjectPattern::of(settings)? else {
+            return Ok(None);
+        };
         let watch = ObjectWatch::starting_at(clock::wall());
         let recent = |object: ListedObject| Some(id_of(&object)).filter(|id| watch.is_new(*id));
         let existing = WatchedPrefix::parse(pattern.directory())?.list(&self.0.allowed, recent);
         let namespace = self.0.driver.namespace();
         let existing = existing.map_err(|error| match error.code {
-            Code::Forbidden if !namespace.is_default() => error
-                .with_help(format!("a prefix for this namespace is written `{namespace}:PREFIX`")),
+            Code::Forbidden if !namespace.is_default() => error.with_help(format!(
+                "a prefix for this namespace is written `{namespace}:PREFIX`"
+            )),
             _ => error,
         })?;
         Ok(Some(watch.with_existing(existing)))
@@ -105,20 +113,29 @@ impl Poller {
     }
 
     fn is_leader(&self) -> bool {
-        self.roster.as_ref().is_none_or(|roster| roster.leader() == LeaderLocation::Local)
+        self.roster
+            .as_ref()
+            .is_none_or(|roster| roster.leader() == LeaderLocation::Local)
     }
 
     fn tick(self: &Arc<Self>) -> Result<(), Error> {
         let triggers = if self.is_leader() {
-            self.driver.read(|state| state.deployments().object_triggers())?
+            self.driver
+                .read(|state| state.deployments().object_triggers())?
         } else {
             Vec::new()
         };
         let mut polls = self.lock();
         polls.queue_due(triggers, Instant::now());
-        polls.buckets.retain(|_, queue| queue.threads > 0 || !queue.waiting.is_empty());
+        polls
+            .buckets
+            .retain(|_, queue| queue.threads > 0 || !queue.waiting.is_empty());
         for (bucket, queue) in &mut polls.buckets {
-            for _ in 0..queue.waiting.len().min(THREADS_PER_BUCKET_MAX - queue.threads) {
+            for _ in 0..queue
+                .waiting
+                .len()
+                .min(THREADS_PER_BUCKET_MAX - queue.threads)
+            {
                 let (poller, bucket) = (self.clone(), bucket.clone());
                 spawn_thread("object-listing", move || poller.drain(&bucket))?;
                 queue.threads += 1;
@@ -138,11 +155,16 @@ impl Poller {
 
     fn drain(&self, bucket: &str) {
         while let Some((name, url)) = self.next_poll(bucket) {
-            let error = isolated(|| self.poll(&name))
-                .err()
-                .map(|error| [vec![error.message], error.details, error.help].concat().join("; "));
+            let error = isolated(|| self.poll(&name)).err().map(|error| {
+                [vec![error.message], error.details, error.help]
+                    .concat()
+                    .join("; ")
+            });
             let mut polls = self.lock();
-            let status = polls.pipelines.get_mut(&name).filter(|status| status.url == url);
+            let status = polls
+                .pipelines
+                .get_mut(&name)
+                .filter(|status| status.url == url);
             let Some(status) = status else { continue };
             if let (Some(error), None) = (&error, &status.error) {
                 tracing::warn!(pipeline = &*name, "cannot poll for new objects: {error}");
@@ -156,8 +178,12 @@ impl Poller {
             return Ok(());
         }
         let key = name.clone();
-        let pipeline = self.driver.read(move |state| state.deployments().get(&key).cloned())?;
-        let Some(pipeline) = pipeline.filter(|it| it.paused_by.is_none()) else { return Ok(()) };
+        let pipeline = self
+            .driver
+            .read(move |state| state.deployments().get(&key).cloned())?;
+        let Some(pipeline) = pipeline.filter(|it| it.paused_by.is_none()) else {
+            return Ok(());
+        };
         let Some((pattern, watch)) =
             ObjectPattern::of(&pipeline.settings)?.zip(pipeline.objects.as_ref())
         else {
@@ -165,7 +191,9 @@ impl Poller {
         };
         let (prefix, now) = (WatchedPrefix::parse(pattern.directory())?, clock::wall());
         let objects = prefix.list(&self.allowed, |object| {
-            let is_settled = prefix.settle_time().is_none_or(|it| now.since(object.modified) >= it);
+            let is_settled = prefix
+                .settle_time()
+                .is_none_or(|it| now.since(object.modified) >= it);
             let id = id_of(&object);
             (is_settled && watch.is_new(id)).then(|| pattern.select(&object.path, id))?
         })?;
@@ -198,7 +226,9 @@ impl Polls {
                 is_pending: false,
                 error: None,
             });
-            let is_due = status.last_poll.is_none_or(|at| now - at >= poll_interval.as_std());
+            let is_due = status
+                .last_poll
+                .is_none_or(|at| now - at >= poll_interval.as_std());
             if is_due && !status.is_pending {
                 (status.last_poll, status.is_pending) = (Some(now), true);
                 let queue = self.buckets.entry(bucket_of(&status.url)).or_default();
@@ -215,7 +245,10 @@ fn id_of(object: &ListedObject) -> ObjectId {
 
 /// The scheme with the bucket, or with the first directory of a path.
 fn bucket_of(url: &str) -> String {
-    url.split('/').filter(|part| !part.is_empty()).take(2).collect()
+    url.split('/')
+        .filter(|part| !part.is_empty())
+        .take(2)
+        .collect()
 }
 
 #[cfg(test)]

@@ -39,7 +39,9 @@ impl Sweeper {
     ) -> io::Result<Sweeper> {
         let (stop, stopped) = bounded(0);
         let work = move || serve(&registry, retention, roster.as_deref(), &stopped);
-        std::thread::Builder::new().name("sweeper".to_owned()).spawn(work)?;
+        std::thread::Builder::new()
+            .name("sweeper".to_owned())
+            .spawn(work)?;
         Ok(Sweeper { _stop: stop })
     }
 }
@@ -52,7 +54,8 @@ struct SweepSchedule {
 
 impl SweepSchedule {
     fn is_due(&self) -> bool {
-        self.last_sweep.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL)
+        self.last_sweep
+            .is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL)
     }
 
     fn advance(&mut self) {
@@ -74,8 +77,9 @@ fn serve(
         }
         // A single clock that is ahead would expire everything.
         let now = roster.map_or_else(|| Some(clock::wall()), Roster::quorum_time);
-        let horizon =
-            now.zip(retention).map(|(now, it)| WallTime(now.0.saturating_sub_unsigned(it.0)));
+        let horizon = now
+            .zip(retention)
+            .map(|(now, it)| WallTime(now.0.saturating_sub_unsigned(it.0)));
         let mut is_any_overdue = false;
         for (namespace, services) in registry.opened() {
             let _span = (!namespace.is_default())
@@ -98,8 +102,13 @@ fn serve(
             is_any_overdue |= schedule.is_due();
         }
         if let Some(now) = now.filter(|_| output_schedule.is_due() && !is_any_overdue) {
-            let horizon = now.minus(OUTPUT_GRACE_PERIOD).max(horizon.unwrap_or_default());
-            report("logs", isolated(|| registry.expire_output(horizon).map(|()| 0)));
+            let horizon = now
+                .minus(OUTPUT_GRACE_PERIOD)
+                .max(horizon.unwrap_or_default());
+            report(
+                "logs",
+                isolated(|| registry.expire_output(horizon).map(|()| 0)),
+            );
             output_schedule.advance();
         }
         if stopped.recv_timeout(REMOVAL_POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {

@@ -33,17 +33,31 @@ pub struct RunSinks {
 
 impl RunSinks {
     pub fn new(destinations: Destinations, quarantine: Quarantine) -> RunSinks {
-        let locate_blob =
-            Arc::new(|_| Err(Error::new(Code::NotFound, "no artifact store is configured")));
+        let locate_blob = Arc::new(|_| {
+            Err(Error::new(
+                Code::NotFound,
+                "no artifact store is configured",
+            ))
+        });
         let (destinations, queues) = (Arc::new(destinations), DeliveryQueues::default());
         let alerts = AlertMode::Cluster { ui_url: None };
-        RunSinks { destinations, quarantine, locate_blob, logs: Arc::new(NoLogs), queues, alerts }
+        RunSinks {
+            destinations,
+            quarantine,
+            locate_blob,
+            logs: Arc::new(NoLogs),
+            queues,
+            alerts,
+        }
     }
 
     /// The sinks of a namespace, with queues that no other namespace can fill.
     pub fn for_namespace(&self, namespace: &Namespace) -> RunSinks {
-        RunSinks::new(self.destinations.for_namespace(namespace), self.quarantine.clone())
-            .with_alerts(self.alerts.clone())
+        RunSinks::new(
+            self.destinations.for_namespace(namespace),
+            self.quarantine.clone(),
+        )
+        .with_alerts(self.alerts.clone())
     }
 
     pub fn with_alerts(self, alerts: AlertMode) -> RunSinks {
@@ -52,7 +66,11 @@ impl RunSinks {
 
     /// Lets sinks read the artifacts and the metrics of runs.
     pub fn with_stores(self, locate_blob: Arc<BlobLocator>, logs: Arc<dyn LogReader>) -> RunSinks {
-        RunSinks { locate_blob, logs, ..self }
+        RunSinks {
+            locate_blob,
+            logs,
+            ..self
+        }
     }
 
     pub fn destinations(&self) -> &Arc<Destinations> {
@@ -61,7 +79,9 @@ impl RunSinks {
 
     /// Notifies the coordinator's notifier of an event that belongs to no run.
     pub fn notify_event(&self, event: &str, text: &str) {
-        let Some(destination) = self.destinations.default_notifier() else { return };
+        let Some(destination) = self.destinations.default_notifier() else {
+            return;
+        };
         let message = notifier::event_message(self.destinations.namespace(), event, text);
         self.enqueue(None, destination, move |sink| sink.notify(&message));
     }
@@ -73,7 +93,9 @@ impl RunSinks {
             return;
         }
         let run = &record.run_id;
-        let kinds = SinkKind::ALL.into_iter().filter(|kind| *kind != SinkKind::Notifier);
+        let kinds = SinkKind::ALL
+            .into_iter()
+            .filter(|kind| *kind != SinkKind::Notifier);
         for destination in kinds.filter_map(|kind| self.select(kind, run, &record.context)) {
             let (history, id, locate_blob) =
                 (history.clone(), run.clone(), self.locate_blob.clone());
@@ -89,18 +111,30 @@ impl RunSinks {
 
     fn select(&self, kind: SinkKind, run: &RunId, context: &RunContext) -> Option<Destination> {
         let selected = self.destinations.select(kind, context);
-        selected.inspect_err(|refusal| tracing::warn!(%run, "not delivered: {refusal}")).ok()?
+        selected
+            .inspect_err(|refusal| tracing::warn!(%run, "not delivered: {refusal}"))
+            .ok()?
     }
 
     fn enqueue(
         &self,
         run: Option<&RunId>,
-        Destination { sink, identity, shared_host }: Destination,
+        Destination {
+            sink,
+            identity,
+            shared_host,
+        }: Destination,
         attempt: impl Fn(&dyn RunSink) -> Result<(), Error> + Send + 'static,
     ) {
         if !run.is_some_and(|run| self.quarantine.contains(self.destinations.namespace(), run)) {
             let delivery = Delivery::new(run.cloned(), Box::new(move || attempt(&*sink)));
-            self.queues.push(QueueKey { dedicated: identity, shared: shared_host }, delivery);
+            self.queues.push(
+                QueueKey {
+                    dedicated: identity,
+                    shared: shared_host,
+                },
+                delivery,
+            );
         }
     }
 }

@@ -42,7 +42,10 @@ pub struct Tombstones {
 impl Tombstones {
     pub fn open(directory: &Path) -> Result<Tombstones, Error> {
         files::create_dir_all(directory)?;
-        Ok(Tombstones { directory: directory.to_owned(), subscribe: watch::Sender::new(()) })
+        Ok(Tombstones {
+            directory: directory.to_owned(),
+            subscribe: watch::Sender::new(()),
+        })
     }
 
     /// Adds a tombstone. Numbers are timestamps, so they increase even across data directories.
@@ -72,7 +75,12 @@ impl Tombstones {
 
     /// The first tombstone after `number`, with its own number.
     pub fn next_after(&self, number: u64) -> Result<Option<(u64, Tombstone)>, Error> {
-        let Some(next) = self.numbers()?.range(number.saturating_add(1)..).next().copied() else {
+        let Some(next) = self
+            .numbers()?
+            .range(number.saturating_add(1)..)
+            .next()
+            .copied()
+        else {
             return Ok(None);
         };
         let path = self.path(next);
@@ -110,8 +118,12 @@ impl Tombstone {
     pub fn encode(&self) -> String {
         let mut text = format!("namespace {}\nsince {}\n", self.namespace, self.since.0);
         // Writing to a string cannot fail.
-        self.attempts.iter().for_each(|fence| _ = writeln!(text, "attempt {fence}"));
-        self.blobs.iter().for_each(|blob| _ = writeln!(text, "blob {blob}"));
+        self.attempts
+            .iter()
+            .for_each(|fence| _ = writeln!(text, "attempt {fence}"));
+        self.blobs
+            .iter()
+            .for_each(|blob| _ = writeln!(text, "blob {blob}"));
         text
     }
 

@@ -64,7 +64,10 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
 impl TestCoordinator {
     fn open(data_dir: &Path) -> Self {
-        Self::with_store(data_dir, SegmentStore::local(data_dir, RUNTIME.handle().clone()).unwrap())
+        Self::with_store(
+            data_dir,
+            SegmentStore::local(data_dir, RUNTIME.handle().clone()).unwrap(),
+        )
     }
 
     fn with_store(data_dir: &Path, store: SegmentStore) -> Self {
@@ -93,7 +96,11 @@ impl TestCoordinator {
             election_timeout: None,
             lost_after: None,
             state_limit: dagmar_common::limits::NAMESPACE_STATE_BYTES_DEFAULT,
-            tasks: Box::new(tasks.with_archiver(history.clone(), run_sinks.clone()).unwrap()),
+            tasks: Box::new(
+                tasks
+                    .with_archiver(history.clone(), run_sinks.clone())
+                    .unwrap(),
+            ),
             run_sinks,
         };
         let coordinator = Coordinator::start(config, (handle, inputs), NoWorkers).unwrap();
@@ -107,7 +114,13 @@ impl TestCoordinator {
             None,
             Arc::default(),
         );
-        TestCoordinator { coordinator, history, logs, live, service: Runs(backend) }
+        TestCoordinator {
+            coordinator,
+            history,
+            logs,
+            live,
+            service: Runs(backend),
+        }
     }
 
     fn submit(&self, run: &str) -> Result<RunId, Code> {
@@ -117,8 +130,10 @@ impl TestCoordinator {
     /// The tag is `tag of RUN`.
     fn submit_graph(&self, run: &str, graph: Graph) -> Result<RunId, Code> {
         let request = dagmar_api::new_request_id().unwrap().0;
-        let submission =
-            Submission { tag: format!("tag of {run}"), ..submission(run, request, graph) };
+        let submission = Submission {
+            tag: format!("tag of {run}"),
+            ..submission(run, request, graph)
+        };
         self.service
             .submit(submission.into())
             .map(|started| started.run)
@@ -126,14 +141,26 @@ impl TestCoordinator {
     }
 
     fn wait_until_archived(&self) {
-        while self.live.list().unwrap().iter().any(|run| run.status != RunStatus::Running) {
+        while self
+            .live
+            .list()
+            .unwrap()
+            .iter()
+            .any(|run| run.status != RunStatus::Running)
+        {
             self.history.backlog().flush();
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     fn listed(&self) -> Vec<String> {
-        let page = self.service.list(&ListRunsQuery { limit: 99, ..Default::default() }).unwrap();
+        let page = self
+            .service
+            .list(&ListRunsQuery {
+                limit: 99,
+                ..Default::default()
+            })
+            .unwrap();
         page.runs.iter().map(|run| run.run_id.to_string()).collect()
     }
 
@@ -144,11 +171,18 @@ impl TestCoordinator {
 
 /// Whether a file outside of the Raft log has the text.
 fn is_stored(data_dir: &Path, text: &str) -> bool {
-    let files =
-        walkdir::WalkDir::new(data_dir).into_iter().filter_entry(|it| it.file_name() != "log");
+    let files = walkdir::WalkDir::new(data_dir)
+        .into_iter()
+        .filter_entry(|it| it.file_name() != "log");
     // Another process reads them: closing the index here would release this process's locks on it.
-    let files = files.flatten().filter(|it| it.file_type().is_file()).map(|it| it.into_path());
-    let grep = std::process::Command::new("grep").args(["-qsF", text]).args(files).status();
+    let files = files
+        .flatten()
+        .filter(|it| it.file_type().is_file())
+        .map(|it| it.into_path());
+    let grep = std::process::Command::new("grep")
+        .args(["-qsF", text])
+        .args(files)
+        .status();
     grep.unwrap().success()
 }
 
@@ -165,20 +199,46 @@ fn ended_runs_leave_the_state_and_are_served_from_their_archives() {
     let service = &cluster.service;
     assert_eq!(cluster.listed(), ["two", "one"]);
     let run_log = service.run_log(&first_run).unwrap();
-    assert_eq!((run_log.record.run_id, run_log.entries.count()), (first_run.clone(), 1));
-    let changes: Vec<_> = service.watch(&first_run, WatchDetail::Steps).unwrap().iter().collect();
-    assert!(matches!(changes[..], [RunChange::Ended { status: RunStatus::Succeeded, .. }]));
-    let replayed: Vec<_> =
-        service.watch_after(&first_run, WatchDetail::Steps, LogIndex(0)).unwrap().iter().collect();
+    assert_eq!(
+        (run_log.record.run_id, run_log.entries.count()),
+        (first_run.clone(), 1)
+    );
+    let changes: Vec<_> = service
+        .watch(&first_run, WatchDetail::Steps)
+        .unwrap()
+        .iter()
+        .collect();
+    assert!(matches!(
+        changes[..],
+        [RunChange::Ended {
+            status: RunStatus::Succeeded,
+            ..
+        }]
+    ));
+    let replayed: Vec<_> = service
+        .watch_after(&first_run, WatchDetail::Steps, LogIndex(0))
+        .unwrap()
+        .iter()
+        .collect();
     assert!(
         matches!(&replayed[..], [RunChange::Step(step), RunChange::Ended { .. }] if &*step.path == "a")
     );
     assert_eq!(
-        service.cancel(&first_run, RequestId(3), &Cancellation::default()).unwrap_err().code,
+        service
+            .cancel(&first_run, RequestId(3), &Cancellation::default())
+            .unwrap_err()
+            .code,
         Code::RunEnded
     );
     assert_eq!(cluster.submit("one"), Err(Code::RunIdTaken));
-    assert_eq!(service.run_log(&RunId::new("none")).map(drop).unwrap_err().code, Code::NotFound);
+    assert_eq!(
+        service
+            .run_log(&RunId::new("none"))
+            .map(drop)
+            .unwrap_err()
+            .code,
+        Code::NotFound
+    );
 }
 
 #[test]
@@ -186,12 +246,18 @@ fn a_run_stays_in_the_state_while_a_client_reads_it() {
     let data_dir = tempfile::tempdir().unwrap();
     let cluster = TestCoordinator::open(data_dir.path());
     // The first run of a log has this number.
-    let hold = cluster.coordinator.handle().hold(dagmar_common::ids::RunNo(1));
+    let hold = cluster
+        .coordinator
+        .handle()
+        .hold(dagmar_common::ids::RunNo(1));
     let run = cluster.submit("one").unwrap();
     while cluster.history.generations(&run).unwrap().is_empty() {
         std::thread::sleep(POLL_INTERVAL);
     }
-    assert_eq!((cluster.live.list().unwrap().len(), cluster.listed().len()), (1, 1));
+    assert_eq!(
+        (cluster.live.list().unwrap().len(), cluster.listed().len()),
+        (1, 1)
+    );
     drop(hold);
     cluster.wait_until_archived();
 }
@@ -202,7 +268,10 @@ fn small_segments_are_merged_under_an_open_archive() {
     let cluster = TestCoordinator::open(data_dir.path());
     // Too large to be read when it is opened.
     let names = Vec::from_iter((0..3_000).map(|number| format!("step-{number:020}")));
-    let large = cluster.submit_graph("large", stubs(&Vec::from_iter(names.iter().map(|it| &**it))));
+    let large = cluster.submit_graph(
+        "large",
+        stubs(&Vec::from_iter(names.iter().map(|it| &**it))),
+    );
     let large = large.unwrap();
     while cluster.service.summary(&large).unwrap().status == RunStatus::Running {
         std::thread::sleep(POLL_INTERVAL);
@@ -218,13 +287,18 @@ fn small_segments_are_merged_under_an_open_archive() {
         cluster.history.refresh().unwrap();
     }
     assert!(is_stored(data_dir.path(), "tag of removed"));
-    let request = v1::RemoveRunsRequest { run_ids: vec!["removed".into()], ..Default::default() };
+    let request = v1::RemoveRunsRequest {
+        run_ids: vec!["removed".into()],
+        ..Default::default()
+    };
     cluster.service.remove(request).unwrap();
     assert!(!is_stored(data_dir.path(), "tag of removed"));
     assert_eq!(archive.entries().map(Result::unwrap).count(), names.len());
     assert_eq!(cluster.listed().len(), 21);
     assert_eq!(
-        std::fs::read_dir(data_dir.path().join("history")).unwrap().count(),
+        std::fs::read_dir(data_dir.path().join("history"))
+            .unwrap()
+            .count(),
         cluster.segment_count()
     );
 }
@@ -233,7 +307,9 @@ fn small_segments_are_merged_under_an_open_archive() {
 fn ids_stay_unique_in_a_new_log_with_a_rebuilt_index() {
     let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let cluster = TestCoordinator::open(old.path());
-    let backup = write_backup(cluster.coordinator.handle(), old.path()).unwrap().1;
+    let backup = write_backup(cluster.coordinator.handle(), old.path())
+        .unwrap()
+        .1;
     for run in ["later", "later-2"] {
         cluster.submit(run).unwrap();
     }
@@ -244,8 +320,19 @@ fn ids_stay_unique_in_a_new_log_with_a_rebuilt_index() {
 
     let cluster = TestCoordinator::open(new.path());
     assert_eq!(cluster.submit("later"), Err(Code::RunIdTaken));
-    let generated = Submission { is_id_generated: true, ..submission("later", 1, stubs(&["a"])) };
-    assert_eq!(cluster.service.submit(generated.into()).unwrap().run.as_str(), "later-3");
+    let generated = Submission {
+        is_id_generated: true,
+        ..submission("later", 1, stubs(&["a"]))
+    };
+    assert_eq!(
+        cluster
+            .service
+            .submit(generated.into())
+            .unwrap()
+            .run
+            .as_str(),
+        "later-3"
+    );
 }
 
 #[test]
@@ -261,7 +348,10 @@ fn a_generated_id_does_not_wait_for_a_rebuild() {
         let segment = data_dir.path().join("history/00000000000000000001-ff");
         std::fs::rename(data_dir.path().join("large"), segment).unwrap();
         assert_eq!(cluster.history.refresh().unwrap_err().code, Code::Busy);
-        let generated = Submission { is_id_generated: true, ..submission("new", 1, waiting()) };
+        let generated = Submission {
+            is_id_generated: true,
+            ..submission("new", 1, waiting())
+        };
         let run = cluster.service.submit(generated.into()).unwrap().run;
         let suffix: i64 = run.as_str().strip_prefix("new-").unwrap().parse().unwrap();
         assert!(suffix > 1_700_000_000_000, "{run}");
@@ -269,7 +359,11 @@ fn a_generated_id_does_not_wait_for_a_rebuild() {
     });
     // The next round is seconds away.
     cluster.history.refresh().unwrap();
-    cluster.history.index().update(&[], during_transaction).unwrap();
+    cluster
+        .history
+        .index()
+        .update(&[], during_transaction)
+        .unwrap();
 }
 
 #[test]
@@ -278,10 +372,19 @@ fn a_damaged_segment_stops_garbage_collection_and_nothing_else() {
     let cluster = TestCoordinator::open(data_dir.path());
     cluster.submit("intact").unwrap();
     cluster.wait_until_archived();
-    std::fs::write(data_dir.path().join("history/00000000000000000001-ff"), "damaged").unwrap();
-    let request =
-        v1::CollectGarbageRequest { grace_period: Some(Default::default()), dry_run: false };
-    assert_eq!(cluster.service.collect_garbage(request).unwrap_err().code, Code::Damaged);
+    std::fs::write(
+        data_dir.path().join("history/00000000000000000001-ff"),
+        "damaged",
+    )
+    .unwrap();
+    let request = v1::CollectGarbageRequest {
+        grace_period: Some(Default::default()),
+        dry_run: false,
+    };
+    assert_eq!(
+        cluster.service.collect_garbage(request).unwrap_err().code,
+        Code::Damaged
+    );
     cluster.submit("new").unwrap();
     cluster.wait_until_archived();
     assert_eq!(cluster.listed(), ["new", "intact"]);
@@ -293,7 +396,13 @@ fn a_corrupt_run_is_reported_until_it_is_removed_and_blocks_no_other_removal() {
     let cluster = TestCoordinator::open(data_dir.path());
     let corrupt = cluster.submit("corrupt").unwrap();
     cluster.wait_until_archived();
-    let segment = cluster.history.index().segments().unwrap().pop_first().unwrap();
+    let segment = cluster
+        .history
+        .index()
+        .segments()
+        .unwrap()
+        .pop_first()
+        .unwrap();
     cluster.submit("intact").unwrap();
     cluster.wait_until_archived();
     drop(cluster);
@@ -303,13 +412,25 @@ fn a_corrupt_run_is_reported_until_it_is_removed_and_blocks_no_other_removal() {
     std::fs::write(path, bytes).unwrap();
 
     let cluster = TestCoordinator::open(data_dir.path());
-    let health = || cluster.history.refresh().map(|()| cluster.history.health_error()).unwrap();
+    let health = || {
+        cluster
+            .history
+            .refresh()
+            .map(|()| cluster.history.health_error())
+            .unwrap()
+    };
     assert_eq!(health(), None);
-    let read = cluster.service.run_log(&corrupt).and_then(|log| log.entries.collect());
+    let read = cluster
+        .service
+        .run_log(&corrupt)
+        .and_then(|log| log.entries.collect());
     assert_eq!(read.map(|_: Vec<_>| ()).unwrap_err().code, Code::Damaged);
     assert!(health().unwrap().details[0].ends_with("the archive of corrupt is corrupt"));
     for run in ["intact", "corrupt"] {
-        let request = v1::RemoveRunsRequest { run_ids: vec![run.into()], ..Default::default() };
+        let request = v1::RemoveRunsRequest {
+            run_ids: vec![run.into()],
+            ..Default::default()
+        };
         cluster.service.remove(request).unwrap();
     }
     assert_eq!(health(), None);
@@ -333,15 +454,23 @@ fn an_empty_mount_point_is_not_taken_for_the_store() {
     assert_eq!(cluster.submit("before"), Err(Code::RunIdTaken));
     cluster.submit("during").unwrap();
     cluster.history.backlog().flush();
-    let (blobs, blob) = (BlobStore::open(&data_dir.path().join("own")).unwrap(), Digest::of(b"x"));
+    let (blobs, blob) = (
+        BlobStore::open(&data_dir.path().join("own")).unwrap(),
+        Digest::of(b"x"),
+    );
     let mut writer = blobs.writer().unwrap();
     writer.append(blob, b"x", true).unwrap();
     writer.commit().unwrap();
-    let writes = RUNTIME
-        .block_on(async { [store.upload(&blobs, &[blob]).await, store.put_marker("m").await] });
-    assert!(
-        writes.iter().all(|it| it.as_ref().is_err_and(|it| it.message.ends_with("not mounted")))
-    );
+    let writes = RUNTIME.block_on(async {
+        [
+            store.upload(&blobs, &[blob]).await,
+            store.put_marker("m").await,
+        ]
+    });
+    assert!(writes.iter().all(|it| {
+        it.as_ref()
+            .is_err_and(|it| it.message.ends_with("not mounted"))
+    }));
 
     // This fails if anything was written into the mount point.
     std::fs::rename(&aside, &mounted).unwrap();
@@ -352,7 +481,9 @@ fn an_empty_mount_point_is_not_taken_for_the_store() {
 
 /// A graph whose run waits for a worker.
 fn waiting() -> Graph {
-    dagmar_compiler::compile("p.yaml", "steps: {a: {command: x}}").graph.unwrap()
+    dagmar_compiler::compile("p.yaml", "steps: {a: {command: x}}")
+        .graph
+        .unwrap()
 }
 
 #[test]
@@ -364,15 +495,28 @@ fn expired_runs_are_removed_unless_they_are_retried_and_later_free_their_ids() {
     cluster.wait_until_archived();
     let horizon = clock::wall();
     let steps = dagmar_coordinator_core::retry::encode_step_records(std::iter::empty());
-    cluster.live.import(&submission("retried", 1, waiting()), 1, &steps).unwrap();
+    cluster
+        .live
+        .import(&submission("retried", 1, waiting()), 1, &steps)
+        .unwrap();
     cluster.submit("young").unwrap();
     cluster.wait_until_archived();
 
-    assert_eq!([backend.expire_runs(horizon), backend.expire_runs(horizon)], [Ok(1), Ok(0)]);
+    assert_eq!(
+        [backend.expire_runs(horizon), backend.expire_runs(horizon)],
+        [Ok(1), Ok(0)]
+    );
     assert_eq!(cluster.listed(), ["young", "retried"]);
     assert_eq!(cluster.history.generations(&retried), Ok(vec![0]));
     assert!(!is_stored(data_dir.path(), "tag of old"));
-    let is_taken = || cluster.history.lookup(&RunId::new("old"), false).unwrap().run.is_some();
+    let is_taken = || {
+        cluster
+            .history
+            .lookup(&RunId::new("old"), false)
+            .unwrap()
+            .run
+            .is_some()
+    };
     assert!(is_taken());
     assert_eq!(backend.expire_runs(clock::wall()), Ok(1));
     assert!(!is_taken());
@@ -384,14 +528,23 @@ fn old_copies_of_output_are_removed_unless_a_live_run_may_need_them() {
     let cluster = TestCoordinator::open(data_dir.path());
     cluster.submit_graph("live", waiting()).unwrap();
     let (worker, now, day) = (WorkerId(7), clock::wall(), Span::from_secs(86_400));
-    let directory = data_dir.path().join(format!("output/{:016x}", worker.short().0));
+    let directory = data_dir
+        .path()
+        .join(format!("output/{:016x}", worker.short().0));
     std::fs::create_dir_all(&directory).unwrap();
     for (number, text, time) in [(1, "text", now.minus(day)), (2, "", now.plus(day))] {
         let path = log_segments::segment_path(&directory, number);
         std::fs::write(&path, text).unwrap();
-        std::fs::File::open(path).unwrap().set_modified(clock::system(time)).unwrap();
+        std::fs::File::open(path)
+            .unwrap()
+            .set_modified(clock::system(time))
+            .unwrap();
     }
-    let until = cluster.service.0.output_archived_until(now.plus(Span(30 * day.0))).unwrap();
+    let until = cluster
+        .service
+        .0
+        .output_archived_until(now.plus(Span(30 * day.0)))
+        .unwrap();
     cluster.logs.remove_before(until).unwrap();
     assert_eq!(log_segments::segments_in(&directory).unwrap(), [2]);
     // A worker that still has the first segment does not send it again.

@@ -31,7 +31,12 @@ pub struct CoordinatorArguments {
     #[arg(global = true)]
     pub config: Option<PathBuf>,
     /// Data directory for the Raft log, archived runs and the local token; created if missing
-    #[arg(long, global = true, value_name = "DIR", default_value = "dagmar-coordinator")]
+    #[arg(
+        long,
+        global = true,
+        value_name = "DIR",
+        default_value = "dagmar-coordinator"
+    )]
     pub data: PathBuf,
     /// Address to listen on for clients and workers
     ///
@@ -90,7 +95,12 @@ pub struct CoordinatorArguments {
     /// file:///DIRECTORY (repeatable) [default: none]
     ///
     /// The coordinator lists it with its own credentials. Use the same prefixes on every host.
-    #[arg(long, value_name = "[NAMESPACES:]PREFIX", value_delimiter = ',', global = true)]
+    #[arg(
+        long,
+        value_name = "[NAMESPACES:]PREFIX",
+        value_delimiter = ',',
+        global = true
+    )]
     #[arg(value_parser = parse_watched_prefix)]
     pub allow_input: Vec<Granted<WatchedPrefix>>,
     /// Let pipelines watch every bucket and directory that this coordinator can list
@@ -106,19 +116,34 @@ pub struct CoordinatorArguments {
     /// Elect a new leader after this time without contact with the current leader
     ///
     /// Use the same value on every host. 300ms suits networks and disks that respond within 50 ms.
-    #[arg(long, value_name = "TIME", env = "DAGMAR_ELECT_AFTER", default_value = "1s")]
+    #[arg(
+        long,
+        value_name = "TIME",
+        env = "DAGMAR_ELECT_AFTER",
+        default_value = "1s"
+    )]
     #[arg(value_parser = parse_election_timeout, global = true)]
     pub elect_after: Span,
     /// Close a request whose client stops sending and reading for this long
     ///
     /// Idle streams stay open.
-    #[arg(long, value_name = "TIME", env = "DAGMAR_STALL_TIMEOUT", default_value = "60s")]
+    #[arg(
+        long,
+        value_name = "TIME",
+        env = "DAGMAR_STALL_TIMEOUT",
+        default_value = "60s"
+    )]
     #[arg(value_parser = parse_stall_timeout, global = true)]
     pub stall_timeout: Span,
     /// Memory for all requests in progress, such as 4GB [default: 800MB]
     ///
     /// One request can take a quarter of it. Use the same value on every host.
-    #[arg(long, value_name = "SIZE", env = "DAGMAR_REQUEST_MEMORY", global = true)]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        env = "DAGMAR_REQUEST_MEMORY",
+        global = true
+    )]
     #[arg(value_parser = parse_request_memory)]
     pub request_memory: Option<u64>,
     /// Quarantine a run that crashes coordinators; can be repeated
@@ -171,12 +196,19 @@ pub enum CoordinatorAction {
 
 impl CoordinatorArguments {
     pub(super) fn identity_providers(&self) -> Result<IdentityProviders, Error> {
-        Ok(self.sso.as_deref().map(IdentityProviders::load).transpose()?.unwrap_or_default())
+        Ok(self
+            .sso
+            .as_deref()
+            .map(IdentityProviders::load)
+            .transpose()?
+            .unwrap_or_default())
     }
 
     pub(super) fn public_certificate(&self) -> Result<Option<PublicCertificate>, Error> {
         let files = self.tls_cert.as_ref().zip(self.tls_key.as_ref());
-        files.map(|(certificate, key)| PublicCertificate::open(certificate, key)).transpose()
+        files
+            .map(|(certificate, key)| PublicCertificate::open(certificate, key))
+            .transpose()
     }
 }
 
@@ -207,7 +239,11 @@ fn parse_election_timeout(text: &str) -> Result<Span, String> {
 
 fn parse_request_memory(text: &str) -> Result<u64, &'static str> {
     let bytes = dagmar_daemon::config::parse_size(text)?;
-    if bytes < REQUEST_MEMORY_MIN { Err("expected at least 400MB") } else { Ok(bytes) }
+    if bytes < REQUEST_MEMORY_MIN {
+        Err("expected at least 400MB")
+    } else {
+        Ok(bytes)
+    }
 }
 
 fn parse_stall_timeout(text: &str) -> Result<Span, String> {
@@ -222,7 +258,9 @@ fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
         port if port.parse::<u16>().is_ok() => format!("0.0.0.0:{port}"),
         _ => text.to_owned(),
     };
-    let resolved = text.to_socket_addrs().or_else(|_| (&*text, DEFAULT_PORT).to_socket_addrs());
+    let resolved = text
+        .to_socket_addrs()
+        .or_else(|_| (&*text, DEFAULT_PORT).to_socket_addrs());
     let resolved = resolved.ok().and_then(|mut resolved| resolved.next());
     resolved.ok_or_else(|| {
         "expected an address such as 127.0.0.1:7420, localhost:7420 or 0.0.0.0:7420".to_owned()

@@ -38,9 +38,15 @@ impl DataOwner {
             return None;
         }
         let data_dir = &arguments.data;
-        let data_dir = data_dir.canonicalize().or_else(|_| std::path::absolute(data_dir)).ok()?;
-        let root =
-            data_dir.ancestors().take_while(|path| !path.exists()).last().unwrap_or(&data_dir);
+        let data_dir = data_dir
+            .canonicalize()
+            .or_else(|_| std::path::absolute(data_dir))
+            .ok()?;
+        let root = data_dir
+            .ancestors()
+            .take_while(|path| !path.exists())
+            .last()
+            .unwrap_or(&data_dir);
         let is_new = match &arguments.action {
             Some(CoordinatorAction::Init) => is_unused(&data_dir, None),
             Some(CoordinatorAction::Restore { from }) => {
@@ -48,9 +54,16 @@ impl DataOwner {
             }
             _ => false,
         };
-        let default_owner =
-            || root.parent().and_then(owner_of).or_else(service_user).filter(|_| is_new);
-        Some(DataOwner { ids: owner_of(&data_dir).or_else(default_owner)?, root: root.to_owned() })
+        let default_owner = || {
+            root.parent()
+                .and_then(owner_of)
+                .or_else(service_user)
+                .filter(|_| is_new)
+        };
+        Some(DataOwner {
+            ids: owner_of(&data_dir).or_else(default_owner)?,
+            root: root.to_owned(),
+        })
     }
 
     /// Gives the owner everything in the directory that belongs to root.
@@ -85,7 +98,13 @@ impl DataOwner {
             }
         }
         if status.st_uid == 0 && (is_directory || status.st_nlink == 1) {
-            chownat(&entry, "", Some(self.ids.0), Some(self.ids.1), AtFlags::EMPTY_PATH)?;
+            chownat(
+                &entry,
+                "",
+                Some(self.ids.0),
+                Some(self.ids.1),
+                AtFlags::EMPTY_PATH,
+            )?;
         }
         Ok(())
     }
@@ -107,14 +126,24 @@ fn is_unused(data_dir: &Path, backup: Option<&OsStr>) -> bool {
 
 /// None for root, and for a path that does not exist.
 fn owner_of(path: &Path) -> Option<(Uid, Gid)> {
-    let metadata = fs::metadata(path).ok().filter(|metadata| metadata.uid() != 0)?;
+    let metadata = fs::metadata(path)
+        .ok()
+        .filter(|metadata| metadata.uid() != 0)?;
     Some((Uid::from_raw(metadata.uid()), Gid::from_raw(metadata.gid())))
 }
 
 fn service_user() -> Option<(Uid, Gid)> {
-    fs::read_to_string("/etc/passwd").ok()?.lines().find_map(|line| {
-        let fields: Vec<&str> = line.split(':').collect();
-        let [SERVICE_USER, _, user, group, ..] = fields[..] else { return None };
-        Some((Uid::from_raw(user.parse().ok()?), Gid::from_raw(group.parse().ok()?)))
-    })
+    fs::read_to_string("/etc/passwd")
+        .ok()?
+        .lines()
+        .find_map(|line| {
+            let fields: Vec<&str> = line.split(':').collect();
+            let [SERVICE_USER, _, user, group, ..] = fields[..] else {
+                return None;
+            };
+            Some((
+                Uid::from_raw(user.parse().ok()?),
+                Gid::from_raw(group.parse().ok()?),
+            ))
+        })
 }

@@ -82,9 +82,16 @@ impl ClusterMember {
         let log = data_dir.join("log");
         let instance_id =
             random_u128().map_err(|error| Error::new(Code::Internal, error.to_string()))?;
-        let network = Arc::new(PeerNetwork::new(authority.clone(), runtime.handle().clone()));
+        let network = Arc::new(PeerNetwork::new(
+            authority.clone(),
+            runtime.handle().clone(),
+        ));
         let is_stopping = Arc::new(AtomicBool::new(false));
-        let CoordinatorArguments { members: addresses, level, .. } = arguments;
+        let CoordinatorArguments {
+            members: addresses,
+            level,
+            ..
+        } = arguments;
         let roster = |local| Arc::new(Roster::new(instance_id, local, *level, addresses.clone()));
         let (roster, initial_log) = if LocalLogStore::is_uninitialized(&log) {
             let storage = storage_id(&log)?;
@@ -114,13 +121,29 @@ impl ClusterMember {
             (roster, InitialLog::Open(Box::new(log)))
         };
         runtime.spawn(network.clone().poll_peers(roster.clone()));
-        runtime.spawn(maintain_membership(roster.clone(), driver.clone(), log.clone()));
-        Ok((ClusterMember { roster, network, log_dir: log, is_stopping }, initial_log))
+        runtime.spawn(maintain_membership(
+            roster.clone(),
+            driver.clone(),
+            log.clone(),
+        ));
+        Ok((
+            ClusterMember {
+                roster,
+                network,
+                log_dir: log,
+                is_stopping,
+            },
+            initial_log,
+        ))
     }
 
     /// The parts that the driver needs.
     pub fn parts(&self) -> (Arc<Roster>, Arc<PeerNetwork>, PathBuf) {
-        (self.roster.clone(), self.network.clone(), self.log_dir.clone())
+        (
+            self.roster.clone(),
+            self.network.clone(),
+            self.log_dir.clone(),
+        )
     }
 
     /// Adds the methods for other members, and forwards calls that are for the leader.
@@ -133,7 +156,11 @@ impl ClusterMember {
         let (roster, log) = (self.roster.clone(), self.log_dir.clone());
         let service = PeerGrpc::server(roster, driver.clone(), log, advertised.cloned());
         let routes = routes.add_service(service).into_axum_router();
-        Forwarder { roster: self.roster.clone(), network: self.network.clone() }.wrap(routes)
+        Forwarder {
+            roster: self.roster.clone(),
+            network: self.network.clone(),
+        }
+        .wrap(routes)
     }
 
     /// Cancels an empty coordinator's search for its cluster.
@@ -144,12 +171,20 @@ impl ClusterMember {
     /// Transfers leadership to another member, so that the cluster need not wait for a timeout.
     pub async fn transfer_leadership(&self, driver: &DriverHandle) {
         let started_at = Instant::now();
-        let others = || self.roster.members().into_iter().filter(|member| !member.is_leader);
+        let others = || {
+            self.roster
+                .members()
+                .into_iter()
+                .filter(|member| !member.is_leader)
+        };
         let next = others().find(|member| member.is_voter && member.is_reachable);
         let Some(next) = next.filter(|_| self.roster.leader() == LeaderLocation::Local) else {
             return;
         };
-        tracing::info!(to = next.address.map(tracing::field::display), "transferring leadership");
+        tracing::info!(
+            to = next.address.map(tracing::field::display),
+            "transferring leadership"
+        );
         // A stopped driver has no leadership to transfer.
         let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
         while self.roster.leader() == LeaderLocation::Local
@@ -177,12 +212,19 @@ pub fn start_backups(
         is_leader: is_leader(roster),
         covered_until: Default::default(),
     });
-    backups.clone().start().map_err(|error| spawn_error(&error))?;
+    backups
+        .clone()
+        .start()
+        .map_err(|error| spawn_error(&error))?;
     Ok(backups)
 }
 
 pub fn is_leader(roster: Option<Arc<Roster>>) -> Box<dyn Fn() -> bool + Send + Sync> {
-    Box::new(move || roster.as_ref().is_none_or(|roster| roster.leader() == LeaderLocation::Local))
+    Box::new(move || {
+        roster
+            .as_ref()
+            .is_none_or(|roster| roster.leader() == LeaderLocation::Local)
+    })
 }
 
 /// Builds the member list for `coordinator join`. The new member is last, so it never bootstraps a
@@ -191,9 +233,14 @@ pub fn resolve_member_list(
     arguments: &CoordinatorArguments,
 ) -> Result<CoordinatorArguments, Error> {
     let mut resolved = arguments.clone();
-    if let Some(CoordinatorAction::Join { through: seed, own: local }) = &arguments.action {
-        let local =
-            local.clone().map_or_else(|| local_address_towards(seed, arguments.listen), Ok)?;
+    if let Some(CoordinatorAction::Join {
+        through: seed,
+        own: local,
+    }) = &arguments.action
+    {
+        let local = local
+            .clone()
+            .map_or_else(|| local_address_towards(seed, arguments.listen), Ok)?;
         if local == *seed {
             return Err(Error::new(
                 Code::Usage,
@@ -212,15 +259,21 @@ pub fn resolve_member_list(
 fn local_address_towards(peer: &Address, listen: SocketAddr) -> Result<Address, Error> {
     // Connecting a UDP socket sends nothing; it only makes the kernel choose a source address.
     let socket = UdpSocket::bind((listen.ip(), 0));
-    let local = socket
-        .and_then(|socket| socket.connect(peer.to_string()).and_then(|()| socket.local_addr()));
+    let local = socket.and_then(|socket| {
+        socket
+            .connect(peer.to_string())
+            .and_then(|()| socket.local_addr())
+    });
     let local = local.map_err(|error| {
-        Error::new(Code::Unreachable, format!("no route from {listen} to {peer}"))
-            .with_detail(error.to_string())
-            .with_help(format!(
-                "--listen 0.0.0.0:{}    accepts connections from other machines",
-                listen.port()
-            ))
+        Error::new(
+            Code::Unreachable,
+            format!("no route from {listen} to {peer}"),
+        )
+        .with_detail(error.to_string())
+        .with_help(format!(
+            "--listen 0.0.0.0:{}    accepts connections from other machines",
+            listen.port()
+        ))
     })?;
     Address::parse(&SocketAddr::new(local.ip().to_canonical(), listen.port()).to_string())
 }
@@ -243,11 +296,12 @@ pub fn check_arguments(arguments: &CoordinatorArguments) -> Result<(), Error> {
         .with_help("dagmar coordinator init --data DIR    for a new cluster, on one host only"));
     }
     match arguments.store.as_deref() {
-        None | Some("memory:") => {
-            Err(Error::new(Code::Usage, "a cluster with several coordinators needs a shared store")
-                .with_detail("every coordinator must be able to serve code snapshots and artifacts")
-                .with_help("--store s3://BUCKET/PREFIX    or file:///DIRECTORY on a shared mount"))
-        }
+        None | Some("memory:") => Err(Error::new(
+            Code::Usage,
+            "a cluster with several coordinators needs a shared store",
+        )
+        .with_detail("every coordinator must be able to serve code snapshots and artifacts")
+        .with_help("--store s3://BUCKET/PREFIX    or file:///DIRECTORY on a shared mount")),
         Some(_) => Ok(()),
     }
 }

@@ -143,7 +143,10 @@ fn run_daemon(
     let store = shared.as_ref().map(|shared| shared.store.clone());
     let (members, initial_log) =
         ClusterMember::start(data_dir, arguments, store, &authority, &handle, runtime)?;
-    files::replace(&data_dir.join(ADDRESS_FILE), format!("{address}\n").as_bytes())?;
+    files::replace(
+        &data_dir.join(ADDRESS_FILE),
+        format!("{address}\n").as_bytes(),
+    )?;
     let recorder = Recorder::install()?;
     let output = Arc::new(WorkerLogs::open(&data_dir.join("output"))?);
     let roster = members.as_ref().map(|members| members.roster.clone());
@@ -152,11 +155,19 @@ fn run_daemon(
         members::start_backups(&shared.store, data_dir, &handle, runtime, roster.clone())
     });
     let backups = backups.transpose()?;
-    let audit_segments =
-        start_audit_archiver(arguments, data_dir, durable, &handle, roster.clone(), runtime)?;
+    let audit_segments = start_audit_archiver(
+        arguments,
+        data_dir,
+        durable,
+        &handle,
+        roster.clone(),
+        runtime,
+    )?;
     let ((transport, leases), driver) = (worker_streams(handle.clone()), handle.clone());
     let run_sinks = RunSinks::new(arguments.destinations.clone(), driver.quarantine().clone())
-        .with_alerts(AlertMode::Cluster { ui_url: Some(ui_url(arguments, address).into()) });
+        .with_alerts(AlertMode::Cluster {
+            ui_url: Some(ui_url(arguments, address).into()),
+        });
     let (task_sender, tasks) = crossbeam_channel::unbounded();
     let config = CoordinatorConfig {
         initial_log,
@@ -164,7 +175,9 @@ fn run_daemon(
         election_timeout: Some(arguments.elect_after),
         local_worker: None,
         lost_after: arguments.lost_after,
-        state_limit: arguments.state_limit.unwrap_or_else(host_memory::default_state_limit),
+        state_limit: arguments
+            .state_limit
+            .unwrap_or_else(host_memory::default_state_limit),
         tasks: Box::new(task_sender),
         run_sinks: run_sinks.clone(),
     };
@@ -187,8 +200,12 @@ fn run_daemon(
     let _sweeper = Sweeper::start(namespaces.clone(), arguments.keep_runs, roster.clone())
         .map_err(|error| spawn_error(&error))?;
     let is_leader = members::is_leader(roster.clone());
-    let member_registry =
-        Members::start(authority.clone(), driver.clone(), is_leader, runtime.handle());
+    let member_registry = Members::start(
+        authority.clone(),
+        driver.clone(),
+        is_leader,
+        runtime.handle(),
+    );
     let subjects = Subjects {
         driver: driver.clone(),
         data_dir: data_dir.to_owned(),
@@ -197,10 +214,17 @@ fn run_daemon(
         namespaces: namespaces.clone(),
     };
     let monitor = Monitor::start(subjects, recorder, runtime.handle())?;
-    let peers = members.as_ref().map(|members| (members.roster.clone(), members.network.clone()));
+    let peers = members
+        .as_ref()
+        .map(|members| (members.roster.clone(), members.network.clone()));
     let audit = Outbox::start(driver.clone(), peers.clone(), runtime.handle());
-    let status =
-        ClusterGrpc::server(&driver, authority.cluster(), data_dir, peers, monitor.clone());
+    let status = ClusterGrpc::server(
+        &driver,
+        authority.cluster(),
+        data_dir,
+        peers,
+        monitor.clone(),
+    );
     let advertised = arguments.advertise.as_ref();
     let external = external_address(advertised, address);
     let source = web::UiSource::Coordinator(external.clone().unwrap_or_default());
@@ -211,12 +235,25 @@ fn run_daemon(
         .add_service(NamespaceGrpc::server(live.clone(), namespaces.clone()))
         .add_service(WorkerAdminGrpc::server(live))
         .add_service(status)
-        .add_service(LoginGrpc::server(identity_providers, member_registry.clone()))
+        .add_service(LoginGrpc::server(
+            identity_providers,
+            member_registry.clone(),
+        ))
         .add_service(AuditGrpc::server(driver.clone(), audit_segments))
         .add_service(access_service);
-    let routes = router(routes, members.as_ref(), coordinator.handle(), advertised, audit.clone())?;
-    let authorizer = Authorizer::new(member_registry, local_token.token(), arguments.stall_timeout)
-        .with_request_memory(arguments.request_memory.unwrap_or(REQUEST_MEMORY_DEFAULT));
+    let routes = router(
+        routes,
+        members.as_ref(),
+        coordinator.handle(),
+        advertised,
+        audit.clone(),
+    )?;
+    let authorizer = Authorizer::new(
+        member_registry,
+        local_token.token(),
+        arguments.stall_timeout,
+    )
+    .with_request_memory(arguments.request_memory.unwrap_or(REQUEST_MEMORY_DEFAULT));
     let routes = web::add_routes(routes, source, authority.tokens.url_signer.clone());
     let routes = authorizer.wrap(routes.merge(monitor.routes()), audit);
     let tls = tls::acceptor(data_dir, authority, public_certificate)?;
@@ -254,7 +291,10 @@ fn start_audit_archiver(
     roster: Option<Arc<Roster>>,
     runtime: &Runtime,
 ) -> Result<AuditSegments, Error> {
-    let mut segments = AuditSegments(SharedStore::open(&format!("file://{}", data_dir.display()))?);
+    let mut segments = AuditSegments(SharedStore::open(&format!(
+        "file://{}",
+        data_dir.display()
+    ))?);
     if let Some(shared) = shared {
         let local = std::mem::replace(&mut segments, AuditSegments(shared.store.clone()));
         runtime.block_on(segments.take_over(&local))?;
@@ -273,14 +313,21 @@ fn start_audit_archiver(
 /// exits, and would panic otherwise.
 fn leaked_runtime() -> Result<&'static Runtime, Error> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    let runtime = builder.enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build();
-    Ok(Box::leak(Box::new(runtime.map_err(|error| spawn_error(&error))?)))
+    let runtime = builder
+        .enable_all()
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .build();
+    Ok(Box::leak(Box::new(
+        runtime.map_err(|error| spawn_error(&error))?,
+    )))
 }
 
 fn shut_down(mut coordinator: Coordinator) -> Result<(), Error> {
     systemd::stopping();
     coordinator.stop();
-    coordinator.failure().map_or(Ok(()), |reason| Err(driver_failure_error(reason)))
+    coordinator
+        .failure()
+        .map_or(Ok(()), |reason| Err(driver_failure_error(reason)))
 }
 
 /// Serves until the process is asked to stop, or its driver ends.
@@ -323,7 +370,9 @@ async fn open_store(
     cluster: &str,
     data_dir: &Path,
 ) -> Result<Option<NamedStore>, Error> {
-    let Some(url) = arguments.store.as_deref() else { return Ok(None) };
+    let Some(url) = arguments.store.as_deref() else {
+        return Ok(None);
+    };
     let (store, record_path) = (SharedStore::open(url)?, data_dir.join(STORE_FILE));
     let recorded = fs::read_to_string(&record_path).unwrap_or_default();
     let previous = recorded
@@ -349,15 +398,25 @@ async fn open_store(
     };
     tracing::info!(store = url, "using shared store");
     let cache_bytes_max = arguments.cache_size.unwrap_or(CACHE_BYTES_DEFAULT);
-    Ok(Some(NamedStore { store, id: name, cache_bytes_max }))
+    Ok(Some(NamedStore {
+        store,
+        id: name,
+        cache_bytes_max,
+    }))
 }
 
 /// The error for a different store at the same URL, typically an empty mount point.
 fn store_mismatch_error(url: &str, record_path: &Path) -> Error {
-    Error::new(Code::Storage, format!("{url} is not the store that this coordinator used before"))
-        .with_detail("the store does not contain the files of earlier runs")
-        .with_help("mount the original store and restart this coordinator")
-        .with_help(format!("rm {}    accepts the current store instead", record_path.display()))
+    Error::new(
+        Code::Storage,
+        format!("{url} is not the store that this coordinator used before"),
+    )
+    .with_detail("the store does not contain the files of earlier runs")
+    .with_help("mount the original store and restart this coordinator")
+    .with_help(format!(
+        "rm {}    accepts the current store instead",
+        record_path.display()
+    ))
 }
 
 /// A server with the per-connection limits.
@@ -384,9 +443,10 @@ fn log_error(data_dir: &Path, error: &OpenError) -> Error {
 }
 
 async fn shutdown_signal() {
-    let (Ok(mut terminate), Ok(mut interrupt)) =
-        (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
-    else {
+    let (Ok(mut terminate), Ok(mut interrupt)) = (
+        signal(SignalKind::terminate()),
+        signal(SignalKind::interrupt()),
+    ) else {
         return std::future::pending().await;
     };
     tokio::select! {
@@ -404,7 +464,10 @@ async fn driver_exit(coordinator: &Coordinator) {
 /// Adds gRPC reflection and health checks, for clients without our `.proto` files.
 fn add_reflection_and_health(routes: Routes) -> Result<Routes, Error> {
     let to_error = |error: tonic_reflection::server::Error| {
-        Error::new(Code::Internal, format!("cannot set up gRPC reflection: {error}"))
+        Error::new(
+            Code::Internal,
+            format!("cannot set up gRPC reflection: {error}"),
+        )
     };
     let describe = || {
         tonic_reflection::server::Builder::configure()
@@ -440,7 +503,10 @@ fn ui_url(arguments: &CoordinatorArguments, address: SocketAddr) -> String {
     }
     // Plain HTTP is served only on loopback.
     let external = external_address(arguments.advertise.as_ref(), address);
-    external.map_or_else(|| format!("http://{address}"), |external| format!("https://{external}"))
+    external.map_or_else(
+        || format!("http://{address}"),
+        |external| format!("https://{external}"),
+    )
 }
 
 /// The address for other machines; `None` if only this machine is served.
@@ -461,7 +527,12 @@ fn external_address(advertised: Option<&Address>, address: SocketAddr) -> Option
     };
     let host = route()
         .map(|address| address.ip().to_string())
-        .unwrap_or_else(|_| rustix::system::uname().nodename().to_string_lossy().into_owned());
+        .unwrap_or_else(|_| {
+            rustix::system::uname()
+                .nodename()
+                .to_string_lossy()
+                .into_owned()
+        });
     Some(format!("{host}:{}", address.port()))
 }
 
@@ -484,7 +555,13 @@ fn listen_error(address: SocketAddr, cause: &io::Error) -> Error {
 /// Makes an existing directory private. Refuses if it contains unrelated files.
 fn restrict_permissions(data_dir: &Path) -> Result<(), Error> {
     let to_error = |error| Error::storage("set the permissions of", data_dir, &error);
-    if fs::metadata(data_dir).map_err(to_error)?.permissions().mode() & 0o077 == 0 {
+    if fs::metadata(data_dir)
+        .map_err(to_error)?
+        .permissions()
+        .mode()
+        & 0o077
+        == 0
+    {
         return Ok(());
     }
     // Every new file system has this one.
@@ -498,7 +575,9 @@ fn restrict_permissions(data_dir: &Path) -> Result<(), Error> {
         return Err(Error::new(Code::Usage, message)
             .with_detail("a coordinator keeps secrets in its data directory")
             .with_help("choose a new directory with --data")
-            .with_help(format!("chmod 700 {display}    if only the coordinator needs it")));
+            .with_help(format!(
+                "chmod 700 {display}    if only the coordinator needs it"
+            )));
     }
     fs::set_permissions(data_dir, Permissions::from_mode(0o700)).map_err(to_error)
 }
@@ -513,9 +592,14 @@ pub(crate) fn spawn_error(error: &io::Error) -> Error {
 fn prepare_data_dir(arguments: &CoordinatorArguments) -> Result<PathBuf, Error> {
     members::check_arguments(arguments)?;
     let data_dir = &arguments.data;
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(data_dir);
+    let created = DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(data_dir);
     created.map_err(|error| Error::storage("create", data_dir, &error))?;
     restrict_permissions(data_dir)?;
     ignore_if_empty(data_dir).map_err(|error| Error::storage("write to", data_dir, &error))?;
-    data_dir.canonicalize().map_err(|error| Error::storage("resolve", data_dir, &error))
+    data_dir
+        .canonicalize()
+        .map_err(|error| Error::storage("resolve", data_dir, &error))
 }

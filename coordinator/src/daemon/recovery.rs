@@ -60,18 +60,23 @@ fn exclude_daemons(data_dir: &Path) -> Result<File, Error> {
             }
         }
     }
-    Err(Error::new(Code::Usage, "a coordinator is running in this data directory")
-        .at(data_dir.display().to_string())
-        .with_help("stop all coordinators, and run the command again"))
+    Err(Error::new(
+        Code::Usage,
+        "a coordinator is running in this data directory",
+    )
+    .at(data_dir.display().to_string())
+    .with_help("stop all coordinators, and run the command again"))
 }
 
 /// Creates a new cluster from a backup in a file or a store.
 pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
     let log = data_dir.join("log");
     if !LocalLogStore::is_uninitialized(&log) {
-        return Err(Error::new(Code::Usage, "this coordinator already has a log")
-            .at(data_dir.display().to_string())
-            .with_help("choose an empty directory with --data"));
+        return Err(
+            Error::new(Code::Usage, "this coordinator already has a log")
+                .at(data_dir.display().to_string())
+                .with_help("choose an empty directory with --data"),
+        );
     }
     let _lock = exclude_daemons(data_dir)?;
     let (restored, created_at) = if source.contains("://") {
@@ -80,8 +85,9 @@ pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
         let store = SharedStore::open(source)?;
         let created_at = runtime.block_on(async {
             backup::check_format(&store).await?;
-            let (name, created_at) =
-                backup::newest(&store).await?.ok_or_else(|| no_backup_error(source))?;
+            let (name, created_at) = backup::newest(&store)
+                .await?
+                .ok_or_else(|| no_backup_error(source))?;
             store.get_file(&name, &file).await.map(|()| created_at)
         })?;
         let restored = restore::from_backup(
@@ -102,16 +108,23 @@ pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
 }
 
 fn finished_runs(store: &SharedStore, runtime: &Runtime, since: HistoryPositions) -> FinishedRuns {
-    FinishedRuns { store: Some(SegmentStore::new(store.clone(), runtime.handle().clone())), since }
+    FinishedRuns {
+        store: Some(SegmentStore::new(store.clone(), runtime.handle().clone())),
+        since,
+    }
 }
 
 /// Defers the comparison to the first start, which has the store's URL and credentials.
 fn defer_reconciliation(data_dir: &Path, restored: &RestoreSummary) -> Result<(), Error> {
     let mut positions = restored.history_positions.clone();
     for (namespace, earlier) in deferred_positions(data_dir)?.unwrap_or_default() {
-        positions.entry(namespace).and_modify(|position| *position = earlier.min(*position));
+        positions
+            .entry(namespace)
+            .and_modify(|position| *position = earlier.min(*position));
     }
-    let lines = positions.iter().map(|(namespace, position)| format!("{namespace} {position}"));
+    let lines = positions
+        .iter()
+        .map(|(namespace, position)| format!("{namespace} {position}"));
     let text = Vec::from_iter(lines).join("\n");
     files::replace_durably(&data_dir.join(RECONCILE_MARKER_FILE), text.as_bytes())
 }
@@ -120,9 +133,17 @@ fn deferred_positions(data_dir: &Path) -> Result<Option<HistoryPositions>, Error
     let bytes = files::read_if_exists(&data_dir.join(RECONCILE_MARKER_FILE))?;
     let parse = |line: &str| {
         let (namespace, position) = line.split_once(' ')?;
-        Some((namespace.parse().ok()?, HistoryPosition(position.parse().unwrap_or_default())))
+        Some((
+            namespace.parse().ok()?,
+            HistoryPosition(position.parse().unwrap_or_default()),
+        ))
     };
-    Ok(bytes.map(|it| String::from_utf8_lossy(&it).lines().filter_map(parse).collect()))
+    Ok(bytes.map(|it| {
+        String::from_utf8_lossy(&it)
+            .lines()
+            .filter_map(parse)
+            .collect()
+    }))
 }
 
 /// At the first start of a log that was made without its store, ends the runs that the store knows
@@ -133,7 +154,9 @@ pub fn reconcile_with_store(
     runtime: &Runtime,
 ) -> Result<(), Error> {
     let (marker, log) = (data_dir.join(RECONCILE_MARKER_FILE), data_dir.join("log"));
-    let Some(since) = deferred_positions(data_dir)? else { return Ok(()) };
+    let Some(since) = deferred_positions(data_dir)? else {
+        return Ok(());
+    };
     if let Some(store) = store.filter(|_| !LocalLogStore::is_uninitialized(&log)) {
         let old_log = data_dir.join(format!("log-uncompared-{}", clock::wall().0));
         let restored =
@@ -159,7 +182,10 @@ pub fn protect_backups(
     let store = store.filter(|_| LocalLogStore::is_uninitialized(&data_dir.join("log")));
     let Some(store) = store else { return Ok(()) };
     let found = runtime.block_on(backup::unrestored(store))?;
-    found.map_or(Ok(()), |error| Err(error.at(data_dir.display().to_string())))
+    found.map_or(
+        Ok(()),
+        |error| Err(error.at(data_dir.display().to_string())),
+    )
 }
 
 fn no_backup_error(store: &str) -> Error {
@@ -183,7 +209,9 @@ pub fn recover(force: bool, data_dir: &Path) -> Result<(), Error> {
     let old_log = data_dir.join(format!("log-until-{}", clock::wall().0 / 1_000_000));
     let restored = restore::from_survivor(&log, &old_log, &FinishedRuns::default())?;
     defer_reconciliation(data_dir, &restored)?;
-    let until = restored.last_time.map_or("after its last entry".to_owned(), format_after);
+    let until = restored
+        .last_time
+        .map_or("after its last entry".to_owned(), format_after);
     let lost =
         format!("changes made by the other coordinators {until} may be lost; the old log is in");
     print_summary(&restored, &format!("{lost} {}", old_log.display()))
@@ -209,11 +237,18 @@ fn print_summary(restored: &RestoreSummary, lost: &str) -> Result<(), Error> {
     });
     let paused = paused.collect::<String>();
     let mut out = std::io::stdout().lock();
-    writeln!(out, "created a new cluster at entry {}, with {runs}", restored.last_index)
-        .and_then(|()| write!(out, "{lost}\n{paused}"))
-        .and_then(|()| writeln!(out, "if access was revoked since then, revoke it again"))
-        .and_then(|()| {
-            writeln!(out, "start this coordinator, then start the others with an empty --data")
-        })
-        .map_err(|error| Error::new(Code::Storage, error.to_string()))
+    writeln!(
+        out,
+        "created a new cluster at entry {}, with {runs}",
+        restored.last_index
+    )
+    .and_then(|()| write!(out, "{lost}\n{paused}"))
+    .and_then(|()| writeln!(out, "if access was revoked since then, revoke it again"))
+    .and_then(|()| {
+        writeln!(
+            out,
+            "start this coordinator, then start the others with an empty --data"
+        )
+    })
+    .map_err(|error| Error::new(Code::Storage, error.to_string()))
 }

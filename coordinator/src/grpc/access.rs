@@ -55,7 +55,9 @@ impl AccessGrpc {
         handle: impl FnOnce(&Members, Caller, R) -> Result<T, Error> + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
-        blocking(&self.members, |members| handle(members, caller, request)).await.map(Response::new)
+        blocking(&self.members, |members| handle(members, caller, request))
+            .await
+            .map(Response::new)
     }
 }
 
@@ -83,7 +85,10 @@ impl AccessService for AccessGrpc {
         self.serve(request, |members, caller, request| {
             let certificate = members.renew(&caller, &request.signing_request)?;
             let ca_certificate = members.authority.pem().to_owned();
-            Ok(v1::RenewCertificateResponse { certificate, ca_certificate })
+            Ok(v1::RenewCertificateResponse {
+                certificate,
+                ca_certificate,
+            })
         })
         .await
     }
@@ -110,9 +115,16 @@ impl AccessService for AccessGrpc {
         &self,
         request: Request<v1::ListIdentitiesRequest>,
     ) -> Result<Response<v1::ListIdentitiesResponse>, Status> {
-        self.members.catch_up().await.map_err(|error| to_status(&error))?;
+        self.members
+            .catch_up()
+            .await
+            .map_err(|error| to_status(&error))?;
         self.serve(request, |members, caller, _| {
-            let members = list(&members.view().members, &caller.administrator(), clock::wall());
+            let members = list(
+                &members.view().members,
+                &caller.administrator(),
+                clock::wall(),
+            );
             Ok(v1::ListIdentitiesResponse { members })
         })
         .await
@@ -131,9 +143,20 @@ impl AccessService for AccessGrpc {
             }
             let scope = scope(role, &request.namespaces, request.all_namespaces)?;
             let (by, member) = (caller.administrator(), request.member.clone());
-            members.change(MemberChange::SetRole { by: by.clone(), member, role, scope })?;
-            let roles = members.view().members.find(&request.member).map(|it| roles(it, &by));
-            Ok(v1::SetRoleResponse { roles: roles.unwrap_or_default() })
+            members.change(MemberChange::SetRole {
+                by: by.clone(),
+                member,
+                role,
+                scope,
+            })?;
+            let roles = members
+                .view()
+                .members
+                .find(&request.member)
+                .map(|it| roles(it, &by));
+            Ok(v1::SetRoleResponse {
+                roles: roles.unwrap_or_default(),
+            })
         })
         .await
     }
@@ -152,10 +175,16 @@ impl AccessService for AccessGrpc {
         &self,
         request: Request<v1::RemoveMemberRequest>,
     ) -> Result<Response<v1::RemoveMemberResponse>, Status> {
-        self.serve(request, |members, caller, v1::RemoveMemberRequest { member }| {
-            members.change(MemberChange::Remove { by: caller.administrator(), member })?;
-            Ok(v1::RemoveMemberResponse {})
-        })
+        self.serve(
+            request,
+            |members, caller, v1::RemoveMemberRequest { member }| {
+                members.change(MemberChange::Remove {
+                    by: caller.administrator(),
+                    member,
+                })?;
+                Ok(v1::RemoveMemberResponse {})
+            },
+        )
         .await
     }
 }
@@ -171,7 +200,10 @@ fn invitation(by: Administrator, request: v1::CreateTokenRequest) -> Result<Invi
         }
         Role::Worker if request.api_token => {
             let help = "dagmar token create worker    without --for";
-            return usage("workers need a certificate and cannot use an API token", help);
+            return usage(
+                "workers need a certificate and cannot use an API token",
+                help,
+            );
         }
         Role::Worker if request.name.is_empty() => format!("workers-{new_id}"),
         Role::Worker => request.name,
@@ -189,7 +221,9 @@ fn invitation(by: Administrator, request: v1::CreateTokenRequest) -> Result<Invi
     } else {
         (JOIN_TOKEN_LIFETIME, JOIN_TOKEN_LIFETIME_MAX)
     };
-    let labels = request.allowed_labels.map(|allowed| allowed.labels.into_iter());
+    let labels = request
+        .allowed_labels
+        .map(|allowed| allowed.labels.into_iter());
     Ok(Invitation {
         by,
         new_id,
@@ -198,7 +232,13 @@ fn invitation(by: Administrator, request: v1::CreateTokenRequest) -> Result<Invi
         scope: scope(Some(role), &request.namespaces, request.all_namespaces)?,
         labels: labels.map(|labels| labels.map(|label| (label.key, label.value)).collect()),
         reuse: request.reuse,
-        token: new_token(request.ttl.as_ref().map_or(lifetime, span).min(lifetime_max))?,
+        token: new_token(
+            request
+                .ttl
+                .as_ref()
+                .map_or(lifetime, span)
+                .min(lifetime_max),
+        )?,
         max_uses: (!request.api_token).then(|| request.max_uses.clamp(1, TOKEN_USES_MAX)),
     })
 }
@@ -208,13 +248,19 @@ fn scope(role: Option<Role>, names: &[String], all: bool) -> Result<NamespaceSet
         ([], true, _) => Ok(NamespaceSet::All),
         ([], false, Some(role)) => Ok(role.default_scope()),
         ([_, ..], false, _) => NamespaceSet::from_field(names),
-        _ => Err(Error::new(Code::Usage, "pass either --namespace or --all-namespaces")),
+        _ => Err(Error::new(
+            Code::Usage,
+            "pass either --namespace or --all-namespaces",
+        )),
     }
 }
 
 fn revoke(members: &Members, by: Administrator, target: Option<Target>) -> Result<(), Error> {
     match target {
-        None => Err(Error::new(Code::Usage, "the request names nothing to revoke")),
+        None => Err(Error::new(
+            Code::Usage,
+            "the request names nothing to revoke",
+        )),
         Some(Target::Name(name)) if is_coordinator_name(&name) => {
             Err(Error::new(Code::Usage, "coordinators cannot be revoked")
                 .with_detail("they hold the certificate authority's key")
@@ -246,8 +292,10 @@ fn list(table: &MemberTable, admin: &Administrator, now: WallTime) -> Vec<v1::Me
         tokens.entry(token.member).or_default().push(token);
     }
     let summary = |member: &MemberRow| {
-        let mut tokens =
-            tokens.remove(&member.id).filter(|_| admin.manages(member)).unwrap_or_default();
+        let mut tokens = tokens
+            .remove(&member.id)
+            .filter(|_| admin.manages(member))
+            .unwrap_or_default();
         tokens.sort_by_key(|token| token.expires_at);
         let (kind, labels) = match &member.kind {
             MemberKind::User => ("user", None),
@@ -261,16 +309,30 @@ fn list(table: &MemberTable, admin: &Administrator, now: WallTime) -> Vec<v1::Me
             kind: kind.to_owned(),
             roles: roles(member, admin),
             allowed_labels: labels.map(|labels| v1::AllowedLabels {
-                labels: labels.into_iter().map(|(key, value)| v1::Label { key, value }).collect(),
+                labels: labels
+                    .into_iter()
+                    .map(|(key, value)| v1::Label { key, value })
+                    .collect(),
             }),
             // It may be the admin of another namespace.
-            creator: if admin.manages(member) { member.creator.clone() } else { String::new() },
+            creator: if admin.manages(member) {
+                member.creator.clone()
+            } else {
+                String::new()
+            },
             create_time: Some(timestamp(member.created_at)),
             revoked: member.is_revoked,
-            tokens: tokens.into_iter().map(|token| token_summary(token, member)).collect(),
+            tokens: tokens
+                .into_iter()
+                .map(|token| token_summary(token, member))
+                .collect(),
         }
     };
-    let mut members: Vec<_> = table.members().filter(|it| admin.sees(it)).map(summary).collect();
+    let mut members: Vec<_> = table
+        .members()
+        .filter(|it| admin.sees(it))
+        .map(summary)
+        .collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));
     members
 }
@@ -285,9 +347,16 @@ fn roles(member: &MemberRow, admin: &Administrator) -> Vec<v1::RoleGrant> {
         MemberKind::Fleet(bounds) => &bounds.namespaces,
         MemberKind::External(Role::Worker) => &NamespaceSet::All,
         _ => {
-            let visible =
-                member.grants.namespaces.iter().filter(|(name, _)| admin.administers(name));
-            let cluster = member.grants.cluster.map(|role| grant(role, "")).into_iter();
+            let visible = member
+                .grants
+                .namespaces
+                .iter()
+                .filter(|(name, _)| admin.administers(name));
+            let cluster = member
+                .grants
+                .cluster
+                .map(|role| grant(role, ""))
+                .into_iter();
             return cluster
                 .chain(visible.map(|(name, role)| grant(*role, name.as_str())))
                 .collect();
@@ -295,9 +364,10 @@ fn roles(member: &MemberRow, admin: &Administrator) -> Vec<v1::RoleGrant> {
     };
     match served {
         NamespaceSet::All => vec![grant(Role::Worker, "")],
-        NamespaceSet::Only(names) => {
-            names.iter().map(|name| grant(Role::Worker, name.as_str())).collect()
-        }
+        NamespaceSet::Only(names) => names
+            .iter()
+            .map(|name| grant(Role::Worker, name.as_str()))
+            .collect(),
     }
 }
 

@@ -27,7 +27,10 @@ pub struct AuditGrpc {
 
 impl AuditGrpc {
     pub fn server(driver: DriverHandle, segments: AuditSegments) -> AuditServiceServer<AuditGrpc> {
-        AuditServiceServer::new(AuditGrpc { driver: Arc::new(driver), segments })
+        AuditServiceServer::new(AuditGrpc {
+            driver: Arc::new(driver),
+            segments,
+        })
     }
 }
 
@@ -41,7 +44,12 @@ impl AuditService for AuditGrpc {
         let first_at = |time| AuditKey { time, nonce: 0 };
         let start = first_at(request.start_time.as_ref().map_or(WallTime(0), wall_time));
         let end = match &*request.page_token {
-            "" => first_at(request.end_time.as_ref().map_or(WallTime(i64::MAX), wall_time)),
+            "" => first_at(
+                request
+                    .end_time
+                    .as_ref()
+                    .map_or(WallTime(i64::MAX), wall_time),
+            ),
             id => parse_id(id).ok_or_else(|| malformed_status(MalformedMessage("page_token")))?,
         };
         let page_size = match request.page_size as usize {
@@ -50,17 +58,30 @@ impl AuditService for AuditGrpc {
         };
         let filter = |record: &AuditRecord| may_read(&caller, record) && matches(&request, record);
         // One more record shows whether there is a next page.
-        let query = AuditQuery { range: start..end, filter, limit: page_size + 1 };
+        let query = AuditQuery {
+            range: start..end,
+            filter,
+            limit: page_size + 1,
+        };
         let backlog = blocking(&self.driver, |driver| {
             Ok(driver.read(|state| Vec::from_iter(state.audit().records().cloned()))?)
         });
         let page = self.segments.search(&backlog.await?, &query).await;
         let AuditPage { records, warnings } = page.map_err(|error| to_status(&error))?;
         let has_more = records.len() > page_size;
-        let records: Vec<_> = records.into_values().rev().take(page_size).map(message).collect();
+        let records: Vec<_> = records
+            .into_values()
+            .rev()
+            .take(page_size)
+            .map(message)
+            .collect();
         let last = records.last().filter(|_| has_more);
         let next_page_token = last.map(|record| record.id.clone()).unwrap_or_default();
-        Ok(Response::new(v1::ListAuditRecordsResponse { records, next_page_token, warnings }))
+        Ok(Response::new(v1::ListAuditRecordsResponse {
+            records,
+            next_page_token,
+            warnings,
+        }))
     }
 
     async fn append_audit_records(
@@ -69,13 +90,19 @@ impl AuditService for AuditGrpc {
     ) -> Result<Response<v1::AppendAuditRecordsResponse>, Status> {
         let records = segments::decode(&request.get_ref().segment);
         let records = records.map_err(|_| malformed_status(MalformedMessage("segment")))?;
-        blocking(&self.driver, |driver| propose_durably(driver, &Command::Audit(records))).await?;
+        blocking(&self.driver, |driver| {
+            propose_durably(driver, &Command::Audit(records))
+        })
+        .await?;
         Ok(Response::new(v1::AppendAuditRecordsResponse {}))
     }
 }
 
 fn may_read(caller: &Caller, record: &AuditRecord) -> bool {
-    let role = record.namespace.as_ref().map_or(caller.cluster_role(), |it| caller.role_in(it));
+    let role = record
+        .namespace
+        .as_ref()
+        .map_or(caller.cluster_role(), |it| caller.role_in(it));
     role == Some(Role::Admin)
 }
 
@@ -83,7 +110,10 @@ fn matches(request: &v1::ListAuditRecordsRequest, record: &AuditRecord) -> bool 
     let accepts = |wanted: &str, actual: &str| wanted.is_empty() || wanted == actual;
     accepts(&request.caller, &record.caller)
         && accepts(&request.method, &record.method)
-        && accepts(&request.namespace, record.namespace.as_ref().map_or("", Namespace::as_str))
+        && accepts(
+            &request.namespace,
+            record.namespace.as_ref().map_or("", Namespace::as_str),
+        )
         && [v1::AuditOutcome::Unspecified, outcome(record.outcome)].contains(&request.outcome())
 }
 
@@ -93,7 +123,11 @@ fn message(record: AuditRecord) -> v1::AuditRecord {
         time: Some(timestamp(record.key.time)),
         caller: record.caller,
         address: record.address,
-        namespace: record.namespace.as_ref().map(Namespace::to_string).unwrap_or_default(),
+        namespace: record
+            .namespace
+            .as_ref()
+            .map(Namespace::to_string)
+            .unwrap_or_default(),
         method: record.method,
         details: record.details.into_iter().collect(),
         outcome: outcome(record.outcome).into(),
@@ -105,7 +139,10 @@ fn message(record: AuditRecord) -> v1::AuditRecord {
 fn parse_id(id: &str) -> Option<AuditKey> {
     let (time, nonce) = id.split_once('-')?;
     let nonce = u64::from_str_radix(nonce, 16).ok()?;
-    Some(AuditKey { time: WallTime(time.parse().ok()?), nonce })
+    Some(AuditKey {
+        time: WallTime(time.parse().ok()?),
+        nonce,
+    })
 }
 
 fn outcome(outcome: AuditOutcome) -> v1::AuditOutcome {

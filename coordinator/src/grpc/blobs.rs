@@ -87,7 +87,10 @@ impl ClusterBlobs {
 
     /// Lets the holders of leases write cache entries.
     pub fn with_leases(self, driver: NamespaceHandle) -> ClusterBlobs {
-        ClusterBlobs { driver: Some(driver), ..self }
+        ClusterBlobs {
+            driver: Some(driver),
+            ..self
+        }
     }
 
     pub fn server(self) -> BlobServiceServer<ClusterBlobs> {
@@ -114,7 +117,9 @@ impl ClusterBlobs {
         let temp = files::private_temp_dir()?;
         let staged = BlobStore::open(temp.path())?;
         upload::into_store(&staged, &|_| {}, write)?;
-        self.runtime.block_on(shared.store.upload(&staged, &staged.list()?)).map(drop)
+        self.runtime
+            .block_on(shared.store.upload(&staged, &staged.list()?))
+            .map(drop)
     }
 
     /// Opens a blob. Call it outside the async runtime.
@@ -131,7 +136,8 @@ impl ClusterBlobs {
     ) -> Result<T, Error> {
         match (read(&self.store, blob), &self.shared) {
             (Err(error), Some(shared)) if matches!(error.code, Code::NotFound | Code::Damaged) => {
-                self.runtime.block_on(shared.store.fetch(&self.store, &[blob]))?;
+                self.runtime
+                    .block_on(shared.store.fetch(&self.store, &[blob]))?;
                 read(&self.store, blob)
             }
             (result, _) => result,
@@ -168,7 +174,8 @@ impl ClusterBlobs {
 
     /// Deletes blobs permanently. Call it outside the async runtime.
     pub fn remove(&self, blobs: &[Digest]) -> Result<(), Error> {
-        self.recently_removed().push((Instant::now(), blobs.to_vec()));
+        self.recently_removed()
+            .push((Instant::now(), blobs.to_vec()));
         if let Some(shared) = &self.shared {
             self.runtime.block_on(shared.store.remove(blobs))?;
         }
@@ -194,12 +201,19 @@ impl ClusterBlobs {
 
     /// Removes local copies of the shared store's blobs.
     pub fn remove_local_copies(&self, blobs: &[Digest]) -> Result<(), Error> {
-        if self.shared.is_some() { self.store.remove(blobs) } else { Ok(()) }
+        if self.shared.is_some() {
+            self.store.remove(blobs)
+        } else {
+            Ok(())
+        }
     }
 
     /// The shared store, if other coordinators use it, too.
     fn shared_store(&self) -> Option<&SharedStore> {
-        self.shared.as_ref().map(|shared| &shared.store).filter(|store| !store.is_private())
+        self.shared
+            .as_ref()
+            .map(|shared| &shared.store)
+            .filter(|store| !store.is_private())
     }
 
     /// Passes received blobs on to the shared store.
@@ -210,16 +224,23 @@ impl ClusterBlobs {
         let stored =
             stored.map_err(|error| to_status(&transient_if_disk_full(error, &self.store)))?;
         if let Some(NamedStore { store, .. }) = &self.shared {
-            let sent = store.with_health_checks(store.upload(&self.store, &stored)).await;
+            let sent = store
+                .with_health_checks(store.upload(&self.store, &stored))
+                .await;
             sent.map_err(status_with_host)?;
         }
         let has_recent_deletions = !self.recently_removed().is_empty();
-        Ok(Response::new(v1::PutBlobsResponse { has_recent_deletions }))
+        Ok(Response::new(v1::PutBlobsResponse {
+            has_recent_deletions,
+        }))
     }
 
     async fn missing_locally(&self, blobs: Vec<Digest>) -> Result<Vec<Digest>, Status> {
         let missing = move |store: &BlobStore| {
-            Ok(blobs.into_iter().filter(|blob| !store.renew(*blob)).collect::<Vec<Digest>>())
+            Ok(blobs
+                .into_iter()
+                .filter(|blob| !store.renew(*blob))
+                .collect::<Vec<Digest>>())
         };
         blocking(&self.store, missing).await
     }
@@ -248,13 +269,19 @@ impl BlobSource for ClusterBlobs {
     }
 
     fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {
-        let Some(shared) = &self.shared else { return Ok(()) };
-        let missing: Vec<Digest> =
-            blobs.iter().copied().filter(|it| !self.store.contains(*it)).collect();
+        let Some(shared) = &self.shared else {
+            return Ok(());
+        };
+        let missing: Vec<Digest> = blobs
+            .iter()
+            .copied()
+            .filter(|it| !self.store.contains(*it))
+            .collect();
         if missing.is_empty() {
             Ok(())
         } else {
-            self.runtime.block_on(shared.store.fetch(&self.store, &missing))
+            self.runtime
+                .block_on(shared.store.fetch(&self.store, &missing))
         }
     }
 }
@@ -275,7 +302,10 @@ fn migrate_to_shared_store(
     let store = BlobStore::open(directory)?;
     let blobs = store.older_than(SystemTime::now() + BLOB_RETENTION)?;
     if !blobs.is_empty() {
-        tracing::info!(files = blobs.len(), "uploading local files to the shared store");
+        tracing::info!(
+            files = blobs.len(),
+            "uploading local files to the shared store"
+        );
         runtime.block_on(shared.store.upload(&store, &blobs))?;
     }
     files::replace(&marker, shared.id.as_bytes())
@@ -283,7 +313,10 @@ fn migrate_to_shared_store(
 
 /// Adds the host name to a store error, since `this host` would mislead a remote reader.
 fn status_with_host(error: Error) -> Status {
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let host = rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned();
     to_status(&error.with_detail(format!("reported by the coordinator on {host}")))
 }
 
@@ -295,7 +328,10 @@ impl BlobService for ClusterBlobs {
         &self,
         _: Request<v1::GetStoreRequest>,
     ) -> Result<Response<v1::GetStoreResponse>, Status> {
-        let accessible = self.shared.as_ref().filter(|shared| !shared.store.is_private());
+        let accessible = self
+            .shared
+            .as_ref()
+            .filter(|shared| !shared.store.is_private());
         let response = accessible.map(|shared| v1::GetStoreResponse {
             url: shared.store.url().to_owned(),
             store_id: shared.id.clone(),
@@ -323,7 +359,8 @@ impl BlobService for ClusterBlobs {
         &self,
         request: Request<Streaming<v1::BlobChunk>>,
     ) -> Result<Response<v1::PutBlobsResponse>, Status> {
-        self.finish_upload(receive_blobs(&self.store, request.into_inner()).await).await
+        self.finish_upload(receive_blobs(&self.store, request.into_inner()).await)
+            .await
     }
 
     async fn get_upload_offset(
@@ -354,9 +391,16 @@ impl BlobService for ClusterBlobs {
         let blobs = digests(&request.digests).map_err(malformed_status)?;
         if let Some(shared) = &self.shared {
             let missing = self.missing_locally(blobs.clone()).await?;
-            shared.store.fetch(&self.store, &missing).await.map_err(status_with_host)?;
+            shared
+                .store
+                .fetch(&self.store, &missing)
+                .await
+                .map_err(status_with_host)?;
         }
-        Ok(Response::new(stream_blocking(extensions, read_chunks(self.clone(), blobs))))
+        Ok(Response::new(stream_blocking(
+            extensions,
+            read_chunks(self.clone(), blobs),
+        )))
     }
 
     async fn put_checkpoint(
@@ -364,21 +408,35 @@ impl BlobService for ClusterBlobs {
         request: Request<v1::PutCheckpointRequest>,
     ) -> Result<Response<v1::PutCheckpointResponse>, Status> {
         let caller = Caller::of(request.extensions());
-        let v1::PutCheckpointRequest { key, fence, digest, run_id } = request.into_inner();
-        let run = self.leased_run(caller, Fence(fence)).await.map_err(|error| to_status(&error))?;
+        let v1::PutCheckpointRequest {
+            key,
+            fence,
+            digest,
+            run_id,
+        } = request.into_inner();
+        let run = self
+            .leased_run(caller, Fence(fence))
+            .await
+            .map_err(|error| to_status(&error))?;
         if run.as_str() != run_id {
             let error = Error::new(Code::Usage, format!("lease {fence} belongs to another run"));
             return Err(to_status(&error));
         }
 
-        let (key, listing) =
-            (parse_digest(&key)?, (!digest.is_empty()).then(|| parse_digest(&digest)));
+        let (key, listing) = (
+            parse_digest(&key)?,
+            (!digest.is_empty()).then(|| parse_digest(&digest)),
+        );
         let listing = listing.transpose()?;
         if let Some(listing) = listing {
-            self.share_checkpoint(&run_id, listing).await.map_err(|error| to_status(&error))?;
+            self.share_checkpoint(&run_id, listing)
+                .await
+                .map_err(|error| to_status(&error))?;
         }
-        blocking(&self.store, move |store| checkpoints::save(store, key, &run_id, fence, listing))
-            .await?;
+        blocking(&self.store, move |store| {
+            checkpoints::save(store, key, &run_id, fence, listing)
+        })
+        .await?;
         Ok(Response::new(v1::PutCheckpointResponse {}))
     }
 
@@ -393,8 +451,12 @@ impl BlobService for ClusterBlobs {
             let entry = CacheEntry::from_bytes(&entry).ok_or(MalformedMessage("cache entry"));
             parsed.push((parse_digest(&key)?, entry.map_err(malformed_status)?));
         }
-        self.leased_run(caller, Fence(fence)).await.map_err(|error| to_status(&error))?;
-        self.add_cache_entries(parsed).await.map_err(status_with_host)?;
+        self.leased_run(caller, Fence(fence))
+            .await
+            .map_err(|error| to_status(&error))?;
+        self.add_cache_entries(parsed)
+            .await
+            .map_err(status_with_host)?;
         Ok(Response::new(v1::PutCacheEntriesResponse {}))
     }
 
@@ -404,7 +466,9 @@ impl BlobService for ClusterBlobs {
     ) -> Result<Response<v1::GetCacheEntryResponse>, Status> {
         let key = parse_digest(&request.into_inner().key)?;
         let entry = self.cache_entry(key).await.map_err(status_with_host)?;
-        Ok(Response::new(v1::GetCacheEntryResponse { entry: entry.to_bytes() }))
+        Ok(Response::new(v1::GetCacheEntryResponse {
+            entry: entry.to_bytes(),
+        }))
     }
 
     async fn get_cache_salt(
@@ -412,7 +476,9 @@ impl BlobService for ClusterBlobs {
         _: Request<v1::GetCacheSaltRequest>,
     ) -> Result<Response<v1::GetCacheSaltResponse>, Status> {
         let salt = self.cache_salt().await.map_err(status_with_host)?;
-        Ok(Response::new(v1::GetCacheSaltResponse { salt: salt.0.to_vec() }))
+        Ok(Response::new(v1::GetCacheSaltResponse {
+            salt: salt.0.to_vec(),
+        }))
     }
 
     async fn get_checkpoint(
@@ -428,7 +494,10 @@ impl BlobService for ClusterBlobs {
 
 fn parse_digest(bytes: &[u8]) -> Result<Digest, Status> {
     let parsed = digests(&[bytes.to_vec()]).map_err(malformed_status)?;
-    parsed.into_iter().next().ok_or_else(|| malformed_status(MalformedMessage("digest")))
+    parsed
+        .into_iter()
+        .next()
+        .ok_or_else(|| malformed_status(MalformedMessage("digest")))
 }
 
 /// Returns the blobs when all of them are durable. Blocks a thread only while it writes, never
@@ -438,7 +507,11 @@ async fn receive_blobs(
     mut chunks: Streaming<v1::BlobChunk>,
 ) -> Result<Vec<Digest>, Error> {
     let mut writer = block_in_place(|| store.writer())?;
-    while let Some(chunk) = chunks.message().await.map_err(|status| from_status(&status))? {
+    while let Some(chunk) = chunks
+        .message()
+        .await
+        .map_err(|status| from_status(&status))?
+    {
         let (blob, bytes, is_last) = blob_chunk_from_wire(chunk).map_err(malformed_error)?;
         block_in_place(|| writer.append(blob, &bytes, is_last))?;
     }
@@ -454,7 +527,11 @@ async fn receive_parts(
     mut parts: Streaming<v1::BlobPart>,
 ) -> Result<Digest, Error> {
     let mut open = None;
-    while let Some(part) = parts.message().await.map_err(|status| from_status(&status))? {
+    while let Some(part) = parts
+        .message()
+        .await
+        .map_err(|status| from_status(&status))?
+    {
         let blob = parse_digest(&part.digest).map_err(|status| from_status(&status))?;
         let mut partial = match open.take() {
             Some(partial) => partial,
@@ -466,14 +543,20 @@ async fn receive_parts(
         }
         open = Some(partial);
     }
-    Err(Error::new(Code::Usage, "the stream ended before the last part of the blob")
-        .with_help("continue at the offset that GetUploadOffset returns"))
+    Err(Error::new(
+        Code::Usage,
+        "the stream ended before the last part of the blob",
+    )
+    .with_help("continue at the offset that GetUploadOffset returns"))
 }
 
 /// Marks a full disk as transient, so that workers keep their files and retry.
 fn transient_if_disk_full(error: Error, store: &BlobStore) -> Error {
     if error.code == Code::Storage && free_space::check(store.root()).is_err() {
-        Error { code: Code::Busy, ..error }
+        Error {
+            code: Code::Busy,
+            ..error
+        }
     } else {
         error
     }
@@ -489,7 +572,9 @@ fn read_chunks(
         let (blob, file) = match open.take() {
             Some(open) => open,
             None => {
-                let Some(blob) = blobs.next() else { return Ok(None) };
+                let Some(blob) = blobs.next() else {
+                    return Ok(None);
+                };
                 (blob, source.open_file(blob)?)
             }
         };
@@ -498,7 +583,11 @@ fn read_chunks(
         read.map_err(|error| Error::storage("read", &source.store.path(blob), &error))?;
         let is_last = (data.len() as u64) < FILE_CHUNK_BYTES;
         open = (!is_last).then_some((blob, file));
-        Ok(Some(v1::BlobChunk { digest: blob.0.to_vec(), data, is_last }))
+        Ok(Some(v1::BlobChunk {
+            digest: blob.0.to_vec(),
+            data,
+            is_last,
+        }))
     };
     std::iter::from_fn(move || next().transpose())
 }
@@ -522,8 +611,11 @@ mod tests {
             writer.commit().unwrap();
         }
         let store = SharedStore::open(&format!("file://{}", store_dir.path().display())).unwrap();
-        let shared =
-            NamedStore { store: store.clone(), id: "the store".to_owned(), cache_bytes_max: 100 };
+        let shared = NamedStore {
+            store: store.clone(),
+            id: "the store".to_owned(),
+            cache_bytes_max: 100,
+        };
         ClusterBlobs::open(&directory, Some(shared), runtime.handle()).unwrap();
         assert_eq!(runtime.block_on(store.missing(&[blob])).unwrap(), []);
     }
@@ -531,18 +623,27 @@ mod tests {
     /// A shared store with one blob, which is also in the cache.
     fn with_shared_blob(dir: &Path, runtime: &Handle) -> (ClusterBlobs, Digest) {
         let store = SharedStore::open("memory:").unwrap();
-        let shared = NamedStore { store: store.clone(), id: String::new(), cache_bytes_max: 100 };
+        let shared = NamedStore {
+            store: store.clone(),
+            id: String::new(),
+            cache_bytes_max: 100,
+        };
         let blobs = ClusterBlobs::open(&dir.join("blobs"), Some(shared), runtime).unwrap();
         let (blob, mut writer) = (Digest::of(b"content"), blobs.store.writer().unwrap());
         writer.append(blob, b"content", true).unwrap();
         writer.commit().unwrap();
-        runtime.block_on(store.upload(&blobs.store, &[blob])).unwrap();
+        runtime
+            .block_on(store.upload(&blobs.store, &[blob]))
+            .unwrap();
         (blobs, blob)
     }
 
     #[test]
     fn a_corrupt_copy_of_a_shared_blob_is_fetched_again() {
-        let (runtime, dir) = (tokio::runtime::Runtime::new().unwrap(), TempDir::new().unwrap());
+        let (runtime, dir) = (
+            tokio::runtime::Runtime::new().unwrap(),
+            TempDir::new().unwrap(),
+        );
         let (blobs, blob) = with_shared_blob(dir.path(), runtime.handle());
         std::fs::write(blobs.store.path(blob), "changed").unwrap();
         let chunk = read_chunks(blobs, vec![blob]).next().unwrap().unwrap();
@@ -551,7 +652,10 @@ mod tests {
 
     #[test]
     fn data_that_is_submitted_during_a_scan_stays_in_a_shared_store() {
-        let (runtime, dir) = (tokio::runtime::Runtime::new().unwrap(), TempDir::new().unwrap());
+        let (runtime, dir) = (
+            tokio::runtime::Runtime::new().unwrap(),
+            TempDir::new().unwrap(),
+        );
         let (blobs, blob) = with_shared_blob(dir.path(), runtime.handle());
         let cutoff = WallTime(clock::wall().0 - 1);
         assert_eq!(blobs.unused_since(cutoff, [blob]), [blob]);

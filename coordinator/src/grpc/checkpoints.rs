@@ -66,13 +66,22 @@ pub fn history(store: &BlobStore, run: &RunId) -> Result<Vec<Digest>, Error> {
 
 /// All listings ever recorded for any run.
 pub fn all_histories(store: &BlobStore) -> Result<Vec<Digest>, Error> {
-    let files = fs::read_dir(history_dir(store)).into_iter().flatten().flatten();
-    Ok(files.map(|file| read_history(&file.path())).collect::<Result<Vec<_>, _>>()?.concat())
+    let files = fs::read_dir(history_dir(store))
+        .into_iter()
+        .flatten()
+        .flatten();
+    Ok(files
+        .map(|file| read_history(&file.path()))
+        .collect::<Result<Vec<_>, _>>()?
+        .concat())
 }
 
 fn read_history(path: &Path) -> Result<Vec<Digest>, Error> {
     let text = files::read_if_exists(path)?.unwrap_or_default();
-    Ok(String::from_utf8_lossy(&text).lines().filter_map(Digest::from_hex).collect())
+    Ok(String::from_utf8_lossy(&text)
+        .lines()
+        .filter_map(Digest::from_hex)
+        .collect())
 }
 
 /// Removes all records of these runs.
@@ -80,7 +89,8 @@ pub fn remove_runs(store: &BlobStore, runs: &BTreeSet<RunId>) -> Result<(), Erro
     current(store, |run| runs.contains(run))
         .iter()
         .try_for_each(|(_, path)| files::remove_if_exists(path))?;
-    runs.iter().try_for_each(|run| files::remove_if_exists(&history_file(store, run.as_str())))
+    runs.iter()
+        .try_for_each(|run| files::remove_if_exists(&history_file(store, run.as_str())))
 }
 
 /// The latest listing, with the fence of its lease.
@@ -93,27 +103,37 @@ pub fn find(store: &BlobStore, key: Digest) -> Result<Option<(u64, Digest)>, Err
 /// Parses `FENCE LISTING RUN`.
 fn parse_record(text: &str) -> Option<(u64, Digest, &str)> {
     let mut fields = text.splitn(3, ' ');
-    let (fence, listing) = (fields.next()?.parse().ok()?, Digest::from_hex(fields.next()?)?);
+    let (fence, listing) = (
+        fields.next()?.parse().ok()?,
+        Digest::from_hex(fields.next()?)?,
+    );
     Some((fence, listing, fields.next()?))
 }
 
 /// The current listings of the selected runs, with the paths of their records.
 pub fn current(store: &BlobStore, is_selected: impl Fn(&RunId) -> bool) -> Vec<(Digest, PathBuf)> {
-    let records = fs::read_dir(records_dir(store)).into_iter().flatten().flatten();
+    let records = fs::read_dir(records_dir(store))
+        .into_iter()
+        .flatten()
+        .flatten();
     let listing = |path: PathBuf| {
         let text = fs::read_to_string(&path).ok()?;
         let (_, listing, run) = parse_record(&text)?;
         is_selected(&RunId::new(run)).then_some((listing, path))
     };
-    records.filter_map(|record| listing(record.path())).collect()
+    records
+        .filter_map(|record| listing(record.path()))
+        .collect()
 }
 
 /// Removes records from before this time. Their steps have ended, or restarted elsewhere.
 pub fn expire(store: &BlobStore, cutoff: SystemTime) -> Result<(), Error> {
     let dirs = [records_dir(store), history_dir(store)].map(fs::read_dir);
     for entry in dirs.into_iter().flatten().flatten().flatten() {
-        let is_old =
-            entry.metadata().and_then(|metadata| metadata.modified()).is_ok_and(|at| at < cutoff);
+        let is_old = entry
+            .metadata()
+            .and_then(|metadata| metadata.modified())
+            .is_ok_and(|at| at < cutoff);
         if is_old {
             files::remove_if_exists(&entry.path())?;
         }

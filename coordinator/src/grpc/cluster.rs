@@ -73,29 +73,47 @@ impl ClusterGrpc {
         let Some((roster, network)) = self.roster.as_ref().zip(self.network.as_ref()) else {
             return Vec::new();
         };
-        let peers = roster.members().into_iter().filter(|it| it.replica != roster.local_id());
+        let peers = roster
+            .members()
+            .into_iter()
+            .filter(|it| it.replica != roster.local_id());
         let mut calls = JoinSet::new();
-        for address in peers.filter(|peer| peer.is_reachable).filter_map(|peer| peer.address) {
+        for address in peers
+            .filter(|peer| peer.is_reachable)
+            .filter_map(|peer| peer.address)
+        {
             let network = network.clone();
             calls.spawn(async move { network.health_of(&address).await });
         }
-        calls.join_all().await.into_iter().flatten().flatten().collect()
+        calls
+            .join_all()
+            .await
+            .into_iter()
+            .flatten()
+            .flatten()
+            .collect()
     }
 
     fn member(&self, id: u64) -> Result<MemberStatus, Status> {
         let members = self.roster.iter().flat_map(|roster| roster.members());
-        members.into_iter().find(|member| member.replica.0 == id).ok_or_else(|| {
-            let error = Error::new(Code::NotFound, "coordinator not found");
-            to_status(&error.with_help("dagmar cluster members"))
-        })
+        members
+            .into_iter()
+            .find(|member| member.replica.0 == id)
+            .ok_or_else(|| {
+                let error = Error::new(Code::NotFound, "coordinator not found");
+                to_status(&error.with_help("dagmar cluster members"))
+            })
     }
 
     /// Refuses a removal that would leave the reachable coordinators without a majority.
     fn check_quorum(&self, removed: ReplicaId) -> Result<(), Status> {
-        let Some(roster) = &self.roster else { return Ok(()) };
+        let Some(roster) = &self.roster else {
+            return Ok(());
+        };
         let (local_id, members) = (roster.local_id(), roster.members().into_iter());
-        let remaining: Vec<MemberStatus> =
-            members.filter(|member| member.is_voter && member.replica != removed).collect();
+        let remaining: Vec<MemberStatus> = members
+            .filter(|member| member.is_voter && member.replica != removed)
+            .collect();
         let reachable = remaining
             .iter()
             .filter(|member| member.is_reachable || member.replica == local_id)
@@ -140,18 +158,26 @@ impl ClusterService for ClusterGrpc {
         &self,
         request: Request<v1::GetHealthRequest>,
     ) -> Result<Response<v1::GetHealthResponse>, Status> {
-        let coordinator = self.roster.as_ref().map(|roster| roster.name_of(roster.local_id()));
+        let coordinator = self
+            .roster
+            .as_ref()
+            .map(|roster| roster.name_of(roster.local_id()));
         // An error may name the runs and the workers of any namespace.
         let sees_details = Caller::of(request.extensions()).sees_every_namespace();
-        let checks = self.monitor.report().0.into_iter().map(|result| v1::HealthCheck {
-            name: result.check.name.to_owned(),
-            coordinator: coordinator.clone().unwrap_or_default(),
-            is_required: result.check.is_required,
-            error: result.error.as_ref().map(|error| {
-                let summary = Error::new(error.code, result.check.problem);
-                v1::Error::from(if sees_details { error } else { &summary })
-            }),
-        });
+        let checks = self
+            .monitor
+            .report()
+            .0
+            .into_iter()
+            .map(|result| v1::HealthCheck {
+                name: result.check.name.to_owned(),
+                coordinator: coordinator.clone().unwrap_or_default(),
+                is_required: result.check.is_required,
+                error: result.error.as_ref().map(|error| {
+                    let summary = Error::new(error.code, result.check.problem);
+                    v1::Error::from(if sees_details { error } else { &summary })
+                }),
+            });
         let mut checks: Vec<_> = checks.collect();
         if !request.get_ref().local_only && sees_details {
             checks.extend(self.health_of_peers().await);
@@ -168,14 +194,22 @@ impl ClusterService for ClusterGrpc {
         let text = |address: Option<&Address>| address.map_or_else(String::new, Address::to_string);
         let members = members.map(|member| v1::Coordinator {
             replica_id: member.replica.0,
-            address: text(member.report.advertised.as_ref().or(member.address.as_ref())),
+            address: text(
+                member
+                    .report
+                    .advertised
+                    .as_ref()
+                    .or(member.address.as_ref()),
+            ),
             peer_address: text(member.address.as_ref()),
             is_leader: member.is_leader,
             is_voter: member.is_voter,
             is_reachable: member.is_reachable,
             store_error: member.report.store_error.unwrap_or_default(),
         });
-        Ok(Response::new(v1::ListMembersResponse { members: members.collect() }))
+        Ok(Response::new(v1::ListMembersResponse {
+            members: members.collect(),
+        }))
     }
 
     async fn transfer_leadership(
@@ -184,7 +218,9 @@ impl ClusterService for ClusterGrpc {
     ) -> Result<Response<v1::TransferLeadershipResponse>, Status> {
         let member = self.member(request.into_inner().replica_id)?;
         let refused = |message: &str| {
-            Err(to_status(&Error::new(Code::Busy, message).with_help("dagmar cluster members")))
+            Err(to_status(
+                &Error::new(Code::Busy, message).with_help("dagmar cluster members"),
+            ))
         };
         if !member.is_voter || !member.is_reachable {
             return refused("the target coordinator is unreachable or not a voter yet");
@@ -211,10 +247,15 @@ impl ClusterService for ClusterGrpc {
         request: Request<v1::GetBackupRequest>,
     ) -> Result<Response<Self::GetBackupStream>, Status> {
         let number = self.backup_count.fetch_add(1, Ordering::Relaxed);
-        let (handle, staging) =
-            (self.handle.clone(), self.data_dir.join(format!("backup-{number}")));
+        let (handle, staging) = (
+            self.handle.clone(),
+            self.data_dir.join(format!("backup-{number}")),
+        );
         let (_, extensions, _) = request.into_parts();
-        Ok(Response::new(stream_blocking(extensions, backup_chunks(handle, staging))))
+        Ok(Response::new(stream_blocking(
+            extensions,
+            backup_chunks(handle, staging),
+        )))
     }
 
     async fn remove_coordinator(
@@ -228,9 +269,14 @@ impl ClusterService for ClusterGrpc {
             Some(Ok(())) => Ok(Response::new(v1::RemoveCoordinatorResponse {})),
             Some(Err(refused)) => {
                 let error = Error::new(Code::Busy, refused.to_string());
-                Err(to_status(&error.with_help("dagmar cluster transfer ADDRESS")))
+                Err(to_status(
+                    &error.with_help("dagmar cluster transfer ADDRESS"),
+                ))
             }
-            None => Err(to_status(&Error::new(Code::Interrupted, "the coordinator has stopped"))),
+            None => Err(to_status(&Error::new(
+                Code::Interrupted,
+                "the coordinator has stopped",
+            ))),
         }
     }
 }
@@ -242,7 +288,9 @@ fn backup_chunks(
 ) -> impl Iterator<Item = Result<v1::GetBackupResponse, Error>> {
     let mut open = None;
     let mut next = move || -> Result<_, Error> {
-        let file = open.take().map_or_else(|| open_backup(&handle, &staging), Ok)?;
+        let file = open
+            .take()
+            .map_or_else(|| open_backup(&handle, &staging), Ok)?;
         let mut data = Vec::new();
         let read = (&file).take(FILE_CHUNK_BYTES).read_to_end(&mut data);
         read.map_err(|error| Error::storage("read", &staging, &error))?;
@@ -264,7 +312,11 @@ fn open_backup(handle: &DriverHandle, staging: &Path) -> Result<File, Error> {
 
 /// Counts only the runs and the workers of the caller's namespaces.
 fn status(state: &State, caller: &Caller) -> v1::GetStatusResponse {
-    let visible: Vec<_> = state.namespaces().names().filter(|it| caller.reaches(it)).collect();
+    let visible: Vec<_> = state
+        .namespaces()
+        .names()
+        .filter(|it| caller.reaches(it))
+        .collect();
     let runs = state
         .runs()
         .filter(|run| run.status() == RunStatus::Running && caller.reaches(run.namespace()));
@@ -273,8 +325,9 @@ fn status(state: &State, caller: &Caller) -> v1::GetStatusResponse {
         live_run_count: runs.count() as u64,
         ..v1::GetStatusResponse::default()
     };
-    for worker in
-        state.workers().filter(|worker| visible.iter().any(|it| worker.namespaces.contains(it)))
+    for worker in state
+        .workers()
+        .filter(|worker| visible.iter().any(|it| worker.namespaces.contains(it)))
     {
         status.ready_worker_count += u32::from(worker.ready_session.is_some());
         status.disconnected_worker_count += u32::from(worker.suspended_since.is_some());

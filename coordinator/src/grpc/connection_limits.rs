@@ -109,8 +109,9 @@ mod tests {
         let (authenticated, mut authenticated_closed) = connect(flooder);
         let (_unrelated, mut unrelated_closed) = connect(bystander);
         let (_oldest, mut oldest_closed) = connect(flooder);
-        let mut flood: Vec<_> =
-            (2..UNAUTHENTICATED_CONNECTIONS_MAX).map(|_| connect(flooder)).collect();
+        let mut flood: Vec<_> = (2..UNAUTHENTICATED_CONNECTIONS_MAX)
+            .map(|_| connect(flooder))
+            .collect();
         authenticated.mark_authenticated(None);
         // The authenticated caller's slot is free.
         flood.push(connect(flooder));

@@ -59,7 +59,10 @@ pub struct ConnectionInfo {
 impl ConnectionInfo {
     /// Whether this is another coordinator, which may forward the calls of many members.
     pub fn is_peer(&self) -> bool {
-        let member = self.certificate.as_ref().and_then(|claims| claims.member.as_ref());
+        let member = self
+            .certificate
+            .as_ref()
+            .and_then(|claims| claims.member.as_ref());
         member.is_some_and(|member| member.role == Role::Peer)
     }
 }
@@ -97,7 +100,13 @@ pub fn accept(
     let (accepted, connections) = mpsc::channel(ACCEPT_BACKLOG);
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let (tls, limiter, access) = (tls.clone(), ConnectionLimiter::default(), access.clone());
-    let acceptor = ConnectionAcceptor { tls, limiter, access, permits, accepted };
+    let acceptor = ConnectionAcceptor {
+        tls,
+        limiter,
+        access,
+        permits,
+        accepted,
+    };
     for listener in listeners {
         listener.set_nonblocking(true)?;
         tokio::spawn(acceptor.clone().serve(TcpListener::from_std(listener)?));
@@ -153,12 +162,21 @@ impl ConnectionAcceptor {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let (slot, calls) = (Arc::new(slot), OpenCalls::default());
-        let mut info =
-            ConnectionInfo { address, local_address, is_local, certificate: None, slot, calls };
+        let mut info = ConnectionInfo {
+            address,
+            local_address,
+            is_local,
+            certificate: None,
+            slot,
+            calls,
+        };
         if first[0] == TLS_HANDSHAKE_BYTE {
             let stream = self.tls.accept(stream).await?;
-            let certificate =
-                stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+            let certificate = stream
+                .get_ref()
+                .1
+                .peer_certificates()
+                .and_then(|chain| chain.first());
             info.certificate = certificate
                 .and_then(|certificate| CertificateClaims::from_der(certificate))
                 .map(Arc::new);
@@ -216,7 +234,9 @@ impl AcceptedConnection {
             if !self.may_stay_open() {
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
-            self.check_timer.as_mut().reset(Instant::now() + CHECK_INTERVAL);
+            self.check_timer
+                .as_mut()
+                .reset(Instant::now() + CHECK_INTERVAL);
         }
         Ok(())
     }

@@ -29,6 +29,8 @@ impl DiagramService for RunGrpc {
         request: Request<v1::GetDiagramRequest>,
     ) -> Result<Response<v1::GetDiagramResponse>, Status> {
         let request = request.into_inner();
-        self.blocking(move |runs| runs.diagram(&request)).await.map(Response::new)
+        self.blocking(move |runs| runs.diagram(&request))
+            .await
+            .map(Response::new)
     }
 }

@@ -114,11 +114,20 @@ async fn send(mut leader: Channel, request: Request, hops: usize) -> Result<Resp
     *request.headers_mut() = parts.headers;
     request.headers_mut().remove(header::AUTHORIZATION);
     describe_origin(&parts.extensions, request.headers_mut());
-    request.headers_mut().insert(HOPS_HEADER, HeaderValue::from(hops + 1));
-    let ready = leader.ready().await.map_err(|error| leader_unreachable_error(&error))?;
-    let mut response =
-        ready.call(request).await.map_err(|error| leader_unreachable_error(&error))?;
-    response.headers_mut().insert(FORWARDED_HEADER, HeaderValue::from_static("1"));
+    request
+        .headers_mut()
+        .insert(HOPS_HEADER, HeaderValue::from(hops + 1));
+    let ready = leader
+        .ready()
+        .await
+        .map_err(|error| leader_unreachable_error(&error))?;
+    let mut response = ready
+        .call(request)
+        .await
+        .map_err(|error| leader_unreachable_error(&error))?;
+    response
+        .headers_mut()
+        .insert(FORWARDED_HEADER, HeaderValue::from_static("1"));
     Ok(response.map(Body::new))
 }
 
@@ -149,35 +158,61 @@ async fn forward(State(forwarder): State<Forwarder>, request: Request, next: Nex
         Err(error) => Err(error),
     };
     result.unwrap_or_else(|error| {
-        to_status(&error).into_http::<tonic::body::Body>().map(Body::new).into_response()
+        to_status(&error)
+            .into_http::<tonic::body::Body>()
+            .map(Body::new)
+            .into_response()
     })
 }
 
 fn hops(headers: &HeaderMap) -> usize {
-    let count = headers.get(HOPS_HEADER).and_then(|hops| hops.to_str().ok()?.parse().ok());
+    let count = headers
+        .get(HOPS_HEADER)
+        .and_then(|hops| hops.to_str().ok()?.parse().ok());
     count.unwrap_or(0)
 }
 
 /// Replaces whatever the client has sent with what the auth middleware has established. The leader
 /// checks the credential again, against its own state.
 pub(crate) fn describe_origin(extensions: &Extensions, headers: &mut HeaderMap) {
-    let credential = extensions.get().map_or(&Credential::None, Caller::credential);
-    let address = extensions.get().map(|ClientAddress(address)| address.to_string());
+    let credential = extensions
+        .get()
+        .map_or(&Credential::None, Caller::credential);
+    let address = extensions
+        .get()
+        .map(|ClientAddress(address)| address.to_string());
     for (name, text) in [
         (CALLER_HEADER, credential.to_string()),
         (ADDRESS_HEADER, address.unwrap_or_default()),
-        (NAMESPACE_HEADER, extensions.get().map(Namespace::to_field).unwrap_or_default()),
+        (
+            NAMESPACE_HEADER,
+            extensions
+                .get()
+                .map(Namespace::to_field)
+                .unwrap_or_default(),
+        ),
     ] {
         // All of them are ASCII.
-        headers.insert(name, HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("")));
+        headers.insert(
+            name,
+            HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("")),
+        );
     }
 }
 
 /// None if the call comes from its caller directly.
 pub(crate) fn forwarded_credential(headers: &HeaderMap) -> Option<Credential> {
-    Some(Credential::parse(headers.get(CALLER_HEADER)?.to_str().unwrap_or_default()))
+    Some(Credential::parse(
+        headers.get(CALLER_HEADER)?.to_str().unwrap_or_default(),
+    ))
 }
 
 pub(crate) fn forwarded_address(headers: &HeaderMap) -> Option<ClientAddress> {
-    headers.get(ADDRESS_HEADER)?.to_str().ok()?.parse().ok().map(ClientAddress)
+    headers
+        .get(ADDRESS_HEADER)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()
+        .map(ClientAddress)
 }

@@ -18,7 +18,10 @@ pub(crate) async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'stati
     let work = Allowance::inherit(AuditScope::inherit(move || work(&state)));
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result.map_err(|error| to_status(&error)),
-        Err(_) => Err(to_status(&Error::new(Code::Internal, "the request handler panicked"))),
+        Err(_) => Err(to_status(&Error::new(
+            Code::Internal,
+            "the request handler panicked",
+        ))),
     }
 }
 

@@ -21,7 +21,11 @@ const UNAVAILABLE: HeaderValue = HeaderValue::from_static("14");
 /// Ends a response if there is no leader for too long.
 pub fn end_when_leaderless(roster: Arc<Roster>, inner: Body) -> Body {
     let leaderless = async move { roster.wait_until_leaderless(LEADERLESS_TIMEOUT).await };
-    Body::new(LeaderBoundBody { inner, leaderless: Box::pin(leaderless), has_ended: false })
+    Body::new(LeaderBoundBody {
+        inner,
+        leaderless: Box::pin(leaderless),
+        has_ended: false,
+    })
 }
 
 struct LeaderBoundBody {

@@ -49,8 +49,19 @@ enum IncomingEvent {
 pub fn worker_streams(handle: DriverHandle) -> (WorkerStreams, Arc<LeaseGrpc>) {
     let (sender, incoming) = mpsc::channel(INCOMING_MAX);
     let next_stream = AtomicU64::new(FIRST_REMOTE_STREAM);
-    let streams = WorkerStreams { incoming, outgoing: HashMap::new(), closed: Vec::new() };
-    (streams, Arc::new(LeaseGrpc { incoming: sender, next_stream, handle }))
+    let streams = WorkerStreams {
+        incoming,
+        outgoing: HashMap::new(),
+        closed: Vec::new(),
+    };
+    (
+        streams,
+        Arc::new(LeaseGrpc {
+            incoming: sender,
+            next_stream,
+            handle,
+        }),
+    )
 }
 
 /// The streams of worker daemons, as the driver sees them.
@@ -67,9 +78,14 @@ impl WorkerTransport for WorkerStreams {
     }
 
     fn send(&mut self, stream: StreamNo, message: Sequenced<ToWorker>) {
-        let Some(outgoing) = self.outgoing.get(&stream) else { return };
+        let Some(outgoing) = self.outgoing.get(&stream) else {
+            return;
+        };
         if outgoing.try_send(message).is_err() {
-            tracing::warn!(stream = stream.0, "closing worker stream: the worker reads too slowly");
+            tracing::warn!(
+                stream = stream.0,
+                "closing worker stream: the worker reads too slowly"
+            );
             self.outgoing.remove(&stream);
             self.closed.push(stream);
         }
@@ -88,7 +104,11 @@ impl WorkerTransport for WorkerStreams {
     }
 
     fn exchange(&mut self, events: &mut Vec<(StreamNo, StreamEvent)>) -> std::io::Result<()> {
-        events.extend(self.closed.drain(..).map(|stream| (stream, StreamEvent::Closed)));
+        events.extend(
+            self.closed
+                .drain(..)
+                .map(|stream| (stream, StreamEvent::Closed)),
+        );
         // Released only at the end, or a fast sender could fill `events` without bound.
         let mut reservations = Vec::new();
         loop {
@@ -140,7 +160,10 @@ impl LeaseGrpc {
         let stream = StreamNo(self.next_stream.fetch_add(1, Ordering::Relaxed));
         let (sender, messages) = mpsc::channel(OUTGOING_MAX);
         let (refusal, refused) = mpsc::channel(1);
-        if self.send_to_driver(IncomingEvent::Opened(stream, sender)).await {
+        if self
+            .send_to_driver(IncomingEvent::Opened(stream, sender))
+            .await
+        {
             let this = self.clone();
             tokio::spawn(async move {
                 if let Err(error) = this.read(stream, &caller, &allowance, requests).await {
@@ -149,7 +172,8 @@ impl LeaseGrpc {
                     // Sent before the stream is closed, or the reason would be lost.
                     let _ = refusal.send(Err(to_status(&error))).await;
                 }
-                this.send_to_driver(IncomingEvent::Stream(stream, StreamEvent::Closed, None)).await;
+                this.send_to_driver(IncomingEvent::Stream(stream, StreamEvent::Closed, None))
+                    .await;
             });
         }
         responses(messages, refused)
@@ -176,7 +200,9 @@ impl LeaseGrpc {
                     check_labels(&member.bounds, &hello.labels)?;
                     hello.namespaces = served_namespaces(&member.bounds, &hello.namespaces)?;
                 }
-                let Some(worker) = self.local_worker_id(hello.worker).await else { break };
+                let Some(worker) = self.local_worker_id(hello.worker).await else {
+                    break;
+                };
                 hello.worker = worker;
             }
             let reservation = Some(allowance.take_message());
@@ -210,7 +236,11 @@ fn responses(
     let mut starts = StartEncoder::default();
     let respond = move |message| Ok(lease_response(message, &mut starts));
     let refusal = std::iter::from_fn(move || refused.try_recv().ok());
-    Box::pin(ReceiverStream::new(messages).map(respond).chain(tokio_stream::iter(refusal)))
+    Box::pin(
+        ReceiverStream::new(messages)
+            .map(respond)
+            .chain(tokio_stream::iter(refusal)),
+    )
 }
 
 /// Rejects a worker with another protocol version, or one that claims another worker's id.
@@ -223,11 +253,12 @@ fn check_hello(caller: &Caller, hello: &v1::Hello) -> Result<(), Error> {
             .with_help(format!("install dagmar {ours} on the worker's machine")));
     }
     match worker_id(&hello.worker_id) {
-        Ok(worker) if !caller.is_worker(worker) => {
-            Err(Error::new(Code::Forbidden, "the certificate belongs to another worker")
-                .with_detail("a copied data directory contains the original worker's certificate")
-                .with_help("dagmar worker --data DIR    with an empty directory and a new token"))
-        }
+        Ok(worker) if !caller.is_worker(worker) => Err(Error::new(
+            Code::Forbidden,
+            "the certificate belongs to another worker",
+        )
+        .with_detail("a copied data directory contains the original worker's certificate")
+        .with_help("dagmar worker --data DIR    with an empty directory and a new token")),
         // A malformed id is refused with the rest of the message.
         _ => Ok(()),
     }
@@ -246,18 +277,24 @@ fn check_description(hello: &Hello) -> Result<(), Error> {
 }
 
 fn check_labels(bounds: &WorkerBounds, labels: &[(String, String)]) -> Result<(), Error> {
-    let Some((key, value)) = bounds.forbidden_label(labels) else { return Ok(()) };
+    let Some((key, value)) = bounds.forbidden_label(labels) else {
+        return Ok(());
+    };
     let label = format!("{}={}", sanitize(key), sanitize(value));
     Err(Error::new(
         Code::Forbidden,
         format!("this worker's token does not allow the label {label}"),
     )
-    .with_help(format!("dagmar token create worker --label {label}    as an admin")))
+    .with_help(format!(
+        "dagmar token create worker --label {label}    as an admin"
+    )))
 }
 
 /// A worker that names no namespaces serves those of its token.
 fn served_namespaces(bounds: &WorkerBounds, claimed: &NamespaceSet) -> Result<NamespaceSet, Error> {
-    let NamespaceSet::Only(names) = claimed else { return Ok(bounds.namespaces.clone()) };
+    let NamespaceSet::Only(names) = claimed else {
+        return Ok(bounds.namespaces.clone());
+    };
     let Some(excess) = names.iter().find(|name| !bounds.namespaces.contains(name)) else {
         return Ok(claimed.clone());
     };
@@ -284,10 +321,16 @@ mod tests {
             namespaces: set(&["etl", "ml"]),
             labels: Some([label("zone", "a")].into()),
         };
-        assert_eq!(served_namespaces(&bounds, &NamespaceSet::All), Ok(set(&["etl", "ml"])));
+        assert_eq!(
+            served_namespaces(&bounds, &NamespaceSet::All),
+            Ok(set(&["etl", "ml"]))
+        );
         assert_eq!(served_namespaces(&bounds, &set(&["ml"])), Ok(set(&["ml"])));
         assert!(served_namespaces(&bounds, &set(&["ml", "default"])).is_err());
-        assert_eq!(check_labels(&bounds, &[label("secret/KEY", ""), label("zone", "a")]), Ok(()));
+        assert_eq!(
+            check_labels(&bounds, &[label("secret/KEY", ""), label("zone", "a")]),
+            Ok(())
+        );
         assert!(check_labels(&bounds, &[label("zone", "b")]).is_err());
     }
 
@@ -309,7 +352,10 @@ mod tests {
         let (driver, messages) = mpsc::channel(1);
         let (refusal, refused) = mpsc::channel(1);
         let mut stream = responses(messages, refused);
-        refusal.send(Err(Status::permission_denied("no"))).await.unwrap();
+        refusal
+            .send(Err(Status::permission_denied("no")))
+            .await
+            .unwrap();
         drop(driver);
         assert!(stream.next().await.is_some_and(|last| last.is_err()));
         assert!(stream.next().await.is_none());

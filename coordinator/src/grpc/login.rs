@@ -29,7 +29,11 @@ pub struct LoginGrpc {
 impl LoginGrpc {
     pub fn server(providers: IdentityProviders, members: Arc<Members>) -> LoginServiceServer<Self> {
         let permits = Arc::new(Semaphore::new(PROVIDER_CALLS_MAX));
-        LoginServiceServer::new(LoginGrpc { providers: Arc::new(providers), members, permits })
+        LoginServiceServer::new(LoginGrpc {
+            providers: Arc::new(providers),
+            members,
+            permits,
+        })
     }
 
     /// Runs `work` in a task of its own, so that a caller cannot evade the limits on requests to a
@@ -52,33 +56,52 @@ impl LoginGrpc {
             work.await
         });
         let panicked = |_| Err(Error::new(Code::Internal, "the request handler panicked"));
-        task.await.unwrap_or_else(panicked).map_err(|error| to_status(&error))
+        task.await
+            .unwrap_or_else(panicked)
+            .map_err(|error| to_status(&error))
     }
 }
 
 async fn verify(providers: Arc<IdentityProviders>, proof: Proof) -> Result<LoginOutcome, Error> {
     match proof {
         Proof::DeviceCode(code) => providers.for_users()?.poll_device(&code).await,
-        Proof::AuthorizationCode(code) => {
-            providers.for_users()?.finish_browser(&code).await.map(LoginOutcome::Verified)
-        }
-        Proof::IdToken(token) => providers.verify_job(&token).await.map(LoginOutcome::Verified),
+        Proof::AuthorizationCode(code) => providers
+            .for_users()?
+            .finish_browser(&code)
+            .await
+            .map(LoginOutcome::Verified),
+        Proof::IdToken(token) => providers
+            .verify_job(&token)
+            .await
+            .map(LoginOutcome::Verified),
     }
 }
 
 fn start_session(members: &Members, identity: SsoIdentity) -> Result<v1::LoginSession, Error> {
-    let SsoIdentity { name, issuer, subject, grants, session_lifetime } = identity;
+    let SsoIdentity {
+        name,
+        issuer,
+        subject,
+        grants,
+        session_lifetime,
+    } = identity;
     let subject = SsoSubject { issuer, subject };
     let token = members.sign_in(subject, &name, grants.clone(), session_lifetime)?;
-    let roles = grants.namespaces.iter().map(|(namespace, role)| v1::SessionRole {
-        namespace: namespace.to_string(),
-        role: role.to_string(),
-    });
+    let roles = grants
+        .namespaces
+        .iter()
+        .map(|(namespace, role)| v1::SessionRole {
+            namespace: namespace.to_string(),
+            role: role.to_string(),
+        });
     Ok(v1::LoginSession {
         token: token.text,
         expire_time: Some(timestamp(token.expires_at)),
         name: token.member,
-        cluster_role: grants.cluster.map(|role| role.to_string()).unwrap_or_default(),
+        cluster_role: grants
+            .cluster
+            .map(|role| role.to_string())
+            .unwrap_or_default(),
         namespace_roles: roles.collect(),
     })
 }
@@ -89,8 +112,13 @@ impl LoginService for LoginGrpc {
         &self,
         _: Request<v1::GetLoginOptionsRequest>,
     ) -> Result<Response<v1::GetLoginOptionsResponse>, Status> {
-        let provider = self.providers.for_users().map(|flows| flows.provider_name().to_owned());
-        Ok(Response::new(v1::GetLoginOptionsResponse { provider: provider.unwrap_or_default() }))
+        let provider = self
+            .providers
+            .for_users()
+            .map(|flows| flows.provider_name().to_owned());
+        Ok(Response::new(v1::GetLoginOptionsResponse {
+            provider: provider.unwrap_or_default(),
+        }))
     }
 
     async fn start_device_login(
@@ -108,7 +136,9 @@ impl LoginService for LoginGrpc {
         let login = request.into_inner();
         let url =
             self.with_providers(|it| async move { it.for_users()?.start_browser(&login).await });
-        Ok(Response::new(v1::StartBrowserLoginResponse { authorization_url: url.await?.into() }))
+        Ok(Response::new(v1::StartBrowserLoginResponse {
+            authorization_url: url.await?.into(),
+        }))
     }
 
     async fn login(
@@ -117,13 +147,18 @@ impl LoginService for LoginGrpc {
     ) -> Result<Response<v1::LoginResponse>, Status> {
         let proof = request.into_inner().proof;
         let proof = proof.ok_or_else(|| malformed_status(MalformedMessage("proof")))?;
-        let outcome = match self.with_providers(|providers| verify(providers, proof)).await? {
+        let outcome = match self
+            .with_providers(|providers| verify(providers, proof))
+            .await?
+        {
             LoginOutcome::Pending(pending) => Outcome::Pending(pending),
             LoginOutcome::Verified(identity) => {
                 Outcome::Session(blocking(&self.members, |it| start_session(it, identity)).await?)
             }
         };
-        Ok(Response::new(v1::LoginResponse { outcome: Some(outcome) }))
+        Ok(Response::new(v1::LoginResponse {
+            outcome: Some(outcome),
+        }))
     }
 
     async fn logout(

@@ -30,7 +30,10 @@ impl NamespaceGrpc {
         live: LiveRuns,
         registry: Arc<NamespaceRegistry>,
     ) -> NamespaceServiceServer<NamespaceGrpc> {
-        NamespaceServiceServer::new(NamespaceGrpc { live: Arc::new(live), registry })
+        NamespaceServiceServer::new(NamespaceGrpc {
+            live: Arc::new(live),
+            registry,
+        })
     }
 
     async fn change(&self, name: String, change: NamespaceChange) -> Result<(), Status> {
@@ -49,7 +52,8 @@ impl NamespaceService for NamespaceGrpc {
         request: Request<v1::CreateNamespaceRequest>,
     ) -> Result<Response<v1::CreateNamespaceResponse>, Status> {
         let v1::CreateNamespaceRequest { name, settings } = request.into_inner();
-        self.change(name, NamespaceChange::Create(parse_settings(settings)?)).await?;
+        self.change(name, NamespaceChange::Create(parse_settings(settings)?))
+            .await?;
         Ok(Response::new(v1::CreateNamespaceResponse {}))
     }
 
@@ -60,9 +64,12 @@ impl NamespaceService for NamespaceGrpc {
         let caller = Caller::of(request.extensions());
         let read = |state: &State, _| state.namespace_statuses();
         let all = blocking(&self.live, move |live| live.read_workers(read)).await?;
-        let visible =
-            all.into_iter().filter_map(|it| Some(summary(caller.role_in(&it.namespace)?, it)));
-        Ok(Response::new(v1::ListNamespacesResponse { namespaces: visible.collect() }))
+        let visible = all
+            .into_iter()
+            .filter_map(|it| Some(summary(caller.role_in(&it.namespace)?, it)));
+        Ok(Response::new(v1::ListNamespacesResponse {
+            namespaces: visible.collect(),
+        }))
     }
 
     async fn update_namespace(
@@ -71,7 +78,8 @@ impl NamespaceService for NamespaceGrpc {
     ) -> Result<Response<v1::UpdateNamespaceResponse>, Status> {
         let v1::UpdateNamespaceRequest { name, settings } = request.into_inner();
         AuditScope::set_namespace(&Namespace::parse(&name).map_err(|error| to_status(&error))?);
-        self.change(name, NamespaceChange::Update(parse_settings(settings)?)).await?;
+        self.change(name, NamespaceChange::Update(parse_settings(settings)?))
+            .await?;
         Ok(Response::new(v1::UpdateNamespaceResponse {}))
     }
 
@@ -80,21 +88,34 @@ impl NamespaceService for NamespaceGrpc {
         request: Request<v1::RemoveNamespaceRequest>,
     ) -> Result<Response<v1::RemoveNamespaceResponse>, Status> {
         let name = request.into_inner().name;
-        blocking(&self.registry, move |registry| registry.remove(&Namespace::parse(&name)?))
-            .await?;
+        blocking(&self.registry, move |registry| {
+            registry.remove(&Namespace::parse(&name)?)
+        })
+        .await?;
         Ok(Response::new(v1::RemoveNamespaceResponse {}))
     }
 }
 
 fn parse_settings(changes: Option<v1::NamespaceChanges>) -> Result<Vec<NamespaceSetting>, Status> {
-    let v1::NamespaceChanges { description, weight, cpu_millis, gpus, memory_bytes, runs } =
-        changes.unwrap_or_default();
+    let v1::NamespaceChanges {
+        description,
+        weight,
+        cpu_millis,
+        gpus,
+        memory_bytes,
+        runs,
+    } = changes.unwrap_or_default();
     let invalid = |message: String| Err(to_status(&Error::new(Code::Usage, message)));
     if weight.is_some_and(|weight| !(1..=WEIGHT_MAX).contains(&weight)) {
         return invalid(format!("the weight must be between 1 and {WEIGHT_MAX}"));
     }
-    if description.as_ref().is_some_and(|text| text.len() > DESCRIPTION_BYTES_MAX) {
-        return invalid(format!("the description must be at most {DESCRIPTION_BYTES_MAX} bytes"));
+    if description
+        .as_ref()
+        .is_some_and(|text| text.len() > DESCRIPTION_BYTES_MAX)
+    {
+        return invalid(format!(
+            "the description must be at most {DESCRIPTION_BYTES_MAX} bytes"
+        ));
     }
     let settings = [
         description.map(NamespaceSetting::Description),
@@ -108,7 +129,11 @@ fn parse_settings(changes: Option<v1::NamespaceChanges>) -> Result<Vec<Namespace
 }
 
 fn summary(role: Role, status: NamespaceStatus) -> v1::NamespaceSummary {
-    let NamespaceSettings { description, weight, quota } = status.settings;
+    let NamespaceSettings {
+        description,
+        weight,
+        quota,
+    } = status.settings;
     v1::NamespaceSummary {
         name: status.namespace.to_string(),
         description,
@@ -136,11 +161,12 @@ pub(crate) fn refusal_error(namespace: &Namespace, reason: NamespaceRefusal) -> 
     match reason {
         NamespaceRefusal::Exists => error(Code::RunIdTaken, "already exists")
             .with_help(format!("dagmar namespace set {namespace} --help")),
-        NamespaceRefusal::WasRemoved => {
-            error(Code::RunIdTaken, "was removed, and its name cannot be used again")
-                .with_detail("a new namespace would inherit whatever is still granted to this name")
-                .with_help("choose another name")
-        }
+        NamespaceRefusal::WasRemoved => error(
+            Code::RunIdTaken,
+            "was removed, and its name cannot be used again",
+        )
+        .with_detail("a new namespace would inherit whatever is still granted to this name")
+        .with_help("choose another name"),
         NamespaceRefusal::NotFound => {
             error(Code::NotFound, "not found").with_help("dagmar namespace ls")
         }

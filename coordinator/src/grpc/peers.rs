@@ -46,8 +46,13 @@ impl PeerGrpc {
         log_dir: PathBuf,
         advertised: Option<Address>,
     ) -> PeerServiceServer<PeerGrpc> {
-        let service =
-            PeerGrpc { roster, driver, log_dir, advertised, snapshot_lock: Arc::default() };
+        let service = PeerGrpc {
+            roster,
+            driver,
+            log_dir,
+            advertised,
+            snapshot_lock: Arc::default(),
+        };
         PeerServiceServer::new(service).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
@@ -76,11 +81,20 @@ impl PeerService for PeerGrpc {
     ) -> Result<Response<v1::HandshakeResponse>, Status> {
         let caller = request.into_inner().caller.unwrap_or_default();
         if let Ok(address) = Address::parse(&caller.address) {
-            self.roster.set_address(ReplicaId(caller.replica_id), address);
+            self.roster
+                .set_address(ReplicaId(caller.replica_id), address);
         }
-        let PeerHandshake { instance_id, replica, cluster, members, report } =
-            self.roster.handshake();
-        let to_checksum = |StateHash { index, hash }| v1::StateChecksum { index: index.0, hash };
+        let PeerHandshake {
+            instance_id,
+            replica,
+            cluster,
+            members,
+            report,
+        } = self.roster.handshake();
+        let to_checksum = |StateHash { index, hash }| v1::StateChecksum {
+            index: index.0,
+            hash,
+        };
         let text = |address: Option<&Address>| address.map_or_else(String::new, Address::to_string);
         let member = |(replica, address): (ReplicaId, Option<Address>)| v1::PeerAddress {
             replica_id: replica.0,
@@ -110,9 +124,10 @@ impl PeerService for PeerGrpc {
                 Ok(Response::new(v1::AddLearnerResponse {}))
             }
             Some(Err(refused)) => Err(to_status(&Error::new(Code::Busy, refused.to_string()))),
-            None => {
-                Err(to_status(&Error::new(Code::Interrupted, "the coordinator is shutting down")))
-            }
+            None => Err(to_status(&Error::new(
+                Code::Interrupted,
+                "the coordinator is shutting down",
+            ))),
         }
     }
 
@@ -125,7 +140,11 @@ impl PeerService for PeerGrpc {
         let cause = FailureCause::from_proto(request.cause());
         if let Some(cause) = cause.filter(|cause| self.roster.record_failure(replica, *cause)) {
             let peer = self.roster.name_of(replica);
-            tracing::error!(peer, cause = cause.label(), "a coordinator exits after a fatal error");
+            tracing::error!(
+                peer,
+                cause = cause.label(),
+                "a coordinator exits after a fatal error"
+            );
         }
         Ok(Response::new(v1::ReportFailureResponse {}))
     }

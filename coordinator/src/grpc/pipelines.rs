@@ -26,8 +26,10 @@ impl PipelineGrpc {
         request: Request<T>,
         method: impl FnOnce(&Pipelines, T, Submitter) -> Result<R, Error> + Send + 'static,
     ) -> Result<Response<R>, Status> {
-        let (caller, request) =
-            (Caller::of(request.extensions()).submitter(), request.into_inner());
+        let (caller, request) = (
+            Caller::of(request.extensions()).submitter(),
+            request.into_inner(),
+        );
         let call = move |pipelines: &Pipelines| isolated(|| method(pipelines, request, caller));
         blocking(&self.0, call).await.map(Response::new)
     }
@@ -65,7 +67,8 @@ impl PipelineService for PipelineGrpc {
         &self,
         request: Request<v1::DiffPipelineVersionsRequest>,
     ) -> Result<Response<v1::DiffPipelineVersionsResponse>, Status> {
-        self.call(request, |it, request, _| it.diff_versions(&request)).await
+        self.call(request, |it, request, _| it.diff_versions(&request))
+            .await
     }
 
     async fn start_pipeline(
@@ -81,7 +84,9 @@ impl PipelineService for PipelineGrpc {
     ) -> Result<Response<v1::PausePipelineResponse>, Status> {
         self.call(request, |it, request, caller| {
             let pipeline = it.pause(&request.name, request.paused.then_some(caller))?;
-            Ok(v1::PausePipelineResponse { pipeline: Some(pipeline) })
+            Ok(v1::PausePipelineResponse {
+                pipeline: Some(pipeline),
+            })
         })
         .await
     }
@@ -90,21 +95,26 @@ impl PipelineService for PipelineGrpc {
         &self,
         request: Request<v1::RollBackPipelineRequest>,
     ) -> Result<Response<v1::RollBackPipelineResponse>, Status> {
-        self.call(request, |it, request, _| it.roll_back(&request)).await
+        self.call(request, |it, request, _| it.roll_back(&request))
+            .await
     }
 
     async fn remove_pipeline(
         &self,
         request: Request<v1::RemovePipelineRequest>,
     ) -> Result<Response<v1::RemovePipelineResponse>, Status> {
-        self.call(request, |it, request, _| it.remove(&request.name)).await
+        self.call(request, |it, request, _| it.remove(&request.name))
+            .await
     }
 
     async fn create_backfill(
         &self,
         request: Request<v1::CreateBackfillRequest>,
     ) -> Result<Response<v1::CreateBackfillResponse>, Status> {
-        self.call(request, |it, request, caller| it.create_backfill(&request, caller)).await
+        self.call(request, |it, request, caller| {
+            it.create_backfill(&request, caller)
+        })
+        .await
     }
 
     async fn list_backfills(
@@ -112,7 +122,9 @@ impl PipelineService for PipelineGrpc {
         request: Request<v1::ListBackfillsRequest>,
     ) -> Result<Response<v1::ListBackfillsResponse>, Status> {
         self.call(request, |it, request, _| {
-            Ok(v1::ListBackfillsResponse { backfills: it.list_backfills(&request.pipeline)? })
+            Ok(v1::ListBackfillsResponse {
+                backfills: it.list_backfills(&request.pipeline)?,
+            })
         })
         .await
     }
@@ -123,7 +135,9 @@ impl PipelineService for PipelineGrpc {
     ) -> Result<Response<v1::UpdateBackfillResponse>, Status> {
         self.call(request, |it, request, _| {
             let backfill = it.update_backfill(request.id, request.state())?;
-            Ok(v1::UpdateBackfillResponse { backfill: Some(backfill) })
+            Ok(v1::UpdateBackfillResponse {
+                backfill: Some(backfill),
+            })
         })
         .await
     }

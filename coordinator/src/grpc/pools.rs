@@ -65,7 +65,12 @@ impl dagmar_api::PoolService for LiveRuns {
     }
 
     fn pools(&self) -> Result<Vec<v1::Pool>, Error> {
-        Ok(self.scoped().read(|state| state.pools())?.into_iter().map(message).collect())
+        Ok(self
+            .scoped()
+            .read(|state| state.pools())?
+            .into_iter()
+            .map(message)
+            .collect())
     }
 
     fn remove_pool(&self, name: &str) -> Result<(), Error> {
@@ -78,7 +83,23 @@ impl dagmar_api::PoolService for LiveRuns {
     }
 }
 
-fn message(PoolView { name, occupancy, waiting }: PoolView) -> v1::Pool {
-    let PoolOccupancy { size, used, holders } = occupancy;
-    v1::Pool { name, size, used_count: used, waiting_count: Some(waiting), holders }
+fn message(
+    PoolView {
+        name,
+        occupancy,
+        waiting,
+    }: PoolView,
+) -> v1::Pool {
+    let PoolOccupancy {
+        size,
+        used,
+        holders,
+    } = occupancy;
+    v1::Pool {
+        name,
+        size,
+        used_count: used,
+        waiting_count: Some(waiting),
+        holders,
+    }
 }

@@ -51,12 +51,19 @@ impl Quotas {
             QuotaKind::Connection => (CLIENT_CONNECTIONS_MAX, "connections"),
         };
         let has_worker_quota = member.role == Role::Worker && kind != QuotaKind::PermanentStream;
-        let limit = if has_worker_quota { WORKER_QUOTA } else { limit };
+        let limit = if has_worker_quota {
+            WORKER_QUOTA
+        } else {
+            limit
+        };
         let key = (member.name.clone(), kind);
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(key.clone()).or_default();
         if *count >= limit {
-            let message = format!("{} has reached the limit of {limit} open {noun}", member.name);
+            let message = format!(
+                "{} has reached the limit of {limit} open {noun}",
+                member.name
+            );
             return Err(Error::new(Code::Busy, message)
                 .with_help("try again when some of them have finished")
                 .with_help(
@@ -64,7 +71,10 @@ impl Quotas {
                 ));
         }
         *count += 1;
-        Ok(Permit { counts: self.0.clone(), key })
+        Ok(Permit {
+            counts: self.0.clone(),
+            key,
+        })
     }
 }
 
@@ -94,9 +104,18 @@ mod tests {
         };
         let mut anna = exhaust(Role::Viewer, "anna", QuotaKind::Stream);
         assert_eq!(anna.len(), CLIENT_STREAMS_MAX);
-        assert_eq!(exhaust(Role::Viewer, "anna", QuotaKind::Call).len(), CLIENT_CALLS_MAX);
-        assert_eq!(exhaust(Role::Viewer, "bob", QuotaKind::Stream).len(), CLIENT_STREAMS_MAX);
-        assert_eq!(exhaust(Role::Worker, "1", QuotaKind::Stream).len(), WORKER_QUOTA);
+        assert_eq!(
+            exhaust(Role::Viewer, "anna", QuotaKind::Call).len(),
+            CLIENT_CALLS_MAX
+        );
+        assert_eq!(
+            exhaust(Role::Viewer, "bob", QuotaKind::Stream).len(),
+            CLIENT_STREAMS_MAX
+        );
+        assert_eq!(
+            exhaust(Role::Worker, "1", QuotaKind::Stream).len(),
+            WORKER_QUOTA
+        );
         let permanent = exhaust(Role::Worker, "1", QuotaKind::PermanentStream).len();
         assert_eq!(permanent, PERMANENT_STREAMS_MAX);
         anna.pop();

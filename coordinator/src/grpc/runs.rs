@@ -62,7 +62,10 @@ pub struct RunGrpc {
 
 impl RunGrpc {
     fn new(runs: Arc<dyn RunService>) -> Self {
-        RunGrpc { runs, analyses: Arc::new(Semaphore::new(ANALYSES_MAX)) }
+        RunGrpc {
+            runs,
+            analyses: Arc::new(Semaphore::new(ANALYSES_MAX)),
+        }
     }
 
     pub fn server(runs: Arc<dyn RunService>) -> RunServiceServer<RunGrpc> {
@@ -123,8 +126,16 @@ fn parse_mark(mark: v1::MarkSucceeded) -> Result<MarkSucceeded, Error> {
     if mark.steps.is_empty() {
         return Err(Error::new(Code::Usage, "`mark_succeeded` names no step"));
     }
-    let steps = mark.steps.iter().map(|step| parse_step_path(step)).collect::<Result<_, _>>()?;
-    Ok(MarkSucceeded { steps, outputs: mark.outputs.into_iter().collect(), reason: mark.reason })
+    let steps = mark
+        .steps
+        .iter()
+        .map(|step| parse_step_path(step))
+        .collect::<Result<_, _>>()?;
+    Ok(MarkSucceeded {
+        steps,
+        outputs: mark.outputs.into_iter().collect(),
+        reason: mark.reason,
+    })
 }
 
 #[tonic::async_trait]
@@ -151,9 +162,21 @@ impl run_service_server::RunService for RunGrpc {
             let transferred = transferred.transpose().map_err(malformed_error)?;
             let reuse = valid_results.or(transferred.map(ResultReuse::Transferred));
             let submission = validate_submission(request, submitter, &evaluator)?;
-            let StartedRun { run, plan, warnings, .. } =
-                runs.submit(SubmitRequest { submission, reuse, mode: StartMode::Detached })?;
-            Ok(v1::SubmitRunResponse { run_id: run.to_string(), warnings, plan })
+            let StartedRun {
+                run,
+                plan,
+                warnings,
+                ..
+            } = runs.submit(SubmitRequest {
+                submission,
+                reuse,
+                mode: StartMode::Detached,
+            })?;
+            Ok(v1::SubmitRunResponse {
+                run_id: run.to_string(),
+                warnings,
+                plan,
+            })
         };
         Ok(Response::new(self.blocking(submit).await?))
     }
@@ -173,7 +196,9 @@ impl run_service_server::RunService for RunGrpc {
     ) -> Result<Response<v1::ResolveRunResponse>, Status> {
         let reference = request.into_inner().reference;
         let run = self.blocking(move |runs| runs.resolve(&reference)).await?;
-        Ok(Response::new(v1::ResolveRunResponse { run_id: run.to_string() }))
+        Ok(Response::new(v1::ResolveRunResponse {
+            run_id: run.to_string(),
+        }))
     }
 
     async fn resume_run(
@@ -183,7 +208,8 @@ impl run_service_server::RunService for RunGrpc {
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed_status)?;
         let run = parse_run_id(&request.run_id)?;
-        self.blocking(move |runs| runs.resume(&run, id, StartMode::Detached).map(drop)).await?;
+        self.blocking(move |runs| runs.resume(&run, id, StartMode::Detached).map(drop))
+            .await?;
         Ok(Response::new(v1::ResumeRunResponse {}))
     }
 
@@ -194,7 +220,10 @@ impl run_service_server::RunService for RunGrpc {
         let (_, extensions, request) = request.into_parts();
         let run = parse_run_id(&request.run_id)?;
         let run_log = self.blocking(move |runs| runs.run_log(&run)).await?;
-        Ok(Response::new(stream_blocking(extensions, run_log_messages(run_log))))
+        Ok(Response::new(stream_blocking(
+            extensions,
+            run_log_messages(run_log),
+        )))
     }
 
     async fn get_progress(
@@ -204,7 +233,9 @@ impl run_service_server::RunService for RunGrpc {
         let request = request.into_inner();
         let max_steps = (request.max_steps as usize).min(PROGRESS_STEPS_MAX);
         let run = parse_run_id(&request.run_id)?;
-        let progress = self.blocking(move |runs| runs.progress(&run, max_steps)).await?;
+        let progress = self
+            .blocking(move |runs| runs.progress(&run, max_steps))
+            .await?;
         Ok(Response::new((&progress).into()))
     }
 
@@ -213,15 +244,26 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::WatchRunRequest>,
     ) -> Result<Response<Self::WatchRunStream>, Status> {
         let request = request.into_inner();
-        let detail = if request.all_changes { WatchDetail::AllChanges } else { WatchDetail::Steps };
+        let detail = if request.all_changes {
+            WatchDetail::AllChanges
+        } else {
+            WatchDetail::Steps
+        };
         let run = parse_run_id(&request.run_id)?;
-        let after = request.after_index.map(|index| LogIndex(index.saturating_sub(1)));
+        let after = request
+            .after_index
+            .map(|index| LogIndex(index.saturating_sub(1)));
         let changes = self.subscribe(move |runs| match after {
             Some(after) => runs.watch_after(&run, detail, after),
             None => runs.watch(&run, detail),
         });
         let (changes, alive) = changes.await?;
-        Ok(Response::new(relay(changes, alive, QUEUED_CHANGES_MAX, |change| Ok((&change).into()))?))
+        Ok(Response::new(relay(
+            changes,
+            alive,
+            QUEUED_CHANGES_MAX,
+            |change| Ok((&change).into()),
+        )?))
     }
 
     async fn read_logs(
@@ -246,17 +288,28 @@ impl run_service_server::RunService for RunGrpc {
             let fragment = fragment.map_err(|error| to_status(&error))?;
             let mut message = v1::ReadLogsResponse::from(fragment);
             let queued_bytes = message.data.len() * (FRAGMENTS_MAX + QUEUED_FRAGMENTS_MAX);
-            allowance.try_hold(queued_bytes).map_err(|error| to_status(&error))?;
+            allowance
+                .try_hold(queued_bytes)
+                .map_err(|error| to_status(&error))?;
             let attempt = (message.path.clone(), message.attempt);
             let sent = offsets.entry(attempt).or_insert(from);
-            *sent += if message.is_metrics { 0 } else { message.data.len() as u64 };
+            *sent += if message.is_metrics {
+                0
+            } else {
+                message.data.len() as u64
+            };
             message.next_offset = *sent;
             if message.end.is_some() {
                 offsets.remove(&(message.path.clone(), message.attempt));
             }
             Ok(message)
         };
-        Ok(Response::new(relay(fragments, alive, QUEUED_FRAGMENTS_MAX, message)?))
+        Ok(Response::new(relay(
+            fragments,
+            alive,
+            QUEUED_FRAGMENTS_MAX,
+            message,
+        )?))
     }
 
     async fn cancel_run(
@@ -290,14 +343,18 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::RemoveRunsRequest>,
     ) -> Result<Response<v1::RemoveRunsResponse>, Status> {
-        self.blocking(|runs| runs.remove(request.into_inner())).await.map(Response::new)
+        self.blocking(|runs| runs.remove(request.into_inner()))
+            .await
+            .map(Response::new)
     }
 
     async fn collect_garbage(
         &self,
         request: Request<v1::CollectGarbageRequest>,
     ) -> Result<Response<v1::CollectGarbageResponse>, Status> {
-        self.blocking(|runs| runs.collect_garbage(request.into_inner())).await.map(Response::new)
+        self.blocking(|runs| runs.collect_garbage(request.into_inner()))
+            .await
+            .map(Response::new)
     }
 
     async fn get_run_log(
@@ -341,7 +398,9 @@ impl run_service_server::RunService for RunGrpc {
     ) -> Result<Response<v1::GetArtifactResponse>, Status> {
         let selector = request.into_inner().selector.unwrap_or_default();
         let artifact = self.blocking(|runs| runs.artifact(selector)).await?;
-        Ok(Response::new(v1::GetArtifactResponse { artifact: Some(artifact) }))
+        Ok(Response::new(v1::GetArtifactResponse {
+            artifact: Some(artifact),
+        }))
     }
 
     async fn read_artifact(
@@ -357,7 +416,8 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::GetLineageRequest>,
     ) -> Result<Response<v1::GetLineageResponse>, Status> {
-        self.analyze(|runs| runs.lineage(request.into_inner())).await
+        self.analyze(|runs| runs.lineage(request.into_inner()))
+            .await
     }
 
     async fn pause_run(
@@ -369,7 +429,8 @@ impl run_service_server::RunService for RunGrpc {
         let id = request_id(&request.request_id).map_err(malformed_status)?;
         let run = parse_run_id(&request.run_id)?;
         let by = (!request.resume).then_some(user);
-        self.blocking(move |runs| runs.pause(&run, id, by.as_deref())).await?;
+        self.blocking(move |runs| runs.pause(&run, id, by.as_deref()))
+            .await?;
         Ok(Response::new(v1::PauseRunResponse {}))
     }
 
@@ -386,8 +447,16 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::ApproveStepRequest>,
     ) -> Result<Response<v1::ApproveStepResponse>, Status> {
         let caller = Caller::of(request.extensions());
-        let role = request.extensions().get::<Namespace>().and_then(|it| caller.role_in(it));
-        let v1::ApproveStepRequest { run_id, path, reject, comment } = request.into_inner();
+        let role = request
+            .extensions()
+            .get::<Namespace>()
+            .and_then(|it| caller.role_in(it));
+        let v1::ApproveStepRequest {
+            run_id,
+            path,
+            reject,
+            comment,
+        } = request.into_inner();
         let user = caller.submitter().name;
         if user.len() + comment.len() > APPROVAL_BYTES_MAX {
             let error = Error::new(Code::Usage, "the comment is too long");
@@ -397,9 +466,19 @@ impl run_service_server::RunService for RunGrpc {
         }
         let run = parse_run_id(&run_id)?;
         let path = parse_optional_path(&path)?;
-        let approval = ApprovalRequest { path, is_approved: !reject, user, role, comment };
-        let path = self.blocking(move |runs| runs.approve(&run, &approval)).await?;
-        Ok(Response::new(v1::ApproveStepResponse { path: format_step_path(&path) }))
+        let approval = ApprovalRequest {
+            path,
+            is_approved: !reject,
+            user,
+            role,
+            comment,
+        };
+        let path = self
+            .blocking(move |runs| runs.approve(&run, &approval))
+            .await?;
+        Ok(Response::new(v1::ApproveStepResponse {
+            path: format_step_path(&path),
+        }))
     }
 
     async fn retry_run(
@@ -412,11 +491,20 @@ impl run_service_server::RunService for RunGrpc {
         let id = request_id(&request.request_id).map_err(malformed_status)?;
         let run = parse_run_id(&request.run_id)?;
         let retry = move |runs: &dyn RunService| {
-            let v1::RetryRunRequest { request_id, steps, current, keep_successful, .. } = request;
+            let v1::RetryRunRequest {
+                request_id,
+                steps,
+                current,
+                keep_successful,
+                ..
+            } = request;
             let source = match current {
                 Some(current) => {
                     let current = submission_blobs::resolve(runs, current)?;
-                    let current = v1::SubmitRunRequest { request_id, ..current };
+                    let current = v1::SubmitRunRequest {
+                        request_id,
+                        ..current
+                    };
                     RetrySource::Current(Box::new(validate_submission(
                         current,
                         submitter.clone(),
@@ -427,7 +515,10 @@ impl run_service_server::RunService for RunGrpc {
                 None if request.original => RetrySource::Original,
                 None => RetrySource::Recorded,
             };
-            let steps = steps.iter().map(|step| parse_step_path(step)).collect::<Result<_, _>>()?;
+            let steps = steps
+                .iter()
+                .map(|step| parse_step_path(step))
+                .collect::<Result<_, _>>()?;
             let selection = RetrySelection::new(steps, request.all_failed);
             let mark = request.mark_succeeded.map(parse_mark).transpose()?;
             let submitter = Some(submitter);
@@ -463,9 +554,14 @@ impl run_service_server::RunService for RunGrpc {
         self.analyze(move |runs| {
             let request = submission_blobs::resolve(runs, request)?;
             // Nothing is stored, so the caller need not send a request id.
-            let request = v1::SubmitRunRequest { request_id: vec![0; 16], ..request };
-            let plan =
-                runs.plan_run(validate_submission(request, submitter, &evaluator)?, use_cached)?;
+            let request = v1::SubmitRunRequest {
+                request_id: vec![0; 16],
+                ..request
+            };
+            let plan = runs.plan_run(
+                validate_submission(request, submitter, &evaluator)?,
+                use_cached,
+            )?;
             Ok(v1::PlanRunResponse { plan: Some(plan) })
         })
         .await
@@ -479,22 +575,35 @@ impl run_service_server::RunService for RunGrpc {
         let submitter = Caller::of(request.extensions()).submitter();
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed_status)?;
-        let (original, run) =
-            (parse_run_id(&request.original_run_id)?, parse_run_id(&request.run_id)?);
+        let (original, run) = (
+            parse_run_id(&request.original_run_id)?,
+            parse_run_id(&request.run_id)?,
+        );
         let reproduce = move |runs: &dyn RunService| {
-            let v1::ReproduceRunRequest { request_id, changes, recorded_inputs, overwrite, .. } =
-                request;
+            let v1::ReproduceRunRequest {
+                request_id,
+                changes,
+                recorded_inputs,
+                overwrite,
+                ..
+            } = request;
             let code = match changes {
                 Some(changes) => {
                     let changes = submission_blobs::resolve(runs, changes)?;
-                    let changes = v1::SubmitRunRequest { request_id, ..changes };
+                    let changes = v1::SubmitRunRequest {
+                        request_id,
+                        ..changes
+                    };
                     let submission =
                         Box::new(validate_submission(changes, submitter.clone(), &evaluator)?);
-                    ReproducedCode::Changed { submission, recorded_inputs }
+                    ReproducedCode::Changed {
+                        submission,
+                        recorded_inputs,
+                    }
                 }
-                None => {
-                    ReproducedCode::Recorded { runs_non_idempotent: request.run_non_idempotent }
-                }
+                None => ReproducedCode::Recorded {
+                    runs_non_idempotent: request.run_non_idempotent,
+                },
             };
             let (is_id_generated, submitter) = (request.run_id_generated, Some(submitter));
             let request = ReproduceRequest {
@@ -507,7 +616,10 @@ impl run_service_server::RunService for RunGrpc {
                 submitter,
             };
             let StartedRun { run, warnings, .. } = runs.reproduce(request, StartMode::Detached)?;
-            Ok(v1::ReproduceRunResponse { run_id: run.to_string(), warnings })
+            Ok(v1::ReproduceRunResponse {
+                run_id: run.to_string(),
+                warnings,
+            })
         };
         self.blocking(reproduce).await.map(Response::new)
     }
@@ -517,7 +629,8 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::GetReproductionReportRequest>,
     ) -> Result<Response<v1::GetReproductionReportResponse>, Status> {
         let run = parse_run_id(&request.get_ref().run_id)?;
-        self.analyze(move |runs| runs.reproduction_report(&run)).await
+        self.analyze(move |runs| runs.reproduction_report(&run))
+            .await
     }
 
     async fn explain_run(
@@ -528,7 +641,9 @@ impl run_service_server::RunService for RunGrpc {
         let run = parse_run_id(&request.run_id)?;
         let path = parse_optional_path(&request.path)?;
         let explained = run.clone();
-        let reasons = self.blocking(move |runs| runs.explain(&explained, path.as_deref())).await?;
+        let reasons = self
+            .blocking(move |runs| runs.explain(&explained, path.as_deref()))
+            .await?;
         let to_wire = |reason| dagmar_api::explanations::to_wire(&run, reason);
         Ok(Response::new(v1::ExplainRunResponse {
             explanations: reasons.into_iter().map(to_wire).collect(),
@@ -540,13 +655,21 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::EstimateEndTimeRequest>,
     ) -> Result<Response<v1::EstimateEndTimeResponse>, Status> {
         let run = parse_run_id(&request.into_inner().run_id)?;
-        Ok(Response::new(self.blocking(move |runs| runs.eta(&run)).await?.into()))
+        Ok(Response::new(
+            self.blocking(move |runs| runs.eta(&run)).await?.into(),
+        ))
     }
 }
 
 /// The requests of a local run or a local web UI have no namespace.
 fn evaluator_for<T>(request: &Request<T>) -> Evaluator {
-    Evaluator::for_request(&request.extensions().get::<Namespace>().cloned().unwrap_or_default())
+    Evaluator::for_request(
+        &request
+            .extensions()
+            .get::<Namespace>()
+            .cloned()
+            .unwrap_or_default(),
+    )
 }
 
 /// Validates a submission, and compiles its pipeline if it has one.
@@ -569,7 +692,11 @@ fn cache_source(request: &v1::SubmitRunRequest) -> Result<Option<RunId>, Status>
 /// The record, the graph and the entries of a run, in this order.
 fn run_log_messages(run_log: RunLog) -> impl Iterator<Item = Result<v1::GetRunResponse, Error>> {
     use v1::get_run_response::Part;
-    let RunLog { record, mut graph, entries } = run_log;
+    let RunLog {
+        record,
+        mut graph,
+        entries,
+    } = run_log;
     let record = std::iter::once(Part::Record((&record).into()));
     let graph = std::iter::from_fn(move || {
         let chunk = graph.split_to(graph.len().min(GRAPH_CHUNK_BYTES));
@@ -577,7 +704,10 @@ fn run_log_messages(run_log: RunLog) -> impl Iterator<Item = Result<v1::GetRunRe
     });
     let mut entries = entries.fuse();
     let entries = std::iter::from_fn(move || next_entries(&mut entries).transpose());
-    let parts = record.chain(graph).map(Ok).chain(entries.map(|batch| batch.map(Part::Entries)));
+    let parts = record
+        .chain(graph)
+        .map(Ok)
+        .chain(entries.map(|batch| batch.map(Part::Entries)));
     parts.map(|part| part.map(|part| v1::GetRunResponse { part: Some(part) }))
 }
 
@@ -587,7 +717,9 @@ fn next_entries(
 ) -> Result<Option<v1::RunLogEntries>, Error> {
     let (mut entries, mut labels) = (Vec::new(), 0);
     while entries.len() + labels < ENTRIES_PER_MESSAGE {
-        let Some(entry) = run_log.next().transpose()? else { break };
+        let Some(entry) = run_log.next().transpose()? else {
+            break;
+        };
         if let RunLogEntry::Repeated(folded) = &entry {
             labels += folded.labels.len();
         }

@@ -21,7 +21,9 @@ impl StepService for RunGrpc {
         request: Request<v1::ListFailuresRequest>,
     ) -> Result<Response<v1::ListFailuresResponse>, Status> {
         let request = request.into_inner();
-        self.blocking(move |runs| runs.failures(&request)).await.map(Response::new)
+        self.blocking(move |runs| runs.failures(&request))
+            .await
+            .map(Response::new)
     }
 
     async fn list_items(
@@ -29,6 +31,8 @@ impl StepService for RunGrpc {
         request: Request<v1::ListItemsRequest>,
     ) -> Result<Response<v1::ListItemsResponse>, Status> {
         let request = request.into_inner();
-        self.blocking(move |runs| runs.items(&request)).await.map(Response::new)
+        self.blocking(move |runs| runs.items(&request))
+            .await
+            .map(Response::new)
     }
 }

@@ -31,14 +31,29 @@ pub(super) fn resolve(
         || !request.parameters.is_empty()
         || request.transferred.is_some();
     if has_content {
-        return Err(Error::new(Code::Usage, "the submission has both `blob` and its content")
-            .with_help("move `graph`, `pipeline`, `parameters` and `transferred` into the blob"));
+        return Err(Error::new(
+            Code::Usage,
+            "the submission has both `blob` and its content",
+        )
+        .with_help("move `graph`, `pipeline`, `parameters` and `transferred` into the blob"));
     }
 
     let content = v1::SubmitRunRequest::decode(read(runs, digest)?);
-    let v1::SubmitRunRequest { graph, pipeline, parameters, transferred, .. } =
-        content.map_err(|error| invalid_blob_error(digest, &error))?;
-    Ok(v1::SubmitRunRequest { graph, pipeline, parameters, transferred, blob: vec![], ..request })
+    let v1::SubmitRunRequest {
+        graph,
+        pipeline,
+        parameters,
+        transferred,
+        ..
+    } = content.map_err(|error| invalid_blob_error(digest, &error))?;
+    Ok(v1::SubmitRunRequest {
+        graph,
+        pipeline,
+        parameters,
+        transferred,
+        blob: vec![],
+        ..request
+    })
 }
 
 /// Returns the bytes of a submission once the memory for it is reserved.
@@ -73,11 +88,17 @@ fn read(runs: &dyn RunService, blob: Digest) -> Result<Bytes, Error> {
 }
 
 fn missing_blob_error(blob: Digest) -> Error {
-    Error::new(Code::FilesMissing, format!("blob {blob} of the submission is not in the catalog"))
-        .with_help("upload it with PutBlobs to the same namespace, and submit again")
+    Error::new(
+        Code::FilesMissing,
+        format!("blob {blob} of the submission is not in the catalog"),
+    )
+    .with_help("upload it with PutBlobs to the same namespace, and submit again")
 }
 
 fn invalid_blob_error(blob: Digest, cause: &dyn std::error::Error) -> Error {
-    Error::new(Code::Usage, format!("blob {blob} does not hold a SubmitRunRequest"))
-        .with_detail(cause.to_string())
+    Error::new(
+        Code::Usage,
+        format!("blob {blob} does not hold a SubmitRunRequest"),
+    )
+    .with_detail(cause.to_string())
 }

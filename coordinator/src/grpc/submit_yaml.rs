@@ -44,8 +44,11 @@ fn compile_with(
     evaluator: &Evaluator,
 ) -> Result<v1::SubmitRunRequest, Error> {
     let mut context = submitted_context(&request.context)?;
-    (context.submitter, context.first_submitter, context.deployment) =
-        (Some(submitter), None, None);
+    (
+        context.submitter,
+        context.first_submitter,
+        context.deployment,
+    ) = (Some(submitter), None, None);
     context.other_initiators.clear();
     if request.run_id.is_empty() {
         // The same for every retry of the request.
@@ -54,8 +57,11 @@ fn compile_with(
     }
     if request.pipeline.is_empty() {
         return if request.graph.is_empty() {
-            Err(Error::new(Code::Usage, "the request has neither a pipeline nor a graph")
-                .with_help("set `pipeline` to the YAML text of a pipeline"))
+            Err(Error::new(
+                Code::Usage,
+                "the request has neither a pipeline nor a graph",
+            )
+            .with_help("set `pipeline` to the YAML text of a pipeline"))
         } else {
             check_graph(&request.graph, evaluator)?;
             request.context = context.to_bytes();
@@ -66,7 +72,9 @@ fn compile_with(
     let given = std::mem::take(&mut request.parameters).into_iter();
     let job = CompilePipeline {
         text: std::mem::take(&mut request.pipeline),
-        parameters: given.map(|parameter| (parameter.name, parameter.json)).collect(),
+        parameters: given
+            .map(|parameter| (parameter.name, parameter.json))
+            .collect(),
         allows_missing_parameters: purpose == Purpose::Template,
     };
     let compiled = evaluator.run(&job, &NoBlobs)?;
@@ -76,8 +84,11 @@ fn compile_with(
     }
     request.context = context.to_bytes();
     request.graph = compiled.graph.into();
-    request.parameters =
-        compiled.parameters.iter().map(|(name, value)| named_value(name, value)).collect();
+    request.parameters = compiled
+        .parameters
+        .iter()
+        .map(|(name, value)| named_value(name, value))
+        .collect();
     memory::after_compiling(&request)?;
     Ok(request)
 }
@@ -91,22 +102,36 @@ pub fn compile_template(
     let request = compile_with(request, author, Purpose::Template, evaluator)?;
     let mut template = submission(request).map_err(malformed_error)?;
     let context = &mut template.context;
-    (context.partition, context.scheduled_time, context.reproduction) = (None, None, None);
+    (
+        context.partition,
+        context.scheduled_time,
+        context.reproduction,
+    ) = (None, None, None);
     Ok(template)
 }
 
 /// Fixes the logical time of a run. The partition in its context is derived from its parameters,
 /// whatever the client has sent. A submission that a client has bound stays the same.
 pub fn bind_logical_time(submission: &mut Submission, now: WallTime) -> Result<(), Error> {
-    let Submission { graph, parameters, context, .. } = submission;
+    let Submission {
+        graph,
+        parameters,
+        context,
+        ..
+    } = submission;
     // `apply` rejects a malformed graph with a better message.
-    let (Ok(settings), Ok(declared)) =
-        (graph::decode_settings(graph), graph::decode_parameters(graph))
-    else {
+    let (Ok(settings), Ok(declared)) = (
+        graph::decode_settings(graph),
+        graph::decode_parameters(graph),
+    ) else {
         return Ok(());
     };
     settings.validate()?;
-    let graph = Graph { settings, parameters: declared, ..Graph::default() };
+    let graph = Graph {
+        settings,
+        parameters: declared,
+        ..Graph::default()
+    };
     logical_time::bind(&graph, parameters, context, now)
 }
 
@@ -126,13 +151,20 @@ struct GraphCondition {
 /// Checks the part of a graph that `apply` cannot check, because it runs no third-party code.
 fn check_graph(graph: &[u8], evaluator: &Evaluator) -> Result<(), Error> {
     // `apply` rejects a malformed graph with a better message.
-    let Ok(GraphConditions { conditions }) = GraphConditions::decode(graph) else { return Ok(()) };
-    let expressions: BTreeSet<String> =
-        conditions.into_iter().filter_map(|condition| condition.when).collect();
+    let Ok(GraphConditions { conditions }) = GraphConditions::decode(graph) else {
+        return Ok(());
+    };
+    let expressions: BTreeSet<String> = conditions
+        .into_iter()
+        .filter_map(|condition| condition.when)
+        .collect();
     if expressions.is_empty() {
         return Ok(());
     }
-    evaluator.run(&CheckConditions(expressions.into_iter().collect()), &NoBlobs)
+    evaluator.run(
+        &CheckConditions(expressions.into_iter().collect()),
+        &NoBlobs,
+    )
 }
 
 #[cfg(test)]
@@ -179,8 +211,14 @@ mod tests {
             .map(|parameter| (parameter.name.as_str(), parameter.json.as_str()));
         assert_eq!(values.collect::<Vec<_>>(), [("x", "1"), ("y", "3")]);
         assert!(!request.graph.is_empty() && request.pipeline.is_empty());
-        assert_eq!(request.run_id, submit_pipeline(pipeline, &[]).unwrap().run_id);
-        let graph = v1::SubmitRunRequest { context: Default::default(), ..request };
+        assert_eq!(
+            request.run_id,
+            submit_pipeline(pipeline, &[]).unwrap().run_id
+        );
+        let graph = v1::SubmitRunRequest {
+            context: Default::default(),
+            ..request
+        };
         assert!(
             dagmar_proto::convert::submission(
                 compile_request(graph, Submitter::default()).unwrap()
@@ -204,16 +242,23 @@ mod tests {
             submission.context.partition.unwrap().key
         };
         assert_eq!(bound(&[("target", "dev")]), "1970-01-10");
-        assert_eq!(bound(&[("target", "\"prod\""), ("day", "\"2026-12-01\"")]), "2026-12-01");
+        assert_eq!(
+            bound(&[("target", "\"prod\""), ("day", "\"2026-12-01\"")]),
+            "2026-12-01"
+        );
     }
 
     #[test]
     fn the_conditions_of_a_compiled_graph_are_checked() {
-        let mut graph =
-            compile("p.yaml", "steps: {a: {type: stub, when: params.x}}").graph.unwrap();
+        let mut graph = compile("p.yaml", "steps: {a: {type: stub, when: params.x}}")
+            .graph
+            .unwrap();
         let submit = |graph| {
             compile_request(
-                v1::SubmitRunRequest { graph, ..Default::default() },
+                v1::SubmitRunRequest {
+                    graph,
+                    ..Default::default()
+                },
                 Submitter::default(),
             )
         };
@@ -221,7 +266,10 @@ mod tests {
         graph.conditions[0].when = Some(format!("params.x{}", "[0]".repeat(1_300)));
         let error = submit(encode(&graph).into()).unwrap_err();
         assert_eq!(error.code, Code::BadGraph);
-        assert!(error.details[0].contains("more than 100 levels deep"), "{error:?}");
+        assert!(
+            error.details[0].contains("more than 100 levels deep"),
+            "{error:?}"
+        );
     }
 
     #[test]
@@ -230,6 +278,9 @@ mod tests {
         let error = error.unwrap_err();
         assert_eq!(error.code, Code::BadPipeline);
         assert!(error.details.len() >= 2, "{error:?}");
-        assert!(error.details[0].starts_with("pipeline.yaml:2:"), "{error:?}");
+        assert!(
+            error.details[0].starts_with("pipeline.yaml:2:"),
+            "{error:?}"
+        );
     }
 }

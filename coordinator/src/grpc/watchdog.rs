@@ -91,18 +91,31 @@ impl Watchdog {
         });
         let request = request.map(|body| {
             lock(&call.request).body = body;
-            Body::new(RequestBody { call: call.clone(), may_idle })
+            Body::new(RequestBody {
+                call: call.clone(),
+                may_idle,
+            })
         });
         tokio::spawn(self.watch(Arc::downgrade(&call)));
         // Blocking work continues when a client cancels its call, so the handler keeps the permit.
         let handler = tokio::spawn(async move {
             next.run(request).await.map(|body| {
                 let waiting_since = Some(Instant::now());
-                *lock(&call.response) = BodyState { body, waiting_since, ..BodyState::default() };
-                Body::new(ResponseBody { call, is_grpc, is_finished: false })
+                *lock(&call.response) = BodyState {
+                    body,
+                    waiting_since,
+                    ..BodyState::default()
+                };
+                Body::new(ResponseBody {
+                    call,
+                    is_grpc,
+                    is_finished: false,
+                })
             })
         });
-        handler.await.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+        handler
+            .await
+            .unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
     }
 
     async fn watch(self, call: Weak<Call>) {
@@ -110,8 +123,11 @@ impl Watchdog {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let Some(call) = call.upgrade() else { return };
             // Again at each check: a handler may respond after the end.
-            if let Some(status) =
-                call.abort_status.get().cloned().or_else(|| self.reason_to_end(&call))
+            if let Some(status) = call
+                .abort_status
+                .get()
+                .cloned()
+                .or_else(|| self.reason_to_end(&call))
             {
                 call.abort_status.get_or_init(|| status);
                 *lock(&call.counter) = self.connection.0.aborted.clone();
@@ -126,7 +142,9 @@ impl Watchdog {
             return Some(to_status(&error));
         }
         let has_stalled = |state: &Mutex<BodyState>| {
-            lock(state).waiting_since.is_some_and(|since| since.elapsed() > self.stall_timeout)
+            lock(state)
+                .waiting_since
+                .is_some_and(|since| since.elapsed() > self.stall_timeout)
         };
         // Like a broken connection, so that a client that follows a run resumes by itself.
         (has_stalled(&call.request) || has_stalled(&call.response)).then(|| {
@@ -219,7 +237,10 @@ impl HttpBody for ResponseBody {
         }
         state.waiting_since = Some(Instant::now());
         let length = state.pending.len().min(CHUNK_BYTES);
-        let chunk = Chunk { data: state.pending.split_to(length), _call: this.call.clone() };
+        let chunk = Chunk {
+            data: state.pending.split_to(length),
+            _call: this.call.clone(),
+        };
         Poll::Ready(Some(Ok(Frame::data(Bytes::from_owner(chunk)))))
     }
 
@@ -231,8 +252,11 @@ impl HttpBody for ResponseBody {
 
     fn size_hint(&self) -> SizeHint {
         let state = lock(&self.call.response);
-        let exact =
-            state.body.size_hint().exact().filter(|_| self.call.abort_status.get().is_none());
+        let exact = state
+            .body
+            .size_hint()
+            .exact()
+            .filter(|_| self.call.abort_status.get().is_none());
         exact.map_or_else(SizeHint::new, |bytes| {
             SizeHint::with_exact(bytes + state.pending.len() as u64)
         })

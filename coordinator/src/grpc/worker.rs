@@ -39,7 +39,11 @@ impl WorkerGrpc {
         logs: Arc<WorkerLogs>,
         audit: Outbox,
     ) -> WorkerServiceServer<WorkerGrpc> {
-        WorkerServiceServer::new(WorkerGrpc { leases, logs, audit })
+        WorkerServiceServer::new(WorkerGrpc {
+            leases,
+            logs,
+            audit,
+        })
     }
 }
 
@@ -57,8 +61,13 @@ impl WorkerService for WorkerGrpc {
         let caller = Caller::of(request.extensions());
         let record = record_of(MethodRule::find(LEASE), request.extensions());
         let allowance = Allowance::of(request.extensions());
-        let responses =
-            self.leases.lease(caller, allowance, request.into_inner(), self.audit.clone(), record);
+        let responses = self.leases.lease(
+            caller,
+            allowance,
+            request.into_inner(),
+            self.audit.clone(),
+            record,
+        );
         Ok(Response::new(responses.await))
     }
 
@@ -83,14 +92,25 @@ impl WorkerService for WorkerGrpc {
         request: Request<v1::GetNextRemovalRequest>,
     ) -> Result<Response<v1::Removal>, Status> {
         let caller = Caller::of(request.extensions());
-        let v1::GetNextRemovalRequest { worker_id, after_sequence } = request.into_inner();
+        let v1::GetNextRemovalRequest {
+            worker_id,
+            after_sequence,
+        } = request.into_inner();
         let worker = authorized_worker_id(&caller, &worker_id)?;
-        let next =
-            blocking(&self.logs, move |logs| logs.next_removal(worker, after_sequence)).await?;
-        let horizon = self.logs.horizon().map(|time| timestamp(minus_max_skew(time)));
+        let next = blocking(&self.logs, move |logs| {
+            logs.next_removal(worker, after_sequence)
+        })
+        .await?;
+        let horizon = self
+            .logs
+            .horizon()
+            .map(|time| timestamp(minus_max_skew(time)));
         let removal = next.map_or_else(v1::Removal::default, |(sequence, tombstone)| {
             if !caller.reaches(&tombstone.namespace) {
-                return v1::Removal { sequence, ..<_>::default() };
+                return v1::Removal {
+                    sequence,
+                    ..<_>::default()
+                };
             }
             v1::Removal {
                 sequence,
@@ -101,7 +121,10 @@ impl WorkerService for WorkerGrpc {
                 output_cutoff_time: None,
             }
         });
-        Ok(Response::new(v1::Removal { output_cutoff_time: horizon, ..removal }))
+        Ok(Response::new(v1::Removal {
+            output_cutoff_time: horizon,
+            ..removal
+        }))
     }
 }
 
@@ -111,7 +134,10 @@ fn authorized_worker_id(caller: &Caller, worker: &[u8]) -> Result<WorkerId, Stat
     if caller.is_worker(worker) {
         Ok(worker)
     } else {
-        Err(to_status(&Error::new(Code::Forbidden, "this certificate belongs to another worker")))
+        Err(to_status(&Error::new(
+            Code::Forbidden,
+            "this certificate belongs to another worker",
+        )))
     }
 }
 
@@ -122,7 +148,9 @@ async fn receive_logs(
     mut requests: Streaming<v1::StoreLogsRequest>,
     responses: &mpsc::Sender<Result<v1::StoreLogsResponse, Status>>,
 ) -> Result<(), Status> {
-    let Some(first) = requests.message().await? else { return Ok(()) };
+    let Some(first) = requests.message().await? else {
+        return Ok(());
+    };
     let worker = authorized_worker_id(caller, &first.worker_id)?;
     let stored = |segments: Vec<(u32, u64)>| v1::StoreLogsResponse {
         segments: segments
@@ -147,15 +175,28 @@ async fn receive_logs(
                 continue;
             }
         };
-        let Some(request) = request else { return Ok(()) };
+        let Some(request) = request else {
+            return Ok(());
+        };
         if let Some(reason) = request.host_error {
             logs.set_fault(worker, reason);
             continue;
         }
-        let v1::StoreLogsRequest { segment, offset, data, .. } = request;
-        let length =
-            blocking(logs, move |logs| logs.append(worker, segment, offset, &data)).await?;
-        if responses.send(Ok(stored(vec![(segment, length)]))).await.is_err() {
+        let v1::StoreLogsRequest {
+            segment,
+            offset,
+            data,
+            ..
+        } = request;
+        let length = blocking(logs, move |logs| {
+            logs.append(worker, segment, offset, &data)
+        })
+        .await?;
+        if responses
+            .send(Ok(stored(vec![(segment, length)])))
+            .await
+            .is_err()
+        {
             return Ok(());
         }
     }

@@ -25,7 +25,9 @@ pub struct WorkerAdminGrpc {
 
 impl WorkerAdminGrpc {
     pub fn server(live: LiveRuns) -> WorkerAdminServiceServer<WorkerAdminGrpc> {
-        WorkerAdminServiceServer::new(WorkerAdminGrpc { live: Arc::new(live) })
+        WorkerAdminServiceServer::new(WorkerAdminGrpc {
+            live: Arc::new(live),
+        })
     }
 
     /// Proposes a command for an existing worker.
@@ -37,7 +39,9 @@ impl WorkerAdminGrpc {
         let worker = worker_id(id).map_err(malformed_status)?;
         let propose = move |live: &LiveRuns| {
             let exists = move |state: &State, _| {
-                state.workers().any(|candidate| candidate.id == worker && !candidate.is_removed)
+                state
+                    .workers()
+                    .any(|candidate| candidate.id == worker && !candidate.is_removed)
             };
             if live.read_workers(exists)? {
                 live.propose(&command(worker))
@@ -64,9 +68,15 @@ impl LiveRuns {
         is_visible: impl Fn(&Namespace) -> bool + Send + 'static,
     ) -> Result<Vec<v1::WorkerSummary>, Error> {
         self.read_workers(move |state: &State, now| {
-            let visible: Vec<_> = state.namespaces().names().filter(|it| is_visible(it)).collect();
+            let visible: Vec<_> = state
+                .namespaces()
+                .names()
+                .filter(|it| is_visible(it))
+                .collect();
             let members = state.workers().filter(|worker| !worker.is_removed);
-            members.filter_map(|worker| summary_within(&visible, state, &worker, now)).collect()
+            members
+                .filter_map(|worker| summary_within(&visible, state, &worker, now))
+                .collect()
         })
     }
 }
@@ -91,10 +101,15 @@ impl WorkerAdminService for WorkerAdminGrpc {
         request: Request<v1::GetQueueRequest>,
     ) -> Result<Response<v1::GetQueueResponse>, Status> {
         let caller = Caller::of(request.extensions());
-        let v1::GetQueueRequest { group_by_time_limit } = request.into_inner();
+        let v1::GetQueueRequest {
+            group_by_time_limit,
+        } = request.into_inner();
         let list = move |state: &State, _| {
             let demand = state.demand_by(group_by_time_limit).into_iter();
-            demand.filter(|it| caller.role_in(&it.namespace).is_some()).map(queued_steps).collect()
+            demand
+                .filter(|it| caller.role_in(&it.namespace).is_some())
+                .map(queued_steps)
+                .collect()
         };
         let groups = blocking(&self.live, move |live| live.read_workers(list)).await?;
         Ok(Response::new(v1::GetQueueResponse { groups }))
@@ -118,20 +133,28 @@ impl WorkerAdminService for WorkerAdminGrpc {
         request: Request<v1::RemoveWorkerRequest>,
     ) -> Result<Response<v1::RemoveWorkerResponse>, Status> {
         let id = request.into_inner().worker_id;
-        self.propose_for_worker(&id, |worker| Command::RemoveWorker { worker }).await?;
+        self.propose_for_worker(&id, |worker| Command::RemoveWorker { worker })
+            .await?;
         Ok(Response::new(v1::RemoveWorkerResponse {}))
     }
 }
 
 fn queued_steps(demand: WorkerDemand) -> v1::QueuedSteps {
-    let Placement { amounts, requires, .. } = demand.placement;
-    let amounts = amounts.into_iter().map(|(name, amount)| v1::ResourceAmount { name, amount });
+    let Placement {
+        amounts, requires, ..
+    } = demand.placement;
+    let amounts = amounts
+        .into_iter()
+        .map(|(name, amount)| v1::ResourceAmount { name, amount });
     v1::QueuedSteps {
         namespace: demand.namespace.to_field(),
         step_count: demand.steps,
         cpu_millis: demand.cpu_millis,
         resources: amounts.collect(),
-        labels: requires.into_iter().map(|(key, value)| v1::Label { key, value }).collect(),
+        labels: requires
+            .into_iter()
+            .map(|(key, value)| v1::Label { key, value })
+            .collect(),
         time_limit: demand.time_limit.map(duration),
         busy_worker_count: demand.workers.busy,
         undersized_worker_count: demand.workers.undersized,
@@ -149,10 +172,18 @@ fn summary_within(
     worker: &WorkerView<'_>,
     now: LogTime,
 ) -> Option<v1::WorkerSummary> {
-    let served: Vec<_> = visible.iter().filter(|it| worker.namespaces.contains(it)).collect();
+    let served: Vec<_> = visible
+        .iter()
+        .filter(|it| worker.namespaces.contains(it))
+        .collect();
     let label = |(key, value): &(String, String)| {
-        let value = served.iter().find_map(|it| SecretLocation::label_in(it, key, value))?;
-        Some(v1::Label { key: key.clone(), value: value.to_owned() })
+        let value = served
+            .iter()
+            .find_map(|it| SecretLocation::label_in(it, key, value))?;
+        Some(v1::Label {
+            key: key.clone(),
+            value: value.to_owned(),
+        })
     };
     let mut summary = summary(worker, now);
     summary.labels = worker.labels.iter().filter_map(label).collect();
@@ -207,7 +238,10 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
         remaining_lifetime: end.map(|(_, end)| duration(Span(end.saturating_sub(now.0)))),
         binary_version: worker.binary_version.to_owned(),
         enforcement: enforcement_to_wire(worker.enforcement),
-        unhealthy_reason: worker.ready_session.and(worker.unhealthy_reason).map(str::to_owned),
+        unhealthy_reason: worker
+            .ready_session
+            .and(worker.unhealthy_reason)
+            .map(str::to_owned),
         lost_after: Some(duration(worker.lost_after)),
     }
 }

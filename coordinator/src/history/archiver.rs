@@ -40,7 +40,9 @@ impl Archiver {
                     history.backlog().finish(batch);
                 }
             };
-            std::thread::Builder::new().name("archiver".to_owned()).spawn(work)?;
+            std::thread::Builder::new()
+                .name("archiver".to_owned())
+                .spawn(work)?;
         }
         Ok(archiver)
     }
@@ -62,7 +64,10 @@ fn archive_batch(
     batch: &mut Batch,
 ) -> Result<(), Error> {
     let driver = history.driver();
-    let written = if batch.values().any(|progress| *progress == Progress::Unwritten) {
+    let written = if batch
+        .values()
+        .any(|progress| *progress == Progress::Unwritten)
+    {
         write_batch(history, run_sinks, batch)
     } else {
         Ok(())
@@ -77,7 +82,10 @@ fn archive_batch(
     if !leaving.is_empty() && history.commit(leaving.clone()).is_err() {
         // This coordinator no longer leads. It keeps the runs until the next leader has them.
         let has_left = move |state: NamespaceView<'_>| {
-            leaving.into_iter().filter(|run| state.run(*run).is_none()).collect()
+            leaving
+                .into_iter()
+                .filter(|run| state.run(*run).is_none())
+                .collect()
         };
         leaving = driver.read(has_left)?;
     }
@@ -90,12 +98,17 @@ fn write_batch(
     run_sinks: &RunSinks,
     batch: &mut Batch,
 ) -> Result<(), Error> {
-    let unwritten = batch.iter().filter(|(_, progress)| **progress == Progress::Unwritten);
+    let unwritten = batch
+        .iter()
+        .filter(|(_, progress)| **progress == Progress::Unwritten);
     let unwritten: Vec<RunNo> = unwritten.map(|(run, _)| *run).collect();
     let numbers = unwritten.clone();
     let (ids, position) = history.driver().read(move |state| {
         let runs = numbers.into_iter().filter_map(|run| state.run(run));
-        (runs.map(|run| run.run_id().clone()).collect::<Vec<RunId>>(), state.history_position())
+        (
+            runs.map(|run| run.run_id().clone()).collect::<Vec<RunId>>(),
+            state.history_position(),
+        )
     })?;
     let (state, running_trials) = history.driver().monotonic().copy_of_runs(ids)?;
     let mut runs = unwritten.into_iter().peekable();

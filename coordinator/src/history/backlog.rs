@@ -78,12 +78,16 @@ impl Backlog {
     pub fn wait_for_capacity(&self) -> Result<(), Error> {
         let is_full = |queue: &mut Queue| queue.runs.len() >= ARCHIVE_BACKLOG_MAX;
         let waited =
-            self.has_capacity.wait_timeout_while(self.queue(), SUBMISSION_WAIT_MAX, is_full);
+            self.has_capacity
+                .wait_timeout_while(self.queue(), SUBMISSION_WAIT_MAX, is_full);
         let (queue, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
         if !timeout.timed_out() {
             return Ok(());
         }
-        let message = format!("{} finished runs are waiting to be archived", queue.runs.len());
+        let message = format!(
+            "{} finished runs are waiting to be archived",
+            queue.runs.len()
+        );
         Err(Error::new(Code::Busy, message)
             .with_detail("the cluster accepts new runs again when its store has caught up")
             .with_help("dagmar doctor --on ADDRESS    checks the store"))
@@ -100,14 +104,21 @@ impl Backlog {
                 self.has_work.notify_one();
                 return Some(batch);
             }
-            queue = match queue.due.first().map(|(due, _)| due.saturating_duration_since(now)) {
+            queue = match queue
+                .due
+                .first()
+                .map(|(due, _)| due.saturating_duration_since(now))
+            {
                 Some(wait) => {
                     self.has_work
                         .wait_timeout(queue, wait)
                         .unwrap_or_else(PoisonError::into_inner)
                         .0
                 }
-                None => self.has_work.wait(queue).unwrap_or_else(PoisonError::into_inner),
+                None => self
+                    .has_work
+                    .wait(queue)
+                    .unwrap_or_else(PoisonError::into_inner),
             };
         }
         None
@@ -142,16 +153,26 @@ impl Queue {
         };
         let is_first = self.due.first().is_none_or(|(first, _)| due < *first);
         self.batch_time = Some(due);
-        self.runs.insert(run, QueuedRun { is_written: false, backoff: BACKOFF_INITIAL });
+        self.runs.insert(
+            run,
+            QueuedRun {
+                is_written: false,
+                backoff: BACKOFF_INITIAL,
+            },
+        );
         self.due.insert((due, run));
         is_first
     }
 
     /// Returns whether a batch was pending.
     fn flush(&mut self, now: Instant) -> bool {
-        let Some(pending) = self.batch_time.filter(|pending| *pending > now) else { return false };
+        let Some(pending) = self.batch_time.filter(|pending| *pending > now) else {
+            return false;
+        };
         let due = std::mem::take(&mut self.due).into_iter();
-        self.due = due.map(|(due, run)| (if due == pending { now } else { due }, run)).collect();
+        self.due = due
+            .map(|(due, run)| (if due == pending { now } else { due }, run))
+            .collect();
         self.batch_time = Some(now);
         true
     }
@@ -163,21 +184,35 @@ impl Queue {
             && let Some((_, run)) = self.due.pop_first()
         {
             let is_written = self.runs.get(&run).is_some_and(|run| run.is_written);
-            batch.insert(run, if is_written { Progress::Written } else { Progress::Unwritten });
+            batch.insert(
+                run,
+                if is_written {
+                    Progress::Written
+                } else {
+                    Progress::Unwritten
+                },
+            );
         }
         batch
     }
 
     fn finish(&mut self, batch: Batch, now: Instant) {
         for (run, progress) in batch {
-            let Some(QueuedRun { backoff, .. }) = self.runs.remove(&run) else { continue };
+            let Some(QueuedRun { backoff, .. }) = self.runs.remove(&run) else {
+                continue;
+            };
             let (wait, backoff) = match progress {
                 Progress::Done => continue,
                 Progress::Held => (HELD_POLL_INTERVAL, backoff),
                 Progress::Unwritten | Progress::Written => (backoff, BACKOFF_MAX.min(backoff * 2)),
             };
-            self.runs
-                .insert(run, QueuedRun { is_written: progress != Progress::Unwritten, backoff });
+            self.runs.insert(
+                run,
+                QueuedRun {
+                    is_written: progress != Progress::Unwritten,
+                    backoff,
+                },
+            );
             self.due.insert((now + wait, run));
         }
     }
@@ -201,7 +236,10 @@ mod tests {
             queue.add(RunNo(run), at(run * 100));
         }
         batches.retain(|batch| !batch.is_empty());
-        assert_eq!(batches, [vec![0], Vec::from_iter(1..=10), Vec::from_iter(11..=20)]);
+        assert_eq!(
+            batches,
+            [vec![0], Vec::from_iter(1..=10), Vec::from_iter(11..=20)]
+        );
         assert!(queue.flush(at(3_001)));
         assert_eq!(numbers(&queue.take(at(3_001))), Vec::from_iter(21..=30));
     }
@@ -231,12 +269,20 @@ mod tests {
         let backlog = Backlog::default();
         (0..ARCHIVE_BACKLOG_MAX as u64).for_each(|run| backlog.add(RunNo(run)));
         std::thread::scope(|scope| {
-            let submission =
-                scope.spawn(|| backlog.wait_for_capacity().map(|()| backlog.queue().runs.len()));
+            let submission = scope.spawn(|| {
+                backlog
+                    .wait_for_capacity()
+                    .map(|()| backlog.queue().runs.len())
+            });
             let mut batch = backlog.take().unwrap();
-            batch.values_mut().for_each(|progress| *progress = Progress::Done);
+            batch
+                .values_mut()
+                .for_each(|progress| *progress = Progress::Done);
             backlog.finish(batch);
-            assert_eq!(submission.join().unwrap(), Ok(ARCHIVE_BACKLOG_MAX - BATCH_RUNS_MAX));
+            assert_eq!(
+                submission.join().unwrap(),
+                Ok(ARCHIVE_BACKLOG_MAX - BATCH_RUNS_MAX)
+            );
         });
     }
 }

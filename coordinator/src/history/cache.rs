@@ -41,7 +41,11 @@ impl BlockCache {
     pub fn new(directory: PathBuf, bytes_max: u64) -> Result<BlockCache, Error> {
         let _ = fs::remove_dir_all(&directory);
         files::create_dir_all(&directory)?;
-        Ok(BlockCache { directory, bytes_max, blocks: Mutex::default() })
+        Ok(BlockCache {
+            directory,
+            bytes_max,
+            blocks: Mutex::default(),
+        })
     }
 
     /// Reads a range of a segment. `fetch` is called at most once, for the first missing block and
@@ -85,7 +89,14 @@ impl BlockCache {
             blocks.uses += 1;
             let last_use = blocks.uses;
             blocks.by_last_use.insert(last_use, key.clone());
-            blocks.by_key.insert(key, Block { last_use, bytes, checksum });
+            blocks.by_key.insert(
+                key,
+                Block {
+                    last_use,
+                    bytes,
+                    checksum,
+                },
+            );
             blocks.bytes += bytes;
             while blocks.bytes > self.bytes_max
                 && let Some((_, oldest)) = blocks.by_last_use.pop_first()
@@ -99,7 +110,10 @@ impl BlockCache {
     pub fn retain<'a>(&self, segments: impl IntoIterator<Item = &'a StoredSegment>) {
         let names: HashSet<&String> = segments.into_iter().map(|segment| &segment.name).collect();
         let mut blocks = self.blocks();
-        let stale = blocks.by_key.keys().filter(|(name, _)| !names.contains(name));
+        let stale = blocks
+            .by_key
+            .keys()
+            .filter(|(name, _)| !names.contains(name));
         for key in Vec::from_iter(stale.cloned()) {
             self.evict(&mut blocks, &key);
         }
@@ -110,11 +124,15 @@ impl BlockCache {
             let blocks = &mut *self.blocks();
             let block = blocks.by_key.get_mut(key)?;
             blocks.uses += 1;
-            blocks.by_last_use.remove(&std::mem::replace(&mut block.last_use, blocks.uses));
+            blocks
+                .by_last_use
+                .remove(&std::mem::replace(&mut block.last_use, blocks.uses));
             blocks.by_last_use.insert(blocks.uses, key.clone());
             block.checksum
         };
-        fs::read(self.path(key)).ok().filter(|bytes| crc32c::crc32c(bytes) == checksum)
+        fs::read(self.path(key))
+            .ok()
+            .filter(|bytes| crc32c::crc32c(bytes) == checksum)
     }
 
     fn evict(&self, blocks: &mut Blocks, key: &BlockKey) {
@@ -144,7 +162,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let cache = BlockCache::new(dir.path().join("cache"), 2 * BLOCK_BYTES).unwrap();
         let content = Vec::from_iter((0..3 * BLOCK_BYTES + 7).map(|at| (at % 251) as u8));
-        let segment = StoredSegment { name: "s".into(), bytes: content.len() as u64 };
+        let segment = StoredSegment {
+            name: "s".into(),
+            bytes: content.len() as u64,
+        };
         let part = |range: Range<u64>| content[range.start as usize..range.end as usize].to_vec();
         let is_fetched = |range: Range<u64>| {
             let mut is_fetched = false;
@@ -158,7 +179,10 @@ mod tests {
         let files = || fs::read_dir(&cache.directory).unwrap().count();
         assert!(is_fetched(5..BLOCK_BYTES + 9) && !is_fetched(1..2));
         assert!(is_fetched(3 * BLOCK_BYTES + 1..segment.bytes));
-        assert!(!is_fetched(1..2) && files() == 2, "the block that was used last stays");
+        assert!(
+            !is_fetched(1..2) && files() == 2,
+            "the block that was used last stays"
+        );
         fs::write(cache.path(&("s".into(), 0)), "damaged").unwrap();
         assert!(is_fetched(1..2) && is_fetched(0..segment.bytes) && files() == 2);
         cache.retain([]);

@@ -19,16 +19,26 @@ const SOURCES_MAX: usize = 256;
 /// The small segments to merge next; empty if there are too few.
 fn plan_merge<'a>(segments: impl Iterator<Item = &'a StoredSegment> + Clone) -> Vec<StoredSegment> {
     let mut smallest = 0;
-    for largest in [SEGMENT_BYTES / FAN_IN / FAN_IN, SEGMENT_BYTES / FAN_IN, SEGMENT_BYTES] {
+    for largest in [
+        SEGMENT_BYTES / FAN_IN / FAN_IN,
+        SEGMENT_BYTES / FAN_IN,
+        SEGMENT_BYTES,
+    ] {
         let sizes = std::mem::replace(&mut smallest, largest)..largest;
-        let similar = segments.clone().filter(|segment| sizes.contains(&segment.bytes));
+        let similar = segments
+            .clone()
+            .filter(|segment| sizes.contains(&segment.bytes));
         if similar.clone().count() as u64 >= FAN_IN {
             let mut bytes = 0;
             let is_needed = |segment: &&StoredSegment| {
                 bytes += segment.bytes;
                 bytes - segment.bytes < SEGMENT_BYTES
             };
-            return similar.take(SOURCES_MAX).take_while(is_needed).cloned().collect();
+            return similar
+                .take(SOURCES_MAX)
+                .take_while(is_needed)
+                .cloned()
+                .collect();
         }
     }
     Vec::new()
@@ -39,13 +49,19 @@ impl ClusterHistory {
     pub(super) fn compact(&self) -> Result<bool, Error> {
         let mut rewriter = Rewriter::new(self)?;
         // A corrupt segment must not hold up the others.
-        let (damaged, stale) =
-            (self.0.damaged.segments(), self.index().segments_with_removed_runs()?);
+        let (damaged, stale) = (
+            self.0.damaged.segments(),
+            self.index().segments_with_removed_runs()?,
+        );
         let sources = match stale.difference(&damaged).next() {
             Some(segment) => vec![segment.clone()],
             None => plan_merge(self.index().segments()?.difference(&damaged)),
         };
-        if sources.is_empty() { Ok(false) } else { rewriter.rewrite(&sources, None).map(|()| true) }
+        if sources.is_empty() {
+            Ok(false)
+        } else {
+            rewriter.rewrite(&sources, None).map(|()| true)
+        }
     }
 
     /// Deletes the bytes of some removed runs from the store and the cache.
@@ -67,7 +83,9 @@ impl ClusterHistory {
     pub fn forget_removals(&self, before: WallTime) -> Result<(), Error> {
         // Otherwise such a run would come back.
         self.rewrite_each(None, || self.index().segments_with_removed_runs())?;
-        self.rewrite_each(Some(before), || self.index().segments_with_removals_before(before))
+        self.rewrite_each(Some(before), || {
+            self.index().segments_with_removals_before(before)
+        })
     }
 
     /// Rewrites the selected segments, one at a time so that the index can catch up in between.
@@ -103,7 +121,10 @@ impl<'a> Rewriter<'a> {
     /// Fails until the sources of the last rewrite are deleted: a store that denies deletions
     /// would otherwise get another copy of them in each round.
     fn new(history: &'a ClusterHistory) -> Result<Self, Error> {
-        let mut rewriter = Rewriter { history, undeleted: history.lock_segments() };
+        let mut rewriter = Rewriter {
+            history,
+            undeleted: history.lock_segments(),
+        };
         if !rewriter.undeleted.is_empty() {
             history.store().delete(&rewriter.undeleted)?;
             // The index has found them again in the meantime.
@@ -135,12 +156,20 @@ impl<'a> Rewriter<'a> {
                 Ok(())
             };
             copy().map_err(|error| {
-                history.suspect_if_damaged(source, error).at(store.describe(source))
+                history
+                    .suspect_if_damaged(source, error)
+                    .at(store.describe(source))
             })?;
         }
-        let position = sources.iter().filter_map(position_of).max().unwrap_or_default();
+        let position = sources
+            .iter()
+            .filter_map(position_of)
+            .max()
+            .unwrap_or_default();
         history.drop_and_add(sources, history.upload(writer, position)?)?;
-        store.delete(sources).inspect_err(|_| *self.undeleted = sources.to_vec())
+        store
+            .delete(sources)
+            .inspect_err(|_| *self.undeleted = sources.to_vec())
     }
 }
 
@@ -153,12 +182,18 @@ mod tests {
         let (mut segments, mut written, mut rewritten) = (BTreeSet::new(), 0, 0);
         for number in 0..20_000_u64 {
             let bytes = 1_000 + number % 7 * 3_000;
-            segments.insert(StoredSegment { name: format!("{number:09}"), bytes });
+            segments.insert(StoredSegment {
+                name: format!("{number:09}"),
+                bytes,
+            });
             written += bytes;
             while let sources @ [.., last] = &plan_merge(segments.iter())[..] {
                 let bytes = sources.iter().map(|source| source.bytes).sum();
                 segments.retain(|segment| !sources.contains(segment));
-                segments.insert(StoredSegment { name: last.name.clone(), bytes });
+                segments.insert(StoredSegment {
+                    name: last.name.clone(),
+                    bytes,
+                });
                 rewritten += bytes;
             }
             assert!(segments.len() as u64 <= written / SEGMENT_BYTES + 3 * FAN_IN);

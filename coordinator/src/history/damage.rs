@@ -25,7 +25,10 @@ struct Finding {
 
 impl DamagedSegments {
     pub fn suspect(&self, segment: &StoredSegment) {
-        let finding = Finding { message: None, next_verification: Instant::now() };
+        let finding = Finding {
+            message: None,
+            next_verification: Instant::now(),
+        };
         self.findings().entry(segment.clone()).or_insert(finding);
     }
 
@@ -35,12 +38,16 @@ impl DamagedSegments {
     }
 
     pub fn messages(&self) -> Vec<String> {
-        self.findings().values().filter_map(|finding| finding.message.clone()).collect()
+        self.findings()
+            .values()
+            .filter_map(|finding| finding.message.clone())
+            .collect()
     }
 
     /// Forgets the segments that no longer exist, and verifies those that are due.
     pub fn verify(&self, store: &SegmentStore, existing: &BTreeSet<StoredSegment>) {
-        self.findings().retain(|segment, _| existing.contains(segment));
+        self.findings()
+            .retain(|segment, _| existing.contains(segment));
         for segment in self.segments() {
             let is_due = |finding: &Finding| finding.next_verification <= Instant::now();
             if !self.findings().get(&segment).is_some_and(is_due) {
@@ -51,8 +58,15 @@ impl DamagedSegments {
                 Err(error) if error.code == Code::Damaged => {
                     let message = format!("{}: {}", store.describe(&segment), error.message);
                     let next_verification = Instant::now() + VERIFICATION_INTERVAL;
-                    let finding = Finding { message: Some(message.clone()), next_verification };
-                    if self.findings().insert(segment, finding).and_then(|it| it.message).is_none()
+                    let finding = Finding {
+                        message: Some(message.clone()),
+                        next_verification,
+                    };
+                    if self
+                        .findings()
+                        .insert(segment, finding)
+                        .and_then(|it| it.message)
+                        .is_none()
                     {
                         tracing::error!("a finished run cannot be read: {message}");
                     }

@@ -90,7 +90,14 @@ const STAGING_DIR: &str = "history-staging";
 impl ClusterHistory {
     /// Opens the index, and starts to follow the store.
     pub fn start(config: HistoryConfig<'_>) -> Result<ClusterHistory, Error> {
-        let HistoryConfig { data_dir, store, cache_bytes, logs, driver, is_leader } = config;
+        let HistoryConfig {
+            data_dir,
+            store,
+            cache_bytes,
+            logs,
+            driver,
+            is_leader,
+        } = config;
         let _ = std::fs::remove_dir_all(data_dir.join(STAGING_DIR));
         files::create_dir_all(&data_dir.join(STAGING_DIR))?;
         let (wake, woken) = crossbeam_channel::bounded(1);
@@ -146,7 +153,11 @@ impl ClusterHistory {
 
     /// Makes the index have every run that has left the state by now.
     pub fn catch_up(&self) -> Result<(), Error> {
-        if self.is_current()? { Ok(()) } else { self.refresh() }
+        if self.is_current()? {
+            Ok(())
+        } else {
+            self.refresh()
+        }
     }
 
     /// Like [`catch_up`](Self::catch_up), as far as the store allows.
@@ -167,7 +178,13 @@ impl ClusterHistory {
     pub fn is_empty(&self) -> Result<bool, Error> {
         self.refresh()?;
         self.health_error().map_or(Ok(()), Err)?;
-        Ok(self.index().runs().all(Default::default()).next().transpose()?.is_none())
+        Ok(self
+            .index()
+            .runs()
+            .all(Default::default())
+            .next()
+            .transpose()?
+            .is_none())
     }
 
     /// What a submission must say about its id. The state refuses it if the index is too far behind.
@@ -188,7 +205,11 @@ impl ClusterHistory {
     fn is_current(&self) -> Result<bool, Error> {
         let position = Some(self.driver().read(|state| state.history_position())?);
         // A corrupt index is behind, and the next round repairs it.
-        let is_current = || self.index().position().is_ok_and(|indexed| indexed >= position);
+        let is_current = || {
+            self.index()
+                .position()
+                .is_ok_and(|indexed| indexed >= position)
+        };
         Ok(is_current() || {
             let _own_commit = self.lock_commits();
             is_current()
@@ -215,30 +236,46 @@ impl ClusterHistory {
     pub(crate) fn commit(&self, runs: Vec<RunNo>) -> Result<(), Error> {
         let _guard = self.lock_commits();
         let namespace = self.driver().namespace().clone();
-        match self.driver().cluster().propose(Command::Archived { namespace, runs })? {
+        match self
+            .driver()
+            .cluster()
+            .propose(Command::Archived { namespace, runs })?
+        {
             Reply::Created(position) => self.index().advance_to(HistoryPosition(position)),
-            _ => Err(Error::new(Code::Unreachable, "another coordinator has become the leader")),
+            _ => Err(Error::new(
+                Code::Unreachable,
+                "another coordinator has become the leader",
+            )),
         }
     }
 
     /// Reads the whole body of an entry; None if it is empty or no longer exists.
     pub fn read_body(&self, key: &BodyKey) -> Result<Option<Vec<u8>>, Error> {
         let location = self.index().locate(key)?;
-        location.map(|it| self.read(key, &it, 0..it.range.end - it.range.start)).transpose()
+        location
+            .map(|it| self.read(key, &it, 0..it.range.end - it.range.start))
+            .transpose()
     }
 
     /// Reads a part of a body, which may have moved since it was located.
     fn read(&self, key: &BodyKey, at: &BodyLocation, part: Range<u64>) -> Result<Vec<u8>, Error> {
         let read = |BodyLocation { segment, range }: &BodyLocation| {
             let range = range.start + part.start..range.end.min(range.start + part.end);
-            self.0.cache.read(segment, range, |range| self.store().read(segment, range))
+            self.0
+                .cache
+                .read(segment, range, |range| self.store().read(segment, range))
         };
         match read(at) {
             Err(error) if error.code == Code::Busy => {
                 if self.index().locate(key)?.as_ref() == Some(at) {
                     self.refresh()?;
                 }
-                read(&self.index().locate(key)?.ok_or_else(|| removed_error(&key.run))?)
+                read(
+                    &self
+                        .index()
+                        .locate(key)?
+                        .ok_or_else(|| removed_error(&key.run))?,
+                )
             }
             result => result,
         }
@@ -305,11 +342,17 @@ impl ClusterHistory {
     }
 
     fn lock_commits(&self) -> MutexGuard<'_, ()> {
-        self.0.commit_lock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0
+            .commit_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock_segments(&self) -> MutexGuard<'_, Vec<StoredSegment>> {
-        self.0.segments_lock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0
+            .segments_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -319,9 +362,19 @@ impl RunHistory for ClusterHistory {
     }
 
     fn open(&self, run: &RunId, generation: u32) -> Result<Archive, Error> {
-        let key = BodyKey { run: run.clone(), generation, part: BodyKind::Archive };
-        let location = self.index().locate(&key)?.ok_or_else(|| removed_error(run))?;
-        let name = format!("the archive of {run} in {}", self.store().describe(&location.segment));
+        let key = BodyKey {
+            run: run.clone(),
+            generation,
+            part: BodyKind::Archive,
+        };
+        let location = self
+            .index()
+            .locate(&key)?
+            .ok_or_else(|| removed_error(run))?;
+        let name = format!(
+            "the archive of {run} in {}",
+            self.store().describe(&location.segment)
+        );
         let (history, bytes) = (self.clone(), location.range.end - location.range.start);
         let segment = location.segment.clone();
         let read = Box::new(move |part: Range<u64>| {
@@ -338,8 +391,15 @@ impl RunHistory for ClusterHistory {
 
     fn bytes_of(&self, run: &RunId) -> Result<u64, Error> {
         let bytes = |generation| {
-            let key = BodyKey { run: run.clone(), generation, part: BodyKind::Archive };
-            Ok(self.index().locate(&key)?.map_or(0, |it| it.range.end - it.range.start))
+            let key = BodyKey {
+                run: run.clone(),
+                generation,
+                part: BodyKind::Archive,
+            };
+            Ok(self
+                .index()
+                .locate(&key)?
+                .map_or(0, |it| it.range.end - it.range.start))
         };
         self.generations(run)?.into_iter().map(bytes).sum()
     }

@@ -70,7 +70,12 @@ pub(super) fn add(
     let (stored, mut is_complete) = (history.index().output_of(&record.run_id)?, true);
     let (mut fences, mut bytes) = (None::<RangeInclusive<Fence>>, Vec::new());
     let mut add_entry = |fences, bytes: Vec<u8>| {
-        writer.add(&record.run_id, record.generation, EntryKind::Output(fences), &bytes)
+        writer.add(
+            &record.run_id,
+            record.generation,
+            EntryKind::Output(fences),
+            &bytes,
+        )
     };
     for (fence, location) in locations {
         let is_stored = stored.iter().any(|key| has_fence(key, fence));
@@ -96,7 +101,9 @@ fn append_attempt(history: &ClusterHistory, location: &LogRange, bytes: &mut Vec
         }
         body.push(text);
     });
-    let is_read = read.inspect_err(|error| tracing::warn!("{error}")).unwrap_or(false);
+    let is_read = read
+        .inspect_err(|error| tracing::warn!("{error}"))
+        .unwrap_or(false);
     if is_read {
         body.seal_into(bytes);
     } else {
@@ -119,7 +126,9 @@ pub(super) struct OutputCompleter {
 impl OutputCompleter {
     /// Writes at most one segment.
     pub fn complete(&mut self, history: &ClusterHistory) -> Result<(), Error> {
-        let lacking = history.index().lacking_output(clock::wall().minus(OUTPUT_GRACE_PERIOD))?;
+        let lacking = history
+            .index()
+            .lacking_output(clock::wall().minus(OUTPUT_GRACE_PERIOD))?;
         self.backoffs.retain(|key, _| lacking.contains_key(key));
         let now = Instant::now();
         let due = lacking.into_keys().filter(|key| {
@@ -150,7 +159,11 @@ impl OutputCompleter {
                 break;
             }
         }
-        if writer.is_empty() { Ok(()) } else { history.append(writer, Default::default()) }
+        if writer.is_empty() {
+            Ok(())
+        } else {
+            history.append(writer, Default::default())
+        }
     }
 }
 
@@ -183,8 +196,13 @@ impl LogReader for RunOutputReader {
         let Some(entry) = self.entry_with(location.fence)? else {
             return logs.read(location, consume);
         };
-        let first = entry.chunks.partition_point(|(fence, _)| *fence < location.fence);
-        for (_, range) in entry.chunks[first..].iter().take_while(|it| it.0 == location.fence) {
+        let first = entry
+            .chunks
+            .partition_point(|(fence, _)| *fence < location.fence);
+        for (_, range) in entry.chunks[first..]
+            .iter()
+            .take_while(|it| it.0 == location.fence)
+        {
             let opened = chunk::open_first(&entry.bytes[range.clone()]);
             let (_, records, _) = opened.map_err(|error| self.damaged(&entry.key, &error))?;
             records.for_each(&mut *visit);
@@ -211,13 +229,22 @@ impl LogReader for RunOutputReader {
 
 impl RunOutputReader {
     pub fn new(history: ClusterHistory, run: RunId) -> Self {
-        RunOutputReader { history, run, stored: OnceLock::new(), cache: Mutex::default() }
+        RunOutputReader {
+            history,
+            run,
+            stored: OnceLock::new(),
+            cache: Mutex::default(),
+        }
     }
 
     fn entry_with(&self, fence: Fence) -> Result<Option<Arc<OutputEntry>>, Error> {
-        let stored = self.stored.get_or_init(|| self.history.index().output_of(&self.run));
+        let stored = self
+            .stored
+            .get_or_init(|| self.history.index().output_of(&self.run));
         let stored = stored.as_ref().map_err(Error::clone)?;
-        let Some(key) = stored.iter().find(|key| has_fence(key, fence)) else { return Ok(None) };
+        let Some(key) = stored.iter().find(|key| has_fence(key, fence)) else {
+            return Ok(None);
+        };
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(entry) = cache.iter().find(|entry| entry.key == *key) {
             return Ok(Some(entry.clone()));
@@ -225,12 +252,21 @@ impl RunOutputReader {
         while cache.iter().map(|entry| entry.bytes.len()).sum::<usize>() > READER_CACHE_BYTES_MAX {
             cache.pop_front();
         }
-        let Some(bytes) = self.history.read_body(key)? else { return Ok(None) };
+        let Some(bytes) = self.history.read_body(key)? else {
+            return Ok(None);
+        };
         let chunks = complete_chunks(&bytes).map_err(|error| self.damaged(key, &error))?;
-        if chunks.last().is_none_or(|(_, range)| range.end != bytes.len()) {
+        if chunks
+            .last()
+            .is_none_or(|(_, range)| range.end != bytes.len())
+        {
             return Err(self.damaged(key, &"is truncated"));
         }
-        cache.push_back(Arc::new(OutputEntry { key: key.clone(), bytes, chunks }));
+        cache.push_back(Arc::new(OutputEntry {
+            key: key.clone(),
+            bytes,
+            chunks,
+        }));
         Ok(cache.back().cloned())
     }
 

@@ -58,9 +58,15 @@ impl SegmentStore {
     }
 
     pub fn list(&self) -> Result<BTreeSet<StoredSegment>, Error> {
-        let files = self.runtime.block_on(self.store.list_with_sizes(HISTORY_DIR, ""))?;
-        let segments = files.into_iter().map(|(name, bytes)| StoredSegment { name, bytes });
-        Ok(segments.filter(|segment| position_of(segment).is_some()).collect())
+        let files = self
+            .runtime
+            .block_on(self.store.list_with_sizes(HISTORY_DIR, ""))?;
+        let segments = files
+            .into_iter()
+            .map(|(name, bytes)| StoredSegment { name, bytes });
+        Ok(segments
+            .filter(|segment| position_of(segment).is_some())
+            .collect())
     }
 
     /// Stores a segment durably under a new name.
@@ -70,27 +76,39 @@ impl SegmentStore {
         position: HistoryPosition,
     ) -> Result<StoredSegment, Error> {
         let name = format!("{:020}-{:032x}", position.0, new_request_id()?.0);
-        let stored = StoredSegment { name, bytes: segment.bytes };
-        self.upload_as(&stored, segment.file.path()).map(|()| stored)
+        let stored = StoredSegment {
+            name,
+            bytes: segment.bytes,
+        };
+        self.upload_as(&stored, segment.file.path())
+            .map(|()| stored)
     }
 
     fn upload_as(&self, segment: &StoredSegment, path: &Path) -> Result<(), Error> {
-        self.runtime.block_on(self.store.put_files(&[(key(segment), path.to_owned())]))?;
+        self.runtime
+            .block_on(self.store.put_files(&[(key(segment), path.to_owned())]))?;
         // The only other copy is deleted next, and some stores expose partial objects.
         self.contents(segment).map(drop)
     }
 
     /// Fails with [`Code::Busy`] if the segment no longer exists.
     pub fn read(&self, segment: &StoredSegment, range: Range<u64>) -> Result<Vec<u8>, Error> {
-        let bytes = self.runtime.block_on(self.store.get_range_if_exists(&key(segment), range))?;
+        let bytes = self
+            .runtime
+            .block_on(self.store.get_range_if_exists(&key(segment), range))?;
         bytes.ok_or_else(|| {
-            Error::new(Code::Busy, format!("{} has just been replaced", self.describe(segment)))
-                .with_help("try again")
+            Error::new(
+                Code::Busy,
+                format!("{} has just been replaced", self.describe(segment)),
+            )
+            .with_help("try again")
         })
     }
 
     pub fn contents(&self, segment: &StoredSegment) -> Result<Vec<HistoryEntry>, Error> {
-        read_contents(&self.describe(segment), segment.bytes, &|range| self.read(segment, range))
+        read_contents(&self.describe(segment), segment.bytes, &|range| {
+            self.read(segment, range)
+        })
     }
 
     /// Reads ranges of a segment with few requests, if they come in ascending order.
@@ -115,7 +133,9 @@ impl SegmentStore {
     /// Reads a whole segment, and checks every entry.
     pub fn verify(&self, segment: &StoredSegment) -> Result<(), Error> {
         let read = self.sequential_reader(segment);
-        self.contents(segment)?.iter().try_for_each(|it| read_verified(it, &read, |_| Ok(())))
+        self.contents(segment)?
+            .iter()
+            .try_for_each(|it| read_verified(it, &read, |_| Ok(())))
     }
 
     /// The contents of a few segments, in their order.
@@ -136,7 +156,10 @@ impl SegmentStore {
     pub fn delete(&self, segments: &[StoredSegment]) -> Result<(), Error> {
         let delete =
             |segment: &StoredSegment| self.runtime.block_on(self.store.remove_file(&key(segment)));
-        segments.chunks(CONCURRENCY).flat_map(|chunk| concurrently(chunk, delete)).collect()
+        segments
+            .chunks(CONCURRENCY)
+            .flat_map(|chunk| concurrently(chunk, delete))
+            .collect()
     }
 
     pub fn describe(&self, segment: &StoredSegment) -> String {
@@ -147,7 +170,10 @@ impl SegmentStore {
 /// None for an object that is not a segment.
 pub fn position_of(segment: &StoredSegment) -> Option<HistoryPosition> {
     let (position, random) = segment.name.split_once('-')?;
-    u128::from_str_radix(random, 16).ok().and(position.parse().ok()).map(HistoryPosition)
+    u128::from_str_radix(random, 16)
+        .ok()
+        .and(position.parse().ok())
+        .map(HistoryPosition)
 }
 
 fn key(segment: &StoredSegment) -> String {
@@ -163,11 +189,16 @@ fn concurrently<R: Send>(
         let spawn =
             |segment| std::thread::Builder::new().spawn_scoped(scope, move || work(segment));
         let threads = Vec::from_iter(segments.iter().map(spawn));
-        let results = threads.into_iter().zip(segments).map(|(thread, segment)| match thread {
-            Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
-            // This thread does the work of one that cannot start.
-            Err(_) => work(segment),
-        });
+        let results = threads
+            .into_iter()
+            .zip(segments)
+            .map(|(thread, segment)| match thread {
+                Ok(thread) => thread
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+                // This thread does the work of one that cannot start.
+                Err(_) => work(segment),
+            });
         results.collect()
     })
 }

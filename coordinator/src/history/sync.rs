@@ -40,7 +40,11 @@ struct Status {
 
 impl Rounds {
     pub fn new(wake: Sender<()>) -> Self {
-        Rounds { wake, status: Mutex::default(), finished: Condvar::new() }
+        Rounds {
+            wake,
+            status: Mutex::default(),
+            finished: Condvar::new(),
+        }
     }
 
     /// Waits for a round that starts after this call.
@@ -50,7 +54,9 @@ impl Rounds {
         // A full channel wakes the thread just as well.
         let _ = self.wake.try_send(());
         let is_pending = |status: &mut Status| status.finished < round && status.rebuilt.is_none();
-        let waited = self.finished.wait_timeout_while(status, timeout, is_pending);
+        let waited = self
+            .finished
+            .wait_timeout_while(status, timeout, is_pending);
         let (status, _) = waited.unwrap_or_else(PoisonError::into_inner);
         if let Some(percent) = status.rebuilt {
             return Err(rebuilding_error(percent));
@@ -58,8 +64,10 @@ impl Rounds {
         match &status.error {
             Some(error) => Err(error.clone()),
             None if status.finished >= round => Ok(()),
-            None => Err(Error::new(Code::Unreachable, "cannot read the finished runs in time")
-                .with_help("dagmar doctor --on ADDRESS    checks the store")),
+            None => Err(
+                Error::new(Code::Unreachable, "cannot read the finished runs in time")
+                    .with_help("dagmar doctor --on ADDRESS    checks the store"),
+            ),
         }
     }
 
@@ -74,16 +82,28 @@ impl Rounds {
     /// `damaged` describes the corrupt segments that the index has.
     pub fn health_error(&self, mut damaged: Vec<String>) -> Option<Error> {
         let status = self.status();
-        damaged.extend(status.unreadable.iter().map(|segment| segment.message.clone()));
+        damaged.extend(
+            status
+                .unreadable
+                .iter()
+                .map(|segment| segment.message.clone()),
+        );
         let unreadable = damaged.first().map(|first| {
             let count = format_count(damaged.len() as u64, "object");
-            Error::new(Code::Damaged, format!("{count} with finished runs cannot be read"))
-                .with_detail(first)
-                .with_help(
-                    "restore the object from an earlier version, or delete it to give up its runs",
-                )
+            Error::new(
+                Code::Damaged,
+                format!("{count} with finished runs cannot be read"),
+            )
+            .with_detail(first)
+            .with_help(
+                "restore the object from an earlier version, or delete it to give up its runs",
+            )
         });
-        status.rebuilt.map(rebuilding_error).or(status.error.clone()).or(unreadable)
+        status
+            .rebuilt
+            .map(rebuilding_error)
+            .or(status.error.clone())
+            .or(unreadable)
     }
 
     pub fn unreadable(&self) -> Vec<UnreadableArchive> {
@@ -92,7 +112,12 @@ impl Rounds {
 
     fn report_progress(&self, done: u64, total: u64) {
         // Reading the segments is about half of the work. Some are read twice.
-        if self.status().rebuilt.replace((done * 50 / total).min(99)).is_none() {
+        if self
+            .status()
+            .rebuilt
+            .replace((done * 50 / total).min(99))
+            .is_none()
+        {
             tracing::info!(bytes = total, "rebuilding the index of finished runs");
             self.finished.notify_all();
         }
@@ -105,7 +130,10 @@ impl Rounds {
         let mut status = self.status();
         match &result {
             Ok(unreadable) => {
-                for segment in unreadable.iter().filter(|it| !status.unreadable.contains(it)) {
+                for segment in unreadable
+                    .iter()
+                    .filter(|it| !status.unreadable.contains(it))
+                {
                     tracing::error!("some finished runs cannot be read: {}", segment.message);
                 }
                 if status.rebuilt.is_some() {
@@ -130,9 +158,12 @@ impl Rounds {
 }
 
 fn rebuilding_error(percent: u64) -> Error {
-    Error::new(Code::Busy, format!("the index of finished runs is being rebuilt: {percent}% done"))
-        .with_detail("live runs continue, and new ones can start unless they have a --run-id")
-        .with_help("try again in a few minutes")
+    Error::new(
+        Code::Busy,
+        format!("the index of finished runs is being rebuilt: {percent}% done"),
+    )
+    .with_detail("live runs continue, and new ones can start unless they have a --run-id")
+    .with_help("try again in a few minutes")
 }
 
 /// Serves until the history is dropped.
@@ -143,7 +174,11 @@ pub(super) fn serve(history: &Weak<Shared>, woken: &Receiver<()>) {
         if history.0.rounds.run(|| isolated(|| sync(&history))) {
             let maintained = isolated(|| {
                 output.complete(&history)?;
-                if (history.0.is_leader)() { history.compact() } else { Ok(false) }
+                if (history.0.is_leader)() {
+                    history.compact()
+                } else {
+                    Ok(false)
+                }
             });
             has_more = maintained.unwrap_or_else(|error| {
                 tracing::warn!("cannot compact the finished runs, will retry: {error}");
@@ -151,7 +186,11 @@ pub(super) fn serve(history: &Weak<Shared>, woken: &Receiver<()>) {
             });
         }
         drop(history);
-        let wait = if has_more { Duration::ZERO } else { POLL_INTERVAL };
+        let wait = if has_more {
+            Duration::ZERO
+        } else {
+            POLL_INTERVAL
+        };
         if woken.recv_timeout(wait) == Err(RecvTimeoutError::Disconnected) {
             return;
         }
@@ -198,7 +237,10 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
             done += segment.bytes;
             match contents {
                 Err(error) if matches!(error.code, Code::Damaged | Code::Newer) => {
-                    unreadable.push(UnreadableArchive { run: None, message: error.message });
+                    unreadable.push(UnreadableArchive {
+                        run: None,
+                        message: error.message,
+                    });
                 }
                 // The leader merges segments more often than a rebuild could start again.
                 Err(error) if error.code == Code::Busy && is_rebuild => replaced = Err(error),
@@ -216,7 +258,9 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
         replaced?;
         index.update(&dropped, [])?;
     } else if dropped.is_empty() {
-        added.chunks(CONCURRENCY).try_for_each(|segments| index.update(&[], fetch(segments)))?;
+        added
+            .chunks(CONCURRENCY)
+            .try_for_each(|segments| index.update(&[], fetch(segments)))?;
     } else {
         index.update(&dropped, added.chunks(CONCURRENCY).flat_map(fetch))?;
     }

@@ -58,10 +58,18 @@ pub fn watch_after(
     watcher.sent_until = state.last_applied();
     let run_log = run_log_of(state, running_trials, run, None)?;
     let end = end_of(&run_log.record);
-    let replayed =
-        missed_changes(run_log.entries, detail, after, &run_log.record, &memory::after_loading)?;
+    let replayed = missed_changes(
+        run_log.entries,
+        detail,
+        after,
+        &run_log.record,
+        &memory::after_loading,
+    )?;
     let work = move || {
-        if replayed.into_iter().all(|change| watcher.send(RunChange::Step(change))) {
+        if replayed
+            .into_iter()
+            .all(|change| watcher.send(RunChange::Step(change)))
+        {
             watcher.run_unless_ended(end, &events);
         }
     };
@@ -77,13 +85,19 @@ fn spawn_watch(work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
 /// Watches the only run of a process from its beginning, or from where it resumes. Call it before
 /// the submission, so that no change is missed.
 pub fn follow(live: &LiveRuns, detail: WatchDetail) -> Result<Receiver<RunChange>, Error> {
-    let events =
-        live.handle.watch(WatchFilter::All).map_err(|stopped| live.stopped_error(stopped))?;
+    let events = live
+        .handle
+        .watch(WatchFilter::All)
+        .map_err(|stopped| live.stopped_error(stopped))?;
     let (changes, receiver) = bounded(CHANGES_MAX);
     let live = live.clone();
     let work = move || {
-        let Some((run, number)) = first_run(&live, &events) else { return };
-        let Ok(at) = live.read_run(&run, |view| view.record().submitted_at) else { return };
+        let Some((run, number)) = first_run(&live, &events) else {
+            return;
+        };
+        let Ok(at) = live.read_run(&run, |view| view.record().submitted_at) else {
+            return;
+        };
         let watcher = Watcher::new(live, run, number, detail, changes);
         if watcher.send(RunChange::Started { at }) {
             watcher.run(&events);
@@ -212,7 +226,8 @@ impl Watcher {
         if dropped > 0 && !self.send(RunChange::Missed { count: dropped }) {
             return None;
         }
-        self.send_changes(changed).then_some(may_have_ended || dropped > 0)
+        self.send_changes(changed)
+            .then_some(may_have_ended || dropped > 0)
     }
 
     /// True if the run has ended.
@@ -300,17 +315,25 @@ impl Watcher {
             return true;
         }
         let changes = self.live.read_run(&self.run, move |view| {
-            changed.iter().filter_map(|node| step_change(view, node)).collect::<Vec<_>>()
+            changed
+                .iter()
+                .filter_map(|node| step_change(view, node))
+                .collect::<Vec<_>>()
         });
         let Ok(changes) = changes else { return false };
         let is_new =
             |change: &StepChange| change.index == LogIndex(0) || change.index > self.sent_until;
-        changes.into_iter().filter(is_new).all(|change| self.send(RunChange::Step(change)))
+        changes
+            .into_iter()
+            .filter(is_new)
+            .all(|change| self.send(RunChange::Step(change)))
     }
 
     /// The end of the run, once it has ended.
     fn end(&self) -> Option<RunChange> {
-        self.live.read_run(&self.run, |view| end_of(&view.record())).ok()?
+        self.live
+            .read_run(&self.run, |view| end_of(&view.record()))
+            .ok()?
     }
 
     /// False once the reader has gone.
@@ -324,16 +347,32 @@ fn end_of(record: &RunRecord) -> Option<RunChange> {
         return None;
     }
     let (status, reason) = (record.status, record.reason.as_str().into());
-    Some(RunChange::Ended { at: record.ended_at?, status, reason })
+    Some(RunChange::Ended {
+        at: record.ended_at?,
+        status,
+        reason,
+    })
 }
 
 fn step_change(view: &RunView<'_>, changed: &NodeChange) -> Option<StepChange> {
-    let NodeChange { section, node, indices, status, attempt, earlier_attempts, at } = changed;
+    let NodeChange {
+        section,
+        node,
+        indices,
+        status,
+        attempt,
+        earlier_attempts,
+        at,
+    } = changed;
     let record = view.step(*section, *node, indices)?;
     let is_retry = *attempt > 1 && matches!(status, NodeStatus::Ready | NodeStatus::Waiting);
     let number = earlier_attempts + if is_retry { attempt - 1 } else { *attempt };
     let reports_end = is_retry || (status.has_ended() && *status != NodeStatus::Skipped);
-    let ended = if reports_end { attempt_end(&record, number) } else { None };
+    let ended = if reports_end {
+        attempt_end(&record, number)
+    } else {
+        None
+    };
     // The last poll of a cancelled step is not its result.
     let ended = ended.filter(|(_, end)| {
         *status != NodeStatus::Cancelled
@@ -356,7 +395,11 @@ fn step_change(view: &RunView<'_>, changed: &NodeChange) -> Option<StepChange> {
         at,
         path: record.path.clone(),
         status: *status,
-        attempt: if record.attempts.is_empty() { 0 } else { earlier_attempts + attempt },
+        attempt: if record.attempts.is_empty() {
+            0
+        } else {
+            earlier_attempts + attempt
+        },
         ended: ended.map(|(_, end)| end),
         reason: record.reason,
         item: item.unwrap_or_default().into(),

@@ -44,12 +44,18 @@ impl LiveRuns {
     ) -> Result<query::PendingApproval, Error> {
         let (namespace, id) = (self.namespace.clone(), run.clone());
         let read = move |state: &State| {
-            Some(query::pending_approvals(state, state.within(&namespace).find_run(&id)?.number()))
+            Some(query::pending_approvals(
+                state,
+                state.within(&namespace).find_run(&id)?.number(),
+            ))
         };
         let pending = self.read(read)?.ok_or_else(|| no_such_run(run))?;
-        let mut matching = pending
-            .iter()
-            .filter(|approval| decision.path.as_deref().is_none_or(|path| path == &*approval.path));
+        let mut matching = pending.iter().filter(|approval| {
+            decision
+                .path
+                .as_deref()
+                .is_none_or(|path| path == &*approval.path)
+        });
         match (matching.next(), matching.next()) {
             (Some(approval), None) => Ok(approval.clone()),
             _ => Err(approval_mismatch_error(run, decision, &pending)),
@@ -71,19 +77,28 @@ impl LiveRuns {
                 let reason = state.redact_fault(worker.namespaces, reason);
                 is_relevant.then(|| format!("worker {} {reason}", worker.name))
             };
-            let messages = faults.into_iter().filter_map(|(worker, reason)| match worker {
-                None => Some(format!("no step can start on this host: {reason}")),
-                Some(id) => describe(id, &reason),
-            });
-            messages.map(|message| Explanation::new("", message)).collect()
+            let messages = faults
+                .into_iter()
+                .filter_map(|(worker, reason)| match worker {
+                    None => Some(format!("no step can start on this host: {reason}")),
+                    Some(id) => describe(id, &reason),
+                });
+            messages
+                .map(|message| Explanation::new("", message))
+                .collect()
         })
     }
 
     /// The reason to show for a quarantined run.
     fn quarantine_reason(&self, run: &RunId) -> Option<Explanation> {
         self.scoped().is_quarantined(run).then(|| Explanation {
-            details: vec![format!("restart the coordinators without `--quarantine {run}`")],
-            ..Explanation::new("", format!("the run is quarantined: {}", quarantine::DESCRIPTION))
+            details: vec![format!(
+                "restart the coordinators without `--quarantine {run}`"
+            )],
+            ..Explanation::new(
+                "",
+                format!("the run is quarantined: {}", quarantine::DESCRIPTION),
+            )
         })
     }
 
@@ -122,7 +137,9 @@ impl LiveRuns {
         for _ in 0..PROPOSAL_ATTEMPTS_MAX {
             let graph = self.stage_payload(StagedPart::Graph, &submission.graph)?;
             let parameters = self.stage_payload(StagedPart::Parameters, &bytes)?;
-            let (Some(graph), Some(parameters)) = (graph, parameters) else { continue };
+            let (Some(graph), Some(parameters)) = (graph, parameters) else {
+                continue;
+            };
             let lookup = history.map(|it| it.lookup(&submission.run, submission.is_id_generated));
             let submit = SubmitRun {
                 request: submission.request,
@@ -140,7 +157,11 @@ impl LiveRuns {
                     let Some(steps) = self.stage_payload(StagedPart::Steps, steps)? else {
                         continue;
                     };
-                    Command::Import(Box::new(ImportRun { submit, generation, steps }))
+                    Command::Import(Box::new(ImportRun {
+                        submit,
+                        generation,
+                        steps,
+                    }))
                 }
             };
             match self.propose_with_retries(&command)? {
@@ -175,7 +196,10 @@ impl LiveRuns {
         launch: &RunLaunch,
         history: Option<&ClusterHistory>,
     ) -> Result<RunId, Error> {
-        let import = launch.import.as_ref().map(|import| (import.generation, &*import.steps));
+        let import = launch
+            .import
+            .as_ref()
+            .map(|import| (import.generation, &*import.steps));
         self.stage_and_propose(&launch.submission, import, history)
     }
 
@@ -184,17 +208,18 @@ impl LiveRuns {
         let (namespace, id) = (self.namespace.clone(), run.clone());
         let read = move |state: &State| {
             let members = || {
-                state.workers().filter(|it| !it.is_removed && it.namespaces.contains(&namespace))
+                state
+                    .workers()
+                    .filter(|it| !it.is_removed && it.namespaces.contains(&namespace))
             };
             let run = state.within(&namespace).find_run(&id);
-            let mut lines =
-                if members().all(|worker| worker.ready_session.is_none()) {
-                    vec![explain::no_workers_message(members().next().is_some())]
-                } else {
-                    explain::unschedulable_messages(run.map_or_else(Vec::new, |run| {
-                        query::unschedulable_steps(state, run.number())
-                    }))
-                };
+            let mut lines = if members().all(|worker| worker.ready_session.is_none()) {
+                vec![explain::no_workers_message(members().next().is_some())]
+            } else {
+                explain::unschedulable_messages(run.map_or_else(Vec::new, |run| {
+                    query::unschedulable_steps(state, run.number())
+                }))
+            };
             let pools = run
                 .into_iter()
                 .flat_map(|run| state.within(&namespace).undefined_pools(run.graph()));
@@ -213,7 +238,9 @@ impl LiveRuns {
                 .map(|view| summary(&view.with_running(running_trials)))
                 .collect()
         };
-        self.handle.read_with_running_trials(list).map_err(|stopped| self.stopped_error(stopped))
+        self.handle
+            .read_with_running_trials(list)
+            .map_err(|stopped| self.stopped_error(stopped))
     }
 
     /// Reads the state without building a run log, because the web UI polls even large runs.
@@ -225,7 +252,11 @@ impl LiveRuns {
         let (state, running_trials) = self.copy_of_run(run)?;
         let view = copied_run(&state, run)?.with_running(&running_trials);
         let mut entries = view.node_records().map(Ok);
-        read(RunScan { graph: view.graph(), record: &view.record(), entries: &mut entries })
+        read(RunScan {
+            graph: view.graph(),
+            record: &view.record(),
+            entries: &mut entries,
+        })
     }
 }
 
@@ -241,7 +272,9 @@ impl RunAccess for LiveRuns {
     }
 
     fn timeline(&self, run: &RunId, query: &TimelineQuery) -> Result<Timeline, Error> {
-        self.scan(run, |run| timeline(run.graph, run.record, run.entries, query))
+        self.scan(run, |run| {
+            timeline(run.graph, run.record, run.entries, query)
+        })
     }
 
     fn progress(&self, run: &RunId, max_steps: usize) -> Result<RunProgress, Error> {
@@ -279,7 +312,9 @@ impl RunAccess for LiveRuns {
         &self,
         request: &v1::ListFailuresRequest,
     ) -> Result<v1::ListFailuresResponse, Error> {
-        self.scan(&check_run_id(&request.run_id)?, |run| dagmar_runs::failures::list(run, request))
+        self.scan(&check_run_id(&request.run_id)?, |run| {
+            dagmar_runs::failures::list(run, request)
+        })
     }
 
     fn items(&self, request: &v1::ListItemsRequest) -> Result<v1::ListItemsResponse, Error> {
@@ -299,7 +334,12 @@ impl RunAccess for LiveRuns {
             return self.cancel_without_finalizers(run, request, reason);
         }
         let (run, reason) = (run.clone(), reason.to_string());
-        self.propose(&Command::Cancel { namespace: self.namespace.clone(), request, run, reason })
+        self.propose(&Command::Cancel {
+            namespace: self.namespace.clone(),
+            request,
+            run,
+            reason,
+        })
     }
 
     fn cancel_without_finalizers(
@@ -320,7 +360,12 @@ impl RunAccess for LiveRuns {
 
     fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
         let (run, by) = (run.clone(), by.map(str::to_owned));
-        self.propose(&Command::Pause { namespace: self.namespace.clone(), request, run, by })
+        self.propose(&Command::Pause {
+            namespace: self.namespace.clone(),
+            request,
+            run,
+            by,
+        })
     }
 
     fn retry_steps(
@@ -331,9 +376,13 @@ impl RunAccess for LiveRuns {
         by: Option<&str>,
     ) -> Result<(), Error> {
         let RetrySelection::Named(steps) = selection else {
-            return Err(Error::new(Code::StillRunning, format!("{run} has not ended yet"))
-                .with_help(format!("dagmar retry {run} --step NAME    retries a failed step now"))
-                .with_help(format!("dagmar why {run}")));
+            return Err(
+                Error::new(Code::StillRunning, format!("{run} has not ended yet"))
+                    .with_help(format!(
+                        "dagmar retry {run} --step NAME    retries a failed step now"
+                    ))
+                    .with_help(format!("dagmar why {run}")),
+            );
         };
         // Each step is a separate request, whose id is stable if the client retries the call.
         for (index, path) in (0..).zip(steps) {
@@ -360,8 +409,18 @@ impl RunAccess for LiveRuns {
     fn approve(&self, run: &RunId, decision: &ApprovalRequest) -> Result<Arc<str>, Error> {
         for _ in 0..PROPOSAL_ATTEMPTS_MAX {
             let approval = self.find_pending_approval(run, decision)?;
-            let ApprovalRequest { is_approved, user, role, comment, .. } = decision;
-            let user = if user.is_empty() { "the local token" } else { user };
+            let ApprovalRequest {
+                is_approved,
+                user,
+                role,
+                comment,
+                ..
+            } = decision;
+            let user = if user.is_empty() {
+                "the local token"
+            } else {
+                user
+            };
             let decision = record::ApprovalDecision {
                 is_approved: *is_approved,
                 user: user.to_owned(),
@@ -419,15 +478,17 @@ fn denial_error(run: &RunId, path: &str, denial: query::ApprovalDenial) -> Error
     let step = format_step_reference(run, path);
     let command = format!("dagmar approve {}", shell_quote(&step));
     match denial {
-        query::ApprovalDenial::NeedsRole(role) => {
-            Error::new(Code::Forbidden, format!("deciding on {step} requires the {role} role"))
-                .with_help(format!("ask an {role} to run: {command}"))
-        }
-        query::ApprovalDenial::NeedsSecondPerson => {
-            Error::new(Code::Forbidden, format!("{step} must be approved by a second person"))
-                .with_detail("you have submitted, started or retried this run")
-                .with_help(format!("ask a colleague to run: {command}"))
-        }
+        query::ApprovalDenial::NeedsRole(role) => Error::new(
+            Code::Forbidden,
+            format!("deciding on {step} requires the {role} role"),
+        )
+        .with_help(format!("ask an {role} to run: {command}")),
+        query::ApprovalDenial::NeedsSecondPerson => Error::new(
+            Code::Forbidden,
+            format!("{step} must be approved by a second person"),
+        )
+        .with_detail("you have submitted, started or retried this run")
+        .with_help(format!("ask a colleague to run: {command}")),
     }
 }
 
@@ -445,12 +506,15 @@ fn approval_mismatch_error(
     let error = Error::new(Code::NotFound, message);
     match pending {
         [] => error.with_help(format!("dagmar why {run}")),
-        pending => pending.iter().take(LISTED_APPROVALS_MAX).fold(error, |error, approval| {
-            error.with_help(format!(
-                "dagmar approve {}",
-                shell_quote(&format_step_reference(run, &approval.path))
-            ))
-        }),
+        pending => pending
+            .iter()
+            .take(LISTED_APPROVALS_MAX)
+            .fold(error, |error, approval| {
+                error.with_help(format!(
+                    "dagmar approve {}",
+                    shell_quote(&format_step_reference(run, &approval.path))
+                ))
+            }),
     }
 }
 

@@ -30,7 +30,10 @@ pub struct LockHolders<'a> {
 }
 
 impl LockHolders<'static> {
-    pub const NONE: Self = LockHolders { of_pool: &|_| None, of_paths: &|_| None };
+    pub const NONE: Self = LockHolders {
+        of_pool: &|_| None,
+        of_paths: &|_| None,
+    };
 }
 
 /// Renders reasons; `now` is log time, for deadlines. Returns nothing for a step that does not
@@ -59,9 +62,9 @@ pub fn render_reasons(
             {
                 None
             }
-            WaitReason::Unschedulable { .. } | WaitReason::Quota(_) if is_paused => {
-                Some(Explanation::new(path, "ready, waiting for the run to be resumed"))
-            }
+            WaitReason::Unschedulable { .. } | WaitReason::Quota(_) if is_paused => Some(
+                Explanation::new(path, "ready, waiting for the run to be resumed"),
+            ),
             reason => Some(render_reason(path, reason, now, liveness, holders)),
         }
     };
@@ -81,7 +84,11 @@ pub fn no_workers_message(has_any_joined: bool) -> String {
 /// The steps that no worker can run, one line each.
 pub fn unschedulable_messages(steps: Vec<(Arc<str>, WaitReason)>) -> Vec<String> {
     let line = |(step, reason)| match reason {
-        WaitReason::Unschedulable { cpu_millis, placement, .. } => {
+        WaitReason::Unschedulable {
+            cpu_millis,
+            placement,
+            ..
+        } => {
             let needs = format_requirements(cpu_millis, &placement);
             format!(
                 "no worker can run {step} (needs {needs}); the step will wait for a suitable \
@@ -94,25 +101,43 @@ pub fn unschedulable_messages(steps: Vec<(Arc<str>, WaitReason)>) -> Vec<String>
         ),
         reason => format!("{step}: {}", reason_message(reason, LogTime::default())),
     };
-    steps.into_iter().map(|(step, reason)| line((format_step_path(&step), reason))).collect()
+    steps
+        .into_iter()
+        .map(|(step, reason)| line((format_step_path(&step), reason)))
+        .collect()
 }
 
 /// The warning about a pool that steps of a submission use, and that is not defined.
 pub fn undefined_pool_message(name: &str) -> String {
-    format!("pool `{name}` is not defined, so its steps will wait: {}", pool::set_command(name))
+    format!(
+        "pool `{name}` is not defined, so its steps will wait: {}",
+        pool::set_command(name)
+    )
 }
 
 fn pool_details(pool: &PoolId, occupancy: &PoolOccupancy) -> Vec<String> {
     const HOLDERS_MAX: usize = 10;
-    let PoolOccupancy { size, used, holders } = occupancy;
+    let PoolOccupancy {
+        size,
+        used,
+        holders,
+    } = occupancy;
     let set = pool::set_command(&pool.name);
     let mut details = match size {
         _ if pool.is_mutex => Vec::new(),
         None => vec![format!("the pool is not defined: {set}")],
         Some(0) => vec![format!("the pool has no slots: {set}")],
-        Some(size) => vec![format!("{used} of {} in use", format_count(u64::from(*size), "slot"))],
+        Some(size) => vec![format!(
+            "{used} of {} in use",
+            format_count(u64::from(*size), "slot")
+        )],
     };
-    details.extend(holders.iter().take(HOLDERS_MAX).map(|holder| format!("held by {holder}")));
+    details.extend(
+        holders
+            .iter()
+            .take(HOLDERS_MAX)
+            .map(|holder| format!("held by {holder}")),
+    );
     let others = u64::from(*used).saturating_sub(holders.len().min(HOLDERS_MAX) as u64);
     if others > 0 && holders.len() > HOLDERS_MAX {
         details.push(format!("and {others} more"));
@@ -150,13 +175,17 @@ fn quota_details(quota: &QuotaUsage) -> Vec<String> {
             QuotaResource::Memory => "--memory SIZE",
         };
         let command = format!("dagmar namespace set {} {flag}", quota.namespace);
-        return vec![format!("request less in a new run, or ask an admin for: {command}")];
+        return vec![format!(
+            "request less in a new run, or ask an admin for: {command}"
+        )];
     }
     let [used, needed, reserved] = [quota.used, quota.needed, quota.reserved]
         .map(|it| format_quota_amount(quota.resource, it));
     let mut details = vec![format!("{used} in use, and the step needs {needed}")];
     if quota.reserved > 0 {
-        details.push(format!("{reserved} reserved for a step that has waited longer"));
+        details.push(format!(
+            "{reserved} reserved for a step that has waited longer"
+        ));
     }
     details
 }
@@ -168,13 +197,20 @@ fn render_reason(
     liveness: Liveness,
     holders: LockHolders<'_>,
 ) -> Explanation {
-    if let WaitReason::Running { attempt, has_started: false, .. }
+    if let WaitReason::Running {
+        attempt,
+        has_started: false,
+        ..
+    }
     | WaitReason::Pool { attempt, .. } = &reason
         && let Some((holder, pattern)) = (holders.of_paths)(&path)
     {
         let message = format!("attempt {attempt} is waiting for files in use by another run");
         let details = vec![format!("{holder} holds `{pattern}`")];
-        return Explanation { details, ..Explanation::new(path, message) };
+        return Explanation {
+            details,
+            ..Explanation::new(path, message)
+        };
     }
     let details = match &reason {
         WaitReason::Unschedulable { workers, .. } => {
@@ -199,7 +235,9 @@ fn render_reason(
             }
             details
         }
-        WaitReason::Pool { pool, occupancy, .. } if liveness == Liveness::Live => {
+        WaitReason::Pool {
+            pool, occupancy, ..
+        } if liveness == Liveness::Live => {
             // The files of the locks know the trials of other coordinators too.
             let shared = (holders.of_pool)(pool).filter(|it| it.used > 0 || occupancy.is_none());
             match (&shared, occupancy) {
@@ -209,14 +247,21 @@ fn render_reason(
                 (None, None) => Vec::new(),
             }
         }
-        WaitReason::Running { worker, suspended_since: Some(since), .. }
-            if liveness == Liveness::Live =>
-        {
-            vec![format!("no contact with {worker} for {}", format_seconds_between(now, *since))]
+        WaitReason::Running {
+            worker,
+            suspended_since: Some(since),
+            ..
+        } if liveness == Liveness::Live => {
+            vec![format!(
+                "no contact with {worker} for {}",
+                format_seconds_between(now, *since)
+            )]
         }
-        WaitReason::Running { worker, local_input_bytes: bytes @ 1.., .. }
-            if liveness == Liveness::Live =>
-        {
+        WaitReason::Running {
+            worker,
+            local_input_bytes: bytes @ 1..,
+            ..
+        } if liveness == Liveness::Live => {
             vec![format!(
                 "{worker} already had {} of the input files",
                 display::format_bytes(*bytes)
@@ -226,7 +271,11 @@ fn render_reason(
         WaitReason::MaxRuns { active, ahead, .. } | WaitReason::RunQuota { active, ahead, .. } => {
             let runs = format_count(*ahead as u64, "queued run");
             let ahead = (*ahead > 0).then(|| format!("{runs} will start first"));
-            active.iter().map(|run| format!("{run} is active")).chain(ahead).collect()
+            active
+                .iter()
+                .map(|run| format!("{run} is active"))
+                .chain(ahead)
+                .collect()
         }
         _ => Vec::new(),
     };
@@ -235,22 +284,28 @@ fn render_reason(
         _ => None,
     };
     let message = match reason {
-        WaitReason::Running { attempt, has_started: true, is_non_idempotent: true, .. }
-            if liveness == Liveness::Interrupted =>
-        {
+        WaitReason::Running {
+            attempt,
+            has_started: true,
+            is_non_idempotent: true,
+            ..
+        } if liveness == Liveness::Interrupted => {
             format!(
                 "attempt {attempt} was interrupted and must not run twice; it will fail when the \
                  run resumes"
             )
         }
-        WaitReason::Running { attempt, has_started: true, .. }
-            if liveness == Liveness::Interrupted =>
-        {
+        WaitReason::Running {
+            attempt,
+            has_started: true,
+            ..
+        } if liveness == Liveness::Interrupted => {
             format!("attempt {attempt} was interrupted; it will restart when the run resumes")
         }
-        WaitReason::Upstream { step, status: NodeStatus::Leased }
-            if liveness == Liveness::Interrupted =>
-        {
+        WaitReason::Upstream {
+            step,
+            status: NodeStatus::Leased,
+        } if liveness == Liveness::Interrupted => {
             let step = format_step_path(&step);
             format!("waiting for {step} (interrupted)")
         }
@@ -261,7 +316,13 @@ fn render_reason(
         }
         reason => reason_message(reason, now),
     };
-    Explanation { path, message, details, awaiting_approval: approval.is_some(), approval }
+    Explanation {
+        path,
+        message,
+        details,
+        awaiting_approval: approval.is_some(),
+        approval,
+    }
 }
 
 fn reason_message(reason: WaitReason, now: LogTime) -> String {
@@ -280,10 +341,14 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
         WaitReason::PartitionInUse { partition, run } => {
             format!("the run is queued: {run} is active for the same partition, {partition}")
         }
-        WaitReason::MaxRuns { pipeline, limit, .. } => {
+        WaitReason::MaxRuns {
+            pipeline, limit, ..
+        } => {
             format!("the run is queued: {pipeline} has reached `max_runs: {limit}`")
         }
-        WaitReason::RunQuota { namespace, limit, .. } => {
+        WaitReason::RunQuota {
+            namespace, limit, ..
+        } => {
             let runs = format_count(limit, "run");
             format!("the run is queued: namespace {namespace} has reached its quota of {runs}")
         }
@@ -299,7 +364,10 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
         }
         WaitReason::Upstream { step, status } => {
             let step = format_step_path(&step);
-            format!("waiting for {step} ({})", display::node_status_label(status))
+            format!(
+                "waiting for {step} ({})",
+                display::node_status_label(status)
+            )
         }
         WaitReason::ItemPending { noun, open, next } => {
             let open = format_count(u64::from(open), noun);
@@ -310,7 +378,10 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
             format!("further items wait: {owner} has reached its limit of {limit} open steps")
         }
         WaitReason::Backoff { until, attempt } => {
-            format!("attempt {attempt} starts in {}", format_seconds_between(until, now))
+            format!(
+                "attempt {attempt} starts in {}",
+                format_seconds_between(until, now)
+            )
         }
         WaitReason::LostProcess { until, attempt } => format!(
             "attempt {attempt} starts in {}: the step is exclusive, and its lost process may still \
@@ -323,12 +394,22 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
             format_seconds_between(until, now)
         ),
         WaitReason::StagingFailed { worker, reason } => {
-            format!("could not start on worker {worker}: {}", escape_invisible(&reason))
+            format!(
+                "could not start on worker {worker}: {}",
+                escape_invisible(&reason)
+            )
         }
-        WaitReason::Running { worker, attempt, has_started: false, .. } => {
+        WaitReason::Running {
+            worker,
+            attempt,
+            has_started: false,
+            ..
+        } => {
             format!("attempt {attempt} is queued on worker {worker}")
         }
-        WaitReason::Running { worker, attempt, .. } => {
+        WaitReason::Running {
+            worker, attempt, ..
+        } => {
             format!("attempt {attempt} is running on worker {worker}")
         }
         WaitReason::Approval { description, .. } | WaitReason::Waiting { description } => {
@@ -337,17 +418,31 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
         WaitReason::Pool { pool, attempt, .. } => {
             format!("attempt {attempt} is waiting for the {pool}")
         }
-        WaitReason::Items { noun, open, ended, failed, count } => {
+        WaitReason::Items {
+            noun,
+            open,
+            ended,
+            failed,
+            count,
+        } => {
             let items = format_count(u64::from(count), noun);
             format!("{ended} of {items} finished ({failed} failed), {open} in progress")
         }
-        WaitReason::Unschedulable { cpu_millis, placement, workers } if workers.is_empty() => {
+        WaitReason::Unschedulable {
+            cpu_millis,
+            placement,
+            workers,
+        } if workers.is_empty() => {
             format!(
                 "needs {}, but no worker has joined that may run it",
                 format_requirements(cpu_millis, &placement)
             )
         }
-        WaitReason::Unschedulable { cpu_millis, placement, workers } => {
+        WaitReason::Unschedulable {
+            cpu_millis,
+            placement,
+            workers,
+        } => {
             let needs = format_requirements(cpu_millis, &placement);
             if workers.iter().any(|(_, obstacle)| !obstacle.is_permanent()) {
                 format!("waiting for a worker with {needs}")
@@ -412,7 +507,10 @@ fn unschedulable_message(obstacle: &UnschedulableReason, now: LogTime) -> String
                 None => format!("has no label `{key}`"),
             }
         }
-        UnschedulableReason::LabelMismatch { key, value: Some(value) } => {
+        UnschedulableReason::LabelMismatch {
+            key,
+            value: Some(value),
+        } => {
             format!("has label {key}={value}")
         }
         UnschedulableReason::Terminating { remaining } => {
@@ -449,23 +547,54 @@ mod tests {
         };
         let now = LogTime(5_000_000);
         let rendered = &render_reasons(Some("fit"), vec![reason], now, Liveness::Live, holders)[0];
-        assert_eq!((rendered.message.as_str(), &*rendered.path), (expected, "fit"));
+        assert_eq!(
+            (rendered.message.as_str(), &*rendered.path),
+            (expected, "fit")
+        );
         assert_eq!(rendered.details, details);
     }
 
     #[test]
     fn messages_distinguish_singular_and_plural() {
-        check(WaitReason::BehindSteps { ready: 1 }, "queued behind 1 step of this run", &[]);
-        check(WaitReason::BehindSteps { ready: 2 }, "queued behind 2 steps of this run", &[]);
-        check(WaitReason::BehindRuns { runs: 1 }, "queued behind 1 other run", &[]);
-        check(WaitReason::MoreSteps { count: 1 }, "1 more step is waiting", &[]);
         check(
-            WaitReason::Items { noun: "item", open: 1, ended: 1, failed: 0, count: 2 },
+            WaitReason::BehindSteps { ready: 1 },
+            "queued behind 1 step of this run",
+            &[],
+        );
+        check(
+            WaitReason::BehindSteps { ready: 2 },
+            "queued behind 2 steps of this run",
+            &[],
+        );
+        check(
+            WaitReason::BehindRuns { runs: 1 },
+            "queued behind 1 other run",
+            &[],
+        );
+        check(
+            WaitReason::MoreSteps { count: 1 },
+            "1 more step is waiting",
+            &[],
+        );
+        check(
+            WaitReason::Items {
+                noun: "item",
+                open: 1,
+                ended: 1,
+                failed: 0,
+                count: 2,
+            },
             "1 of 2 items finished (0 failed), 1 in progress",
             &[],
         );
         check(
-            WaitReason::Items { noun: "branch", open: 2, ended: 0, failed: 0, count: 2 },
+            WaitReason::Items {
+                noun: "branch",
+                open: 2,
+                ended: 0,
+                failed: 0,
+                count: 2,
+            },
             "0 of 2 branches finished (0 failed), 2 in progress",
             &[],
         );
@@ -474,7 +603,11 @@ mod tests {
     #[test]
     fn the_holder_of_a_mutex_is_named() {
         check(
-            WaitReason::Pool { pool: PoolId::mutex("db"), attempt: 1, occupancy: None },
+            WaitReason::Pool {
+                pool: PoolId::mutex("db"),
+                attempt: 1,
+                occupancy: None,
+            },
             "attempt 1 is waiting for the mutex `db`",
             &["held by other-run/load"],
         );
@@ -484,14 +617,30 @@ mod tests {
     fn unmet_requirements_are_listed_per_worker() {
         let workers = vec![
             ("a".into(), UnschedulableReason::Busy { free: 500 }),
-            ("b".into(), UnschedulableReason::InsufficientCpu { cpu_millis: 1_000 }),
-            ("c".into(), UnschedulableReason::Suspended { since: LogTime(2_000_000) }),
+            (
+                "b".into(),
+                UnschedulableReason::InsufficientCpu { cpu_millis: 1_000 },
+            ),
+            (
+                "c".into(),
+                UnschedulableReason::Suspended {
+                    since: LogTime(2_000_000),
+                },
+            ),
         ];
         let placement = Placement::default();
         check(
-            WaitReason::Unschedulable { cpu_millis: 1_500, placement: placement.clone(), workers },
+            WaitReason::Unschedulable {
+                cpu_millis: 1_500,
+                placement: placement.clone(),
+                workers,
+            },
             "waiting for a worker with 1.5 CPUs",
-            &["a: has 0.5 CPUs free", "b: has only 1 CPU", "c: no contact for 3.0 s"],
+            &[
+                "a: has 0.5 CPUs free",
+                "b: has only 1 CPU",
+                "c: no contact for 3.0 s",
+            ],
         );
         check(
             WaitReason::Unschedulable {
@@ -516,11 +665,17 @@ mod tests {
         let workers = vec![
             (
                 "a".into(),
-                UnschedulableReason::InsufficientResource { name: "gpus".to_owned(), amount: 0 },
+                UnschedulableReason::InsufficientResource {
+                    name: "gpus".to_owned(),
+                    amount: 0,
+                },
             ),
             (
                 "b".into(),
-                UnschedulableReason::ResourceInUse { name: "memory".to_owned(), free: 500_000_000 },
+                UnschedulableReason::ResourceInUse {
+                    name: "memory".to_owned(),
+                    free: 500_000_000,
+                },
             ),
             (
                 "c".into(),
@@ -531,11 +686,18 @@ mod tests {
             ),
             (
                 "d".into(),
-                UnschedulableReason::LabelMismatch { key: "zone".to_owned(), value: None },
+                UnschedulableReason::LabelMismatch {
+                    key: "zone".to_owned(),
+                    value: None,
+                },
             ),
         ];
         check(
-            WaitReason::Unschedulable { cpu_millis: 1_000, placement, workers },
+            WaitReason::Unschedulable {
+                cpu_millis: 1_000,
+                placement,
+                workers,
+            },
             "waiting for a worker with 1 CPU, 2 GPUs, 4.0 GB of memory and zone=a",
             &[
                 "a: has no `gpus` resource",
@@ -545,7 +707,11 @@ mod tests {
             ],
         );
         let until = LogTime(7_250_000);
-        check(WaitReason::Backoff { until, attempt: 2 }, "attempt 2 starts in 2.2 s", &[]);
+        check(
+            WaitReason::Backoff { until, attempt: 2 },
+            "attempt 2 starts in 2.2 s",
+            &[],
+        );
         let mut running = WaitReason::Running {
             worker: "a".into(),
             attempt: 1,
@@ -556,9 +722,23 @@ mod tests {
             suspended_since: None,
         };
         let files = "a already had 3.2 GB of the input files";
-        check(running.clone(), "attempt 1 is running on worker a", &[files]);
-        let WaitReason::Running { suspended_since: away_since, .. } = &mut running else { return };
+        check(
+            running.clone(),
+            "attempt 1 is running on worker a",
+            &[files],
+        );
+        let WaitReason::Running {
+            suspended_since: away_since,
+            ..
+        } = &mut running
+        else {
+            return;
+        };
         *away_since = Some(LogTime(3_000_000));
-        check(running, "attempt 1 is running on worker a", &["no contact with a for 2.0 s"]);
+        check(
+            running,
+            "attempt 1 is running on worker a",
+            &["no contact with a for 2.0 s"],
+        );
     }
 }

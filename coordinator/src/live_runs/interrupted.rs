@@ -57,15 +57,26 @@ impl InterruptedRuns {
             let _guard = panic_context::applying(position.index);
             state.apply(position, batch, &mut applied);
         }
-        for fence in state.guarded_leases().into_iter().filter(|fence| was_requested(*fence)) {
+        for fence in state
+            .guarded_leases()
+            .into_iter()
+            .filter(|fence| was_requested(*fence))
+        {
             running_trials.insert(fence, None);
         }
-        Ok(InterruptedRuns { state: Mutex::new(state), running_trials, logs })
+        Ok(InterruptedRuns {
+            state: Mutex::new(state),
+            running_trials,
+            logs,
+        })
     }
 
     /// The leases of non-idempotent and exclusive attempts.
     pub fn guarded_leases(&self) -> Vec<Fence> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).guarded_leases()
+        self.state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .guarded_leases()
     }
 
     pub fn contains(&self, run: &RunId) -> bool {
@@ -74,7 +85,10 @@ impl InterruptedRuns {
 
     fn read_run<T>(&self, run: &RunId, read: impl FnOnce(&RunView<'_>) -> T) -> Result<T, Error> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let view = state.within_default().find_run(run).ok_or_else(|| no_such_run(run))?;
+        let view = state
+            .within_default()
+            .find_run(run)
+            .ok_or_else(|| no_such_run(run))?;
         Ok(read(&view.with_running(&self.running_trials)))
     }
 }

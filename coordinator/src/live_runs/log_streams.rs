@@ -134,7 +134,11 @@ impl LogFollower {
             let first = if has_new_output {
                 events.try_recv().map_err(|_| RecvTimeoutError::Timeout)
             } else {
-                let timer = if self.open.is_empty() { never() } else { after(POLL_INTERVAL) };
+                let timer = if self.open.is_empty() {
+                    never()
+                } else {
+                    after(POLL_INTERVAL)
+                };
                 select! {
                     recv(events) -> event => event.map_err(RecvTimeoutError::from),
                     recv(timer) -> _ => Err(RecvTimeoutError::Timeout),
@@ -158,7 +162,9 @@ impl LogFollower {
         let (state, _) = self.live.copy_of_run(&self.run)?;
         // The copy does not know which attempts have started, so those waiting for CPUs on their
         // worker count as running: they may start at any moment, without an event.
-        let view = state.run(self.number).ok_or_else(|| no_such_run(&self.run))?;
+        let view = state
+            .run(self.number)
+            .ok_or_else(|| no_such_run(&self.run))?;
         for entry in view.node_records() {
             unfold::<Error>(entry, &mut |entry| {
                 self.has_step_ended |= match entry {
@@ -183,7 +189,12 @@ impl LogFollower {
         let (mut nodes, mut has_ended, mut has_missed) = (BTreeSet::new(), false, false);
         for watched in items {
             match watched {
-                WatchItem::Event(RunEvent::Node { section, node, indices, .. }) => {
+                WatchItem::Event(RunEvent::Node {
+                    section,
+                    node,
+                    indices,
+                    ..
+                }) => {
                     nodes.insert((section, node, indices));
                 }
                 WatchItem::Event(RunEvent::RunEnded { .. }) => has_ended = true,
@@ -222,7 +233,11 @@ impl LogFollower {
 
     /// Whether this is the end of the followed step, or of something that encloses it.
     fn ends_stream(&self, path: &str, status: NodeStatus) -> bool {
-        let followed = self.query.path.as_ref().filter(|_| self.query.stop_at_step_end);
+        let followed = self
+            .query
+            .path
+            .as_ref()
+            .filter(|_| self.query.stop_at_step_end);
         status.has_ended() && followed.is_some_and(|followed| is_inside(followed, path))
     }
 
@@ -232,10 +247,22 @@ impl LogFollower {
             if self.finished.contains(&key) {
                 continue;
             }
-            let bytes_sent = self.open.get(&key).map_or(self.query.offset, |open| open.bytes_sent);
+            let bytes_sent = self
+                .open
+                .get(&key)
+                .map_or(self.query.offset, |open| open.bytes_sent);
             // Logs need no parameters.
-            let attempt = AttemptRecord { parameters: Vec::new(), ..attempt.clone() };
-            self.open.insert(key, OpenAttempt { attempt, bytes_sent });
+            let attempt = AttemptRecord {
+                parameters: Vec::new(),
+                ..attempt.clone()
+            };
+            self.open.insert(
+                key,
+                OpenAttempt {
+                    attempt,
+                    bytes_sent,
+                },
+            );
         }
     }
 
@@ -248,7 +275,11 @@ impl LogFollower {
         // Oldest first, since only a part of long output is merged at a time. The start of a
         // running attempt is not known yet.
         in_order.sort_by_key(|(_, OpenAttempt { attempt, .. })| {
-            (attempt.grant_index, attempt.status == AttemptStatus::Running, attempt.started_at)
+            (
+                attempt.grant_index,
+                attempt.status == AttemptStatus::Running,
+                attempt.started_at,
+            )
         });
         let mut merge = LogMerger::new(&self.fragments);
         for (key, open) in in_order {
@@ -279,7 +310,10 @@ fn poll_attempt(
     path: &Arc<str>,
     open: &mut OpenAttempt,
 ) -> Result<PollResult, StreamEnd> {
-    let OpenAttempt { attempt, bytes_sent } = open;
+    let OpenAttempt {
+        attempt,
+        bytes_sent,
+    } = open;
     let is_running = attempt.status == AttemptStatus::Running;
     let Some(location) = attempt.log.filter(|_| is_running) else {
         let mut send = |fragment| merge.push(fragment);
@@ -299,7 +333,11 @@ fn poll_attempt(
             return Err(StreamEnd::ClientGone);
         }
     }
-    Ok(if has_new_output { PollResult::NewOutput } else { PollResult::Idle })
+    Ok(if has_new_output {
+        PollResult::NewOutput
+    } else {
+        PollResult::Idle
+    })
 }
 
 #[cfg(test)]

@@ -28,7 +28,11 @@ pub(crate) fn stubs(names: &[&str]) -> Graph {
     for name in names {
         section.node(name, NodeKind::Stub, true);
     }
-    Graph { name: "s".into(), sections: vec![section.finish()], ..Graph::default() }
+    Graph {
+        name: "s".into(),
+        sections: vec![section.finish()],
+        ..Graph::default()
+    }
 }
 
 /// The wall clock of the entry with this index.
@@ -39,10 +43,21 @@ pub(crate) fn wall(index: LogIndex) -> WallTime {
 /// Applies a command as the next entry of the log.
 pub(crate) fn apply_entry(state: &mut State, command: Command) -> ApplyOutput {
     let index = LogIndex(state.last_applied().0 + 1);
-    let batch =
-        CommandBatch { term: Term(1), at: LogTime(0), wall: wall(index), commands: vec![command] };
+    let batch = CommandBatch {
+        term: Term(1),
+        at: LogTime(0),
+        wall: wall(index),
+        commands: vec![command],
+    };
     let mut applied = ApplyOutput::default();
-    state.apply(LogPosition { index, term: Term(1) }, batch, &mut applied);
+    state.apply(
+        LogPosition {
+            index,
+            term: Term(1),
+        },
+        batch,
+        &mut applied,
+    );
     applied
 }
 

@@ -65,7 +65,11 @@ impl Observation {
             DISK.with_error(self.disk_error.clone()),
             HISTORY.with_error(self.history_error.clone()),
         ];
-        results.extend(self.store_error.clone().map(|error| STORE.with_error(error)));
+        results.extend(
+            self.store_error
+                .clone()
+                .map(|error| STORE.with_error(error)),
+        );
         if let Some(peers) = &self.peers {
             results.extend([
                 MEMBERSHIP.with_error(peers.membership_error()),
@@ -75,7 +79,10 @@ impl Observation {
                 CLOCK.with_error(peers.clock_error(self.now)),
             ]);
         }
-        results.extend(self.backup_age.map(|age| BACKUP.with_error(backup_error(age))));
+        results.extend(
+            self.backup_age
+                .map(|age| BACKUP.with_error(backup_error(age))),
+        );
         if let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_leader) {
             results.push(ARCHIVE.with_error(backlog_error(cluster.backlog, self.now)));
             results.push(WORKERS.with_error(workers_error(&cluster.workers)));
@@ -90,7 +97,10 @@ impl Observation {
         };
         let (reachable, voters) = count_voters(members);
         Error::new(Code::Unreachable, LEADER.problem)
-            .with_detail(format!("it reaches {reachable} of {}", format_count(voters, "voter")))
+            .with_detail(format!(
+                "it reaches {reachable} of {}",
+                format_count(voters, "voter")
+            ))
             .with_help("dagmar cluster members")
     }
 }
@@ -98,14 +108,19 @@ impl Observation {
 /// The number of voters that are reachable, and of all voters.
 pub fn count_voters(members: &[MemberStatus]) -> (u64, u64) {
     let voters = || members.iter().filter(|member| member.is_voter);
-    (voters().filter(|voter| voter.is_reachable).count() as u64, voters().count() as u64)
+    (
+        voters().filter(|voter| voter.is_reachable).count() as u64,
+        voters().count() as u64,
+    )
 }
 
 impl PeerFacts {
     pub fn of(roster: &Roster) -> PeerFacts {
         let members = roster.members();
         PeerFacts {
-            is_voter: members.iter().any(|it| it.replica == roster.local_id() && it.is_voter),
+            is_voter: members
+                .iter()
+                .any(|it| it.replica == roster.local_id() && it.is_voter),
             members,
             is_removed: roster.is_removed(),
             unrestored_backup: roster.unrestored_backup(),
@@ -116,8 +131,10 @@ impl PeerFacts {
 
     fn membership_error(&self) -> Option<Error> {
         if self.is_removed {
-            let error =
-                Error::new(Code::Forbidden, "this coordinator was removed from the cluster");
+            let error = Error::new(
+                Code::Forbidden,
+                "this coordinator was removed from the cluster",
+            );
             return Some(error.with_help("stop it, or restart it with an empty --data to rejoin"));
         }
         (!self.is_voter).then(|| {
@@ -130,8 +147,11 @@ impl PeerFacts {
         let unreachable = self.members.iter().filter(|member| !member.is_reachable);
         let names: Vec<String> = unreachable.map(MemberStatus::name).collect();
         (!names.is_empty()).then(|| {
-            Error::new(Code::Unreachable, format!("cannot reach {}", names.join(", ")))
-                .with_help("restart that coordinator, or check the network between the two")
+            Error::new(
+                Code::Unreachable,
+                format!("cannot reach {}", names.join(", ")),
+            )
+            .with_help("restart that coordinator, or check the network between the two")
         })
     }
 
@@ -141,8 +161,11 @@ impl PeerFacts {
         else {
             return None;
         };
-        let error = Error::new(Code::Damaged, "the states of two coordinators have diverged")
-            .with_detail(format!("they differ at or before entry {index}"));
+        let error = Error::new(
+            Code::Damaged,
+            "the states of two coordinators have diverged",
+        )
+        .with_detail(format!("they differ at or before entry {index}"));
         Some(error.with_help("start all coordinators, so that a majority shows which is correct"))
     }
 
@@ -151,9 +174,12 @@ impl PeerFacts {
         let skew = Span(agreed.0.abs_diff(now.0));
         let direction = if now > agreed { "ahead of" } else { "behind" };
         (skew > CLOCK_SKEW_MAX).then(|| {
-            Error::new(Code::Usage, format!("the clock is {direction} the other coordinators"))
-                .with_detail(format!("it differs by {}", format_span_short(skew)))
-                .with_help("timedatectl set-ntp true")
+            Error::new(
+                Code::Usage,
+                format!("the clock is {direction} the other coordinators"),
+            )
+            .with_detail(format!("it differs by {}", format_span_short(skew)))
+            .with_help("timedatectl set-ntp true")
         })
     }
 }
@@ -161,7 +187,10 @@ impl PeerFacts {
 fn backup_error(age: Span) -> Option<Error> {
     (age > BACKUP_AGE_MAX).then(|| {
         Error::new(Code::Storage, BACKUP.problem)
-            .with_detail(format!("a restore would lose the last {}", format_span_short(age)))
+            .with_detail(format!(
+                "a restore would lose the last {}",
+                format_span_short(age)
+            ))
             .with_help("check that the store accepts writes, and that the leader is not overloaded")
     })
 }
@@ -186,11 +215,19 @@ fn workers_error(workers: &[WorkerStatus]) -> Option<Error> {
         WorkerCondition::Lost => Some(format!("{}: lost", worker.name)),
     });
     let problems: Vec<String> = problems.collect();
-    let message = format!("{} lost or unhealthy", format_count(problems.len() as u64, "worker"));
+    let message = format!(
+        "{} lost or unhealthy",
+        format_count(problems.len() as u64, "worker")
+    );
     let error = Error::new(Code::Unreachable, message)
         .with_help("dagmar worker remove NAME    for a worker that will not return");
     let is_failed = !problems.is_empty();
-    is_failed.then(|| problems.into_iter().take(LISTED_WORKERS_MAX).fold(error, Error::with_detail))
+    is_failed.then(|| {
+        problems
+            .into_iter()
+            .take(LISTED_WORKERS_MAX)
+            .fold(error, Error::with_detail)
+    })
 }
 
 #[cfg(test)]
@@ -228,7 +265,10 @@ mod tests {
         };
         change(&mut observation, &mut peers);
         observation.peers = Some(peers);
-        let failed = observation.check().into_iter().filter(|result| result.error.is_some());
+        let failed = observation
+            .check()
+            .into_iter()
+            .filter(|result| result.error.is_some());
         failed.map(|result| result.check.name).collect()
     }
 
@@ -236,11 +276,20 @@ mod tests {
     fn an_overloaded_leader_is_not_healthy() {
         let overload = |observation: &mut Observation| {
             let oldest_end = Some(NOW.minus(Span::from_secs(170)));
-            let backlog = ArchiveBacklog { runs: 19_000, oldest_end };
-            observation.cluster = Some(ClusterFacts { backlog, workers: Vec::new() });
+            let backlog = ArchiveBacklog {
+                runs: 19_000,
+                oldest_end,
+            };
+            observation.cluster = Some(ClusterFacts {
+                backlog,
+                workers: Vec::new(),
+            });
             observation.backup_age = Some(Span::from_secs(70));
         };
-        assert_eq!(failures(|observation, _| overload(observation)), ["backup", "archive"]);
+        assert_eq!(
+            failures(|observation, _| overload(observation)),
+            ["backup", "archive"]
+        );
     }
 
     #[test]
@@ -249,12 +298,21 @@ mod tests {
         assert_eq!(failures(|it, _| it.cluster = None), ["leader"]);
         assert_eq!(failures(|_, peers| peers.is_voter = false), ["membership"]);
         assert_eq!(failures(|_, peers| peers.is_removed = true), ["membership"]);
-        assert_eq!(failures(|_, peers| peers.members[2].is_reachable = false), ["peers"]);
+        assert_eq!(
+            failures(|_, peers| peers.members[2].is_reachable = false),
+            ["peers"]
+        );
         let diverged = StateComparison::Undecided(LogIndex(256));
-        assert_eq!(failures(|_, peers| peers.comparison = diverged), ["consistency"]);
+        assert_eq!(
+            failures(|_, peers| peers.comparison = diverged),
+            ["consistency"]
+        );
         let minute = Span::from_secs(60);
         for time in [NOW.plus(minute), NOW.minus(minute)] {
-            assert_eq!(failures(|_, peers| peers.quorum_time = Some(time)), ["clock"]);
+            assert_eq!(
+                failures(|_, peers| peers.quorum_time = Some(time)),
+                ["clock"]
+            );
         }
     }
 
@@ -262,8 +320,15 @@ mod tests {
     fn only_the_leader_reports_a_lost_worker() {
         for (is_leader, expected) in [(true, &["workers"][..]), (false, &[])] {
             let (id, name, condition) = (WorkerId(1), "w".into(), WorkerCondition::Lost);
-            let workers = vec![WorkerStatus { id, name, condition }];
-            let cluster = Some(ClusterFacts { workers, ..ClusterFacts::default() });
+            let workers = vec![WorkerStatus {
+                id,
+                name,
+                condition,
+            }];
+            let cluster = Some(ClusterFacts {
+                workers,
+                ..ClusterFacts::default()
+            });
             let change = |it: &mut Observation| (it.is_leader, it.cluster) = (is_leader, cluster);
             assert_eq!(failures(|it, _| change(it)), expected);
         }

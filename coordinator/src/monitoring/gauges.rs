@@ -74,15 +74,29 @@ impl Monitor {
         let leader = self.leader();
         let is_leader = leader == LeaderLocation::Local;
         let has_leader = leader != LeaderLocation::Unknown;
-        out.set("dagmar_raft_is_leader", "1 if this coordinator leads", f64::from(is_leader));
-        out.set("dagmar_raft_has_leader", "1 if it knows a leader", f64::from(has_leader));
+        out.set(
+            "dagmar_raft_is_leader",
+            "1 if this coordinator leads",
+            f64::from(is_leader),
+        );
+        out.set(
+            "dagmar_raft_has_leader",
+            "1 if it knows a leader",
+            f64::from(has_leader),
+        );
         quorum(out, subjects.roster.as_deref());
         out.set(
             "dagmar_backup_age_seconds",
             "How far back the changes go that no backup holds",
-            subjects.backups.as_ref().and_then(|backups| backups.age()).map(seconds),
+            subjects
+                .backups
+                .as_ref()
+                .and_then(|backups| backups.age())
+                .map(seconds),
         );
-        let Some(summary) = self.summarize(is_leader) else { return };
+        let Some(summary) = self.summarize(is_leader) else {
+            return;
+        };
         totals(out, &summary);
         queue(out, &summary.demand);
         namespaces(out, &summary.namespaces);
@@ -90,7 +104,11 @@ impl Monitor {
         out.set(
             "dagmar_queue_oldest_age_seconds",
             "How long the oldest step has waited for a worker",
-            is_leader.then(|| summary.waiting_since.map_or(0.0, |time| seconds(now.since(time)))),
+            is_leader.then(|| {
+                summary
+                    .waiting_since
+                    .map_or(0.0, |time| seconds(now.since(time)))
+            }),
         );
         out.set(
             "dagmar_archive_backlog_age_seconds",
@@ -101,7 +119,9 @@ impl Monitor {
             unavailable_workers(out, &summary.cluster.workers);
             let services = subjects.namespaces.opened();
             pipelines(out, &summary.pipelines, |namespace, name| {
-                services.get(namespace).is_some_and(|it| it.pipelines.start_error(name).is_some())
+                services
+                    .get(namespace)
+                    .is_some_and(|it| it.pipelines.start_error(name).is_some())
             });
         }
     }
@@ -125,56 +145,110 @@ impl Monitor {
 fn quorum(out: &mut Gauges, roster: Option<&Roster>) {
     let members = roster.map(Roster::members).unwrap_or_default();
     let (reachable, voters) = roster.map_or((1, 1), |_| checks::count_voters(&members));
-    out.set("dagmar_raft_voters", "Number of coordinators that vote", voters as f64);
+    out.set(
+        "dagmar_raft_voters",
+        "Number of coordinators that vote",
+        voters as f64,
+    );
     let help = "Number of voters that this coordinator reaches, including itself";
     out.set("dagmar_raft_voters_reachable", help, reachable as f64);
     // While a disk is being replaced, two members have the same address.
     let mut peers: BTreeMap<String, bool> = BTreeMap::new();
-    for member in members.iter().filter(|it| Some(it.replica) != roster.map(Roster::local_id)) {
+    for member in members
+        .iter()
+        .filter(|it| Some(it.replica) != roster.map(Roster::local_id))
+    {
         *peers.entry(member.name()).or_default() |= member.is_reachable;
     }
-    out.declare("dagmar_raft_peer_reachable", "1 if this coordinator reaches the peer");
+    out.declare(
+        "dagmar_raft_peer_reachable",
+        "1 if this coordinator reaches the peer",
+    );
     for (peer, is_reachable) in &peers {
         out.sample(&[("peer", peer)], f64::from(*is_reachable));
     }
-    out.declare("dagmar_raft_peer_failed", "1 if the peer has reported a fatal error");
+    out.declare(
+        "dagmar_raft_peer_failed",
+        "1 if the peer has reported a fatal error",
+    );
     let failures = roster.map(Roster::recent_failures).unwrap_or_default();
-    let failed = members.iter().filter_map(|it| Some((it.name(), *failures.get(&it.replica)?)));
+    let failed = members
+        .iter()
+        .filter_map(|it| Some((it.name(), *failures.get(&it.replica)?)));
     for (peer, cause) in BTreeMap::from_iter(failed) {
         out.sample(&[("peer", &peer), ("cause", cause.label())], 1.0);
     }
 }
 
 fn totals(out: &mut Gauges, summary: &StateSummary) {
-    let StateSummary { totals, cluster, .. } = summary;
-    out.set("dagmar_runs", "Number of runs that have not ended", totals.runs as f64);
-    out.declare("dagmar_steps", "Number of steps that are waiting for a worker or leased to one");
+    let StateSummary {
+        totals, cluster, ..
+    } = summary;
+    out.set(
+        "dagmar_runs",
+        "Number of runs that have not ended",
+        totals.runs as f64,
+    );
+    out.declare(
+        "dagmar_steps",
+        "Number of steps that are waiting for a worker or leased to one",
+    );
     out.sample(&[("state", "waiting")], totals.ready as f64);
     out.sample(&[("state", "leased")], totals.leased as f64);
     out.declare("dagmar_workers", "Number of workers, by state");
     for state in WorkerCondition::LABELS {
-        let workers = cluster.workers.iter().filter(|worker| worker.condition.label() == state);
+        let workers = cluster
+            .workers
+            .iter()
+            .filter(|worker| worker.condition.label() == state);
         out.sample(&[("state", state)], workers.count() as f64);
     }
     let cpus = |millis: u64| millis as f64 / 1_000.0;
-    out.set("dagmar_cpus", "Number of CPUs on connected workers", cpus(totals.cpu_millis));
-    out.set("dagmar_cpus_used", "Number of those allocated to steps", cpus(totals.cpu_millis_used));
+    out.set(
+        "dagmar_cpus",
+        "Number of CPUs on connected workers",
+        cpus(totals.cpu_millis),
+    );
+    out.set(
+        "dagmar_cpus_used",
+        "Number of those allocated to steps",
+        cpus(totals.cpu_millis_used),
+    );
     let help = "Number of runs that have ended and are not archived";
-    out.set("dagmar_archive_backlog_runs", help, cluster.backlog.runs as f64);
+    out.set(
+        "dagmar_archive_backlog_runs",
+        help,
+        cluster.backlog.runs as f64,
+    );
     let help = "Number of notifications that are not delivered";
-    out.set("dagmar_notifications_pending", help, summary.pending_notifications as f64);
-    out.set("dagmar_pipelines", "Number of deployed pipelines", summary.pipeline_count as f64);
+    out.set(
+        "dagmar_notifications_pending",
+        help,
+        summary.pending_notifications as f64,
+    );
+    out.set(
+        "dagmar_pipelines",
+        "Number of deployed pipelines",
+        summary.pipeline_count as f64,
+    );
 }
 
 fn queue(out: &mut Gauges, demand: &[WorkerDemand]) {
-    out.declare("dagmar_queue_steps", "Number of steps waiting for a worker, by requirements");
+    out.declare(
+        "dagmar_queue_steps",
+        "Number of steps waiting for a worker, by requirements",
+    );
     for kind in demand.iter().take(QUEUE_SERIES_MAX) {
-        let Placement { amounts, requires, .. } = &kind.placement;
+        let Placement {
+            amounts, requires, ..
+        } = &kind.placement;
         let amount = |name| match amount_of(amounts, name) {
             0 => String::new(),
             amount => amount.to_string(),
         };
-        let named = amounts.iter().filter(|(name, _)| ![MEMORY, GPUS].contains(&&**name));
+        let named = amounts
+            .iter()
+            .filter(|(name, _)| ![MEMORY, GPUS].contains(&&**name));
         let named = Vec::from_iter(named.map(|(name, amount)| format!("{name}={amount}")));
         let required = Vec::from_iter(requires.iter().map(|(key, value)| format!("{key}={value}")));
         out.sample(
@@ -193,38 +267,62 @@ fn queue(out: &mut Gauges, demand: &[WorkerDemand]) {
 
 /// The label is not called `namespace`, which Prometheus sets for targets in Kubernetes.
 fn namespaces(out: &mut Gauges, all: &[NamespaceStatus]) {
-    const RESOURCES: [(&str, f64); 4] =
-        [("cpus", 1_000.0), ("gpus", 1.0), ("memory", 1.0), ("runs", 1.0)];
+    const RESOURCES: [(&str, f64); 4] = [
+        ("cpus", 1_000.0),
+        ("gpus", 1.0),
+        ("memory", 1.0),
+        ("runs", 1.0),
+    ];
     let mut by_resource = |name, help, amounts: fn(&NamespaceStatus) -> [Option<u64>; 4]| {
         out.declare(name, help);
         for status in all {
             for ((resource, unit), amount) in RESOURCES.into_iter().zip(amounts(status)) {
                 let Some(amount) = amount else { continue };
-                let labels =
-                    [("dagmar_namespace", status.namespace.as_str()), ("resource", resource)];
+                let labels = [
+                    ("dagmar_namespace", status.namespace.as_str()),
+                    ("resource", resource),
+                ];
                 out.sample(&labels, amount as f64 / unit);
             }
         }
     };
-    by_resource("dagmar_namespace_usage", "What each namespace uses, by resource", |it| {
-        [it.used.cpu_millis, it.used.gpus, it.used.memory, it.runs].map(Some)
-    });
-    by_resource("dagmar_namespace_quota", "What each namespace may use, by resource", |it| {
-        let quota = it.settings.quota;
-        [quota.cpu_millis, quota.gpus, quota.memory, quota.live_runs]
-    });
+    by_resource(
+        "dagmar_namespace_usage",
+        "What each namespace uses, by resource",
+        |it| [it.used.cpu_millis, it.used.gpus, it.used.memory, it.runs].map(Some),
+    );
+    by_resource(
+        "dagmar_namespace_quota",
+        "What each namespace may use, by resource",
+        |it| {
+            let quota = it.settings.quota;
+            [quota.cpu_millis, quota.gpus, quota.memory, quota.live_runs]
+        },
+    );
     out.declare(
         "dagmar_namespace_state_bytes",
         "What counts towards the state limit, by namespace",
     );
     for status in all {
-        out.sample(&[("dagmar_namespace", status.namespace.as_str())], status.footprint as f64);
+        out.sample(
+            &[("dagmar_namespace", status.namespace.as_str())],
+            status.footprint as f64,
+        );
     }
-    out.declare("dagmar_namespace_waiting", "Number of queued runs and ready steps, by namespace");
+    out.declare(
+        "dagmar_namespace_waiting",
+        "Number of queued runs and ready steps, by namespace",
+    );
     for status in all {
-        for (kind, count) in [("runs", status.queued_runs), ("steps", status.waiting_steps)] {
+        for (kind, count) in [
+            ("runs", status.queued_runs),
+            ("steps", status.waiting_steps),
+        ] {
             out.sample(
-                &[("dagmar_namespace", status.namespace.as_str()), ("kind", kind)],
+                &[
+                    ("dagmar_namespace", status.namespace.as_str()),
+                    ("kind", kind),
+                ],
                 count as f64,
             );
         }
@@ -232,12 +330,21 @@ fn namespaces(out: &mut Gauges, all: &[NamespaceStatus]) {
 }
 
 fn unavailable_workers(out: &mut Gauges, workers: &[WorkerStatus]) {
-    out.declare("dagmar_worker_unavailable", "1 for each worker that takes no steps, by state");
+    out.declare(
+        "dagmar_worker_unavailable",
+        "1 for each worker that takes no steps, by state",
+    );
     // Each state has its own limit, so that forgotten workers do not hide an unhealthy one.
     for state in WorkerCondition::LABELS {
-        let workers = workers.iter().filter(|it| it.condition != WorkerCondition::Connected);
-        let workers = workers.rev().filter(|worker| worker.condition.label() == state);
-        let names = workers.take(WORKER_SERIES_MAX).map(|worker| sanitize(&worker.name));
+        let workers = workers
+            .iter()
+            .filter(|it| it.condition != WorkerCondition::Connected);
+        let workers = workers
+            .rev()
+            .filter(|worker| worker.condition.label() == state);
+        let names = workers
+            .take(WORKER_SERIES_MAX)
+            .map(|worker| sanitize(&worker.name));
         for name in BTreeSet::from_iter(names) {
             out.sample(&[("worker", &name), ("state", state)], 1.0);
         }
@@ -292,20 +399,34 @@ mod tests {
     fn samples(write: impl FnOnce(&mut Gauges)) -> Vec<String> {
         let mut out = Gauges::default();
         write(&mut out);
-        out.into_text().lines().filter(|line| !line.starts_with('#')).map(Into::into).collect()
+        out.into_text()
+            .lines()
+            .filter(|line| !line.starts_with('#'))
+            .map(Into::into)
+            .collect()
     }
 
     #[test]
     fn waiting_steps_are_reported_by_requirement() {
         let amounts = [("gpus", 1), ("memory", 4_000_000_000), ("rigs", 2)];
         let placement = Placement {
-            amounts: amounts.map(|(name, amount)| (name.to_owned(), amount)).to_vec(),
+            amounts: amounts
+                .map(|(name, amount)| (name.to_owned(), amount))
+                .to_vec(),
             requires: vec![("zone".to_owned(), "\"a\"".to_owned())],
             priority: 0,
         };
-        let demanding =
-            WorkerDemand { steps: 3, cpu_millis: 500, placement, ..WorkerDemand::default() };
-        let simple = WorkerDemand { steps: 1, cpu_millis: 2_000, ..WorkerDemand::default() };
+        let demanding = WorkerDemand {
+            steps: 3,
+            cpu_millis: 500,
+            placement,
+            ..WorkerDemand::default()
+        };
+        let simple = WorkerDemand {
+            steps: 1,
+            cpu_millis: 2_000,
+            ..WorkerDemand::default()
+        };
         let expected = [
             r#"dagmar_queue_steps{cpus="0.5",memory="4000000000",gpus="1",resources="rigs=2",labels="zone=\"a\""} 3"#,
             r#"dagmar_queue_steps{cpus="2"} 1"#,

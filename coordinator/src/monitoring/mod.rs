@@ -64,7 +64,10 @@ struct ClusterFacts {
 impl ClusterFacts {
     fn read(state: &State, quarantine: &Quarantine) -> ClusterFacts {
         let backlog = state.archive_backlog(|namespace, run| quarantine.contains(namespace, run));
-        ClusterFacts { backlog, workers: state.workers().filter_map(WorkerStatus::of).collect() }
+        ClusterFacts {
+            backlog,
+            workers: state.workers().filter_map(WorkerStatus::of).collect(),
+        }
     }
 }
 
@@ -78,8 +81,12 @@ impl Monitor {
         SharedStore::register_metrics();
         rpc::register_metrics();
         let health = Arc::new(Health::new(DaemonKind::Coordinator, clock::boot()));
-        let monitor =
-            Arc::new(Monitor { subjects, health, recorder, store_error: Mutex::default() });
+        let monitor = Arc::new(Monitor {
+            subjects,
+            health,
+            recorder,
+            store_error: Mutex::default(),
+        });
         if let Some(backups) = &monitor.subjects.backups {
             runtime.spawn(monitor.clone().check_store(backups.store.clone()));
         }
@@ -90,7 +97,9 @@ impl Monitor {
 
     pub fn routes(self: &Arc<Self>) -> Router {
         let (monitor, health) = (self.clone(), self.health.clone());
-        dagmar_monitoring::routes(health, self.recorder.clone(), move |out| monitor.collect(out))
+        dagmar_monitoring::routes(health, self.recorder.clone(), move |out| {
+            monitor.collect(out)
+        })
     }
 
     pub fn report(&self) -> HealthReport {
@@ -108,7 +117,11 @@ impl Monitor {
             }
             self.recorder.run_upkeep();
             let has_leader = observation.cluster.is_some();
-            std::thread::sleep(if has_leader { CHECK_INTERVAL } else { LEADERLESS_CHECK_INTERVAL });
+            std::thread::sleep(if has_leader {
+                CHECK_INTERVAL
+            } else {
+                LEADERLESS_CHECK_INTERVAL
+            });
         }
     }
 
@@ -136,7 +149,12 @@ impl Monitor {
     }
 
     fn observe(&self, cluster: Option<ClusterFacts>) -> Observation {
-        let Subjects { data_dir, roster, backups, .. } = &self.subjects;
+        let Subjects {
+            data_dir,
+            roster,
+            backups,
+            ..
+        } = &self.subjects;
         Observation {
             now: clock::wall(),
             is_leader: self.leader() == LeaderLocation::Local,
@@ -151,18 +169,25 @@ impl Monitor {
 
     /// The first error among the histories of all namespaces.
     fn history_error(&self, check: fn(&ClusterHistory) -> Option<Error>) -> Option<Error> {
-        self.subjects.namespaces.opened().into_iter().find_map(|(namespace, services)| {
-            let error = check(&services.history)?;
-            Some(if namespace.is_default() {
-                error
-            } else {
-                error.at(format!("namespace {namespace}"))
+        self.subjects
+            .namespaces
+            .opened()
+            .into_iter()
+            .find_map(|(namespace, services)| {
+                let error = check(&services.history)?;
+                Some(if namespace.is_default() {
+                    error
+                } else {
+                    error.at(format!("namespace {namespace}"))
+                })
             })
-        })
     }
 
     fn leader(&self) -> LeaderLocation {
-        self.subjects.roster.as_ref().map_or(LeaderLocation::Local, |roster| roster.leader())
+        self.subjects
+            .roster
+            .as_ref()
+            .map_or(LeaderLocation::Local, |roster| roster.leader())
     }
 
     async fn check_store(self: Arc<Self>, store: SharedStore) {
@@ -174,8 +199,9 @@ impl Monitor {
             };
             if let Some(roster) = &self.subjects.roster {
                 // A coordinator that is rebuilding its index should not lead either.
-                let obstacle =
-                    failure.clone().or_else(|| self.history_error(ClusterHistory::rebuild_error));
+                let obstacle = failure
+                    .clone()
+                    .or_else(|| self.history_error(ClusterHistory::rebuild_error));
                 roster.set_store_error(obstacle.map(|error| error.message));
             }
             *self.store_error() = failure;
@@ -184,6 +210,8 @@ impl Monitor {
     }
 
     fn store_error(&self) -> MutexGuard<'_, Option<Error>> {
-        self.store_error.lock().unwrap_or_else(PoisonError::into_inner)
+        self.store_error
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -30,7 +30,11 @@ async fn middleware(request: Request, next: Next) -> Response {
         return next.run(request).await;
     };
     let started_at = rule.filter(|rule| !rule.is_stream).map(|_| Instant::now());
-    let mut call = Call { method, started_at, code: Code::Cancelled };
+    let mut call = Call {
+        method,
+        started_at,
+        code: Code::Cancelled,
+    };
     let response = next.run(request).await;
     // A call that fails before its first message has its status in the headers.
     let status = response.headers().get(Status::GRPC_STATUS);

@@ -34,7 +34,11 @@ impl WorkerStatus {
             (Some(_), Some(reason)) => WorkerCondition::Unhealthy(escape_invisible(reason)),
             (Some(_), None) => WorkerCondition::Connected,
         };
-        Some(WorkerStatus { id: worker.id, name: worker.name.clone(), condition })
+        Some(WorkerStatus {
+            id: worker.id,
+            name: worker.name.clone(),
+            condition,
+        })
     }
 }
 
@@ -59,9 +63,16 @@ pub struct WorkerLog {
 impl WorkerLog {
     /// Followers take note in silence, so that a new leader logs only what is new.
     pub fn update(&mut self, workers: &[WorkerStatus], is_leader: bool) {
-        let current = workers.iter().map(|worker| (worker.id, worker.condition.clone()));
+        let current = workers
+            .iter()
+            .map(|worker| (worker.id, worker.condition.clone()));
         let previous = std::mem::replace(&mut self.known, current.collect());
-        for WorkerStatus { id, name, condition } in workers {
+        for WorkerStatus {
+            id,
+            name,
+            condition,
+        } in workers
+        {
             if !is_leader || previous.get(id) == Some(condition) {
                 continue;
             }

@@ -30,9 +30,15 @@ impl TaskQueue for Sender<(Namespace, LeaderTask)> {
 pub(super) fn serve(registry: &Weak<NamespaceRegistry>, tasks: &Receiver<(Namespace, LeaderTask)>) {
     let mut backlogs = BTreeMap::<Namespace, VecDeque<LeaderTask>>::new();
     while let Some(registry) = registry.upgrade() {
-        let Ok(namespaces) = registry.existing() else { return };
+        let Ok(namespaces) = registry.existing() else {
+            return;
+        };
         for namespace in namespaces {
-            flush(&registry, &namespace, backlogs.entry(namespace.clone()).or_default());
+            flush(
+                &registry,
+                &namespace,
+                backlogs.entry(namespace.clone()).or_default(),
+            );
         }
         let next_poll = Instant::now() + POLL_INTERVAL;
         while Instant::now() < next_poll {
@@ -54,9 +60,14 @@ pub(super) fn serve(registry: &Weak<NamespaceRegistry>, tasks: &Receiver<(Namesp
 fn flush(registry: &NamespaceRegistry, namespace: &Namespace, backlog: &mut VecDeque<LeaderTask>) {
     let flushed: Result<(), Error> = isolated(|| {
         let services = registry.open(namespace)?;
-        let mut threads = services.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut threads = services
+            .tasks
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         while let Some(task) = backlog.front() {
-            threads.enqueue(namespace, task.clone()).map_err(|error| spawn_error(&error))?;
+            threads
+                .enqueue(namespace, task.clone())
+                .map_err(|error| spawn_error(&error))?;
             backlog.pop_front();
         }
         Ok(())

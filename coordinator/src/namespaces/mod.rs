@@ -61,8 +61,10 @@ impl NamespaceRegistry {
     pub fn routes(self: &Arc<Self>) -> Routes {
         let mut router = Routes::default().into_axum_router();
         for service in services::SERVICE_NAMES {
-            router = router
-                .route(&format!("/{service}/{{*method}}"), any(route).with_state(self.clone()));
+            router = router.route(
+                &format!("/{service}/{{*method}}"),
+                any(route).with_state(self.clone()),
+            );
         }
         router.into()
     }
@@ -77,7 +79,10 @@ impl NamespaceRegistry {
         if namespace.is_default() {
             return Err(refusal_error(namespace, NamespaceRefusal::IsDefault));
         }
-        let (services, driver) = (self.open_if_exists(namespace)?, self.driver().within(namespace));
+        let (services, driver) = (
+            self.open_if_exists(namespace)?,
+            self.driver().within(namespace),
+        );
         services.backend.block_submissions(&mut |_| {
             // Live runs first, so that one that ends in between is found twice rather than missed.
             if driver.read(|state| state.runs().next().is_some())?
@@ -86,16 +91,26 @@ impl NamespaceRegistry {
                 return Err(refusal_error(namespace, NamespaceRefusal::NotEmpty));
             }
             let (namespace, change) = (namespace.clone(), NamespaceChange::Remove);
-            check_reply(self.driver().propose(Command::Namespace { namespace, change })?)
+            check_reply(
+                self.driver()
+                    .propose(Command::Namespace { namespace, change })?,
+            )
         })
     }
 
     /// Stops the services of removed namespaces, and deletes their files. The local directory goes
     /// last, since it shows that there is something left to do.
     pub fn delete_removed(&self) -> Result<(), Error> {
-        let ClusterResources { data_dir, store, runtime, .. } = &self.resources;
-        let removed =
-            self.driver().monotonic().read(|state| state.namespaces().removed().clone())?;
+        let ClusterResources {
+            data_dir,
+            store,
+            runtime,
+            ..
+        } = &self.resources;
+        let removed = self
+            .driver()
+            .monotonic()
+            .read(|state| state.namespaces().removed().clone())?;
         for namespace in removed {
             self.lock().remove(&namespace);
             let directory = namespace.directory(data_dir);
@@ -117,18 +132,28 @@ impl NamespaceRegistry {
     pub fn expire_output(&self, horizon: WallTime) -> Result<(), Error> {
         let mut until = horizon;
         for namespace in self.existing()? {
-            until = until.min(self.open(&namespace)?.backend.output_archived_until(horizon)?);
+            until = until.min(
+                self.open(&namespace)?
+                    .backend
+                    .output_archived_until(horizon)?,
+            );
         }
         self.resources.output.remove_before(until)
     }
 
     fn existing(&self) -> Result<Vec<Namespace>, Error> {
-        Ok(self.driver().monotonic().read(|state| state.namespaces().names().cloned().collect())?)
+        Ok(self
+            .driver()
+            .monotonic()
+            .read(|state| state.namespaces().names().cloned().collect())?)
     }
 
     fn open_if_exists(&self, namespace: &Namespace) -> Result<Arc<NamespaceServices>, Error> {
         let name = namespace.clone();
-        if self.driver().read(move |state| state.namespaces().get(&name).is_none())? {
+        if self
+            .driver()
+            .read(move |state| state.namespaces().get(&name).is_none())?
+        {
             return Err(refusal_error(namespace, NamespaceRefusal::NotFound));
         }
         self.open(namespace)
@@ -165,10 +190,20 @@ async fn route(
 ) -> Response {
     let services = match registry.find(&namespace) {
         Some(services) => Ok(services),
-        None => blocking(&registry, move |registry| registry.open_if_exists(&namespace)).await,
+        None => {
+            blocking(&registry, move |registry| {
+                registry.open_if_exists(&namespace)
+            })
+            .await
+        }
     };
     match services {
-        Ok(services) => services.routes.clone().oneshot(request).await.into_response(),
+        Ok(services) => services
+            .routes
+            .clone()
+            .oneshot(request)
+            .await
+            .into_response(),
         Err(status) => status.into_http(),
     }
 }

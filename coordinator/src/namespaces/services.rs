@@ -78,7 +78,9 @@ pub struct NamespaceServices {
 /// Workers mount a store that is a directory, where steps could read the files of all namespaces.
 fn close_to_other_users(store_url: &str) -> std::io::Result<()> {
     const OTHERS: u32 = 0o007;
-    let Some(directory) = store_url.strip_prefix("file://") else { return Ok(()) };
+    let Some(directory) = store_url.strip_prefix("file://") else {
+        return Ok(());
+    };
     let mode = fs::metadata(directory)?.permissions().mode();
     if mode & OTHERS == 0 {
         return Ok(());
@@ -88,18 +90,27 @@ fn close_to_other_users(store_url: &str) -> std::io::Result<()> {
 
 impl ClusterResources {
     pub(super) fn open(&self, namespace: &Namespace) -> Result<NamespaceServices, Error> {
-        let ClusterResources { runtime, roster, output, backups, .. } = self;
+        let ClusterResources {
+            runtime,
+            roster,
+            output,
+            backups,
+            ..
+        } = self;
         let live = self.live.within(namespace);
         let (driver, data_dir) = (live.scoped(), &namespace.directory(&self.data_dir));
         files::create_dir_all(data_dir)?;
-        let shared = self
-            .store
-            .clone()
-            .map(|root| NamedStore { store: root.store.for_namespace(namespace), ..root });
+        let shared = self.store.clone().map(|root| NamedStore {
+            store: root.store.for_namespace(namespace),
+            ..root
+        });
         if let Some(shared) = shared.as_ref().filter(|_| !namespace.is_default())
             && let Err(error) = close_to_other_users(shared.store.url())
         {
-            tracing::warn!("cannot close {} to other users: {error}", shared.store.url());
+            tracing::warn!(
+                "cannot close {} to other users: {error}",
+                shared.store.url()
+            );
         }
         let durable = shared.as_ref().filter(|shared| !shared.store.is_private());
         let history = ClusterHistory::start(HistoryConfig {
@@ -111,8 +122,10 @@ impl ClusterResources {
             is_leader: is_leader(roster.clone()),
         })?;
         let blobs = ClusterBlobs::open(&data_dir.join("blobs"), shared, runtime)?;
-        let run_sinks =
-            self.run_sinks.for_namespace(namespace).with_stores(blobs.locator(), output.clone());
+        let run_sinks = self
+            .run_sinks
+            .for_namespace(namespace)
+            .with_stores(blobs.locator(), output.clone());
         let destinations = run_sinks.destinations().clone();
         let backend = ClusterBackend::new(
             live.clone(),
@@ -124,8 +137,11 @@ impl ClusterResources {
         );
         let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
 
-        let objects =
-            ObjectPoller::start(driver.clone(), roster.clone(), self.allowed_prefixes(namespace))?;
+        let objects = ObjectPoller::start(
+            driver.clone(),
+            roster.clone(),
+            self.allowed_prefixes(namespace),
+        )?;
         let (wake, woken) = crossbeam_channel::bounded(1);
         let pipelines = Arc::new(Pipelines {
             driver: driver.clone(),
@@ -139,15 +155,21 @@ impl ClusterResources {
         let _launcher =
             Launcher::start(pipelines.clone(), woken, roster.clone(), run_sinks.clone())
                 .map_err(|error| spawn_error(&error))?;
-        let tasks =
-            TaskThreads::new(driver.clone(), Arc::new(blobs.clone()), Some(pipelines.clone()))
-                .with_archiver(history.clone(), run_sinks)
-                .map_err(|error| spawn_error(&error))?;
+        let tasks = TaskThreads::new(
+            driver.clone(),
+            Arc::new(blobs.clone()),
+            Some(pipelines.clone()),
+        )
+        .with_archiver(history.clone(), run_sinks)
+        .map_err(|error| spawn_error(&error))?;
 
         let routes = Routes::new(RunGrpc::server(runs.clone()))
             .add_service(RunGrpc::diagram_server(runs.clone()))
             .add_service(RunGrpc::step_server(runs))
-            .add_service(OverviewGrpc::server(backend.clone(), Some(pipelines.clone())))
+            .add_service(OverviewGrpc::server(
+                backend.clone(),
+                Some(pipelines.clone()),
+            ))
             .add_service(PipelineGrpc::server(pipelines.clone()))
             .add_service(PoolGrpc::server(Arc::new(live)))
             .add_service(blobs.with_leases(driver).server())
@@ -168,7 +190,10 @@ impl ClusterResources {
         if self.allows_any_input && namespace.is_default() {
             return AllowedPrefixes::Any;
         }
-        let granted = self.allowed_inputs.iter().filter_map(|prefix| prefix.to(namespace));
+        let granted = self
+            .allowed_inputs
+            .iter()
+            .filter_map(|prefix| prefix.to(namespace));
         AllowedPrefixes::Below(granted.cloned().collect())
     }
 }
@@ -179,7 +204,9 @@ fn segment_store(
     data_dir: &Path,
     runtime: &Handle,
 ) -> Result<SegmentStore, Error> {
-    let Some(shared) = shared else { return SegmentStore::local(data_dir, runtime.clone()) };
+    let Some(shared) = shared else {
+        return SegmentStore::local(data_dir, runtime.clone());
+    };
     let store = SegmentStore::new(shared.store.clone(), runtime.clone());
     store.take_over(data_dir).map(|()| store)
 }

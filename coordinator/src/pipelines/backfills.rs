@@ -31,7 +31,11 @@ impl Pipelines {
         let pipeline = self.find(name)?;
         let calendar = calendar_of(name, &pipeline)?;
         let range = parse_range(&calendar, &request.partitions)?;
-        let (first, last) = range.clone().next().zip(range.clone().next_back()).unwrap_or_default();
+        let (first, last) = range
+            .clone()
+            .next()
+            .zip(range.clone().next_back())
+            .unwrap_or_default();
         let current = calendar.containing(clock::wall());
         if last > current {
             return Err(Error::new(
@@ -49,8 +53,10 @@ impl Pipelines {
         }
         let template = template::load(&self.blobs, pipeline.current_version().template, name, id)?;
         let graph = template.decode_graph()?;
-        start::check_complete(&graph, &template.parameters, &|name| graph.settings.binds(name))
-            .map_err(|error| error.with_detail("a backfill uses the values of the deployment"))?;
+        start::check_complete(&graph, &template.parameters, &|name| {
+            graph.settings.binds(name)
+        })
+        .map_err(|error| error.with_detail("a backfill uses the values of the deployment"))?;
         let plan = BackfillPlan {
             version: pipeline.current,
             first,
@@ -62,12 +68,17 @@ impl Pipelines {
                 v1::BackfillFilter::Failed => BackfillFilter::Failed,
             },
             steps: parse_steps(name, &graph, &request.steps)?,
-            max_runs: if request.max_runs == 0 { MAX_RUNS_DEFAULT } else { request.max_runs },
+            max_runs: if request.max_runs == 0 {
+                MAX_RUNS_DEFAULT
+            } else {
+                request.max_runs
+            },
             author: author.name,
         };
         let selected = range.filter(|number| plan.filter.selects(pipeline.latest_run(*number)));
-        let partitions: Vec<_> =
-            selected.map(|it| partition_status(&pipeline, &calendar, it)).collect();
+        let partitions: Vec<_> = selected
+            .map(|it| partition_status(&pipeline, &calendar, it))
+            .collect();
         let mut warnings = Vec::new();
         if last == current {
             warnings.push(format!("{} has not ended yet", calendar.key(last)));
@@ -85,20 +96,33 @@ impl Pipelines {
             let id = self.change(name, PipelineChange::CreateBackfill { request: id, plan })?;
             backfill = Some(self.backfill(id)?);
         }
-        Ok(v1::CreateBackfillResponse { backfill, partitions, warnings })
+        Ok(v1::CreateBackfillResponse {
+            backfill,
+            partitions,
+            warnings,
+        })
     }
 
     pub fn list_backfills(&self, name: &str) -> Result<Vec<v1::Backfill>, Error> {
         let pipelines: Vec<(Arc<str>, Arc<DeployedPipeline>)> = match name {
             "" => self.driver.read(|state| {
-                let all = state.deployments().iter().filter(|(_, it)| !it.backfills.is_empty());
-                all.map(|(name, pipeline)| (name.clone(), pipeline.clone())).collect()
+                let all = state
+                    .deployments()
+                    .iter()
+                    .filter(|(_, it)| !it.backfills.is_empty());
+                all.map(|(name, pipeline)| (name.clone(), pipeline.clone()))
+                    .collect()
             })?,
             name => vec![(name.into(), self.find(name)?)],
         };
         let mut backfills = Vec::new();
         for (name, pipeline) in &pipelines {
-            backfills.extend(pipeline.backfills.values().map(|it| describe(name, pipeline, it)));
+            backfills.extend(
+                pipeline
+                    .backfills
+                    .values()
+                    .map(|it| describe(name, pipeline, it)),
+            );
         }
         backfills.sort_by_key(|backfill| std::cmp::Reverse(backfill.id));
         Ok(backfills)
@@ -120,20 +144,26 @@ impl Pipelines {
                 ));
             }
         };
-        let v1::Backfill { pipeline, first, last, .. } = self.backfill(id)?;
-        self.change(&pipeline, PipelineChange::UpdateBackfill { id, state }).map_err(|error| {
-            if error.code != Code::RunEnded {
-                return error;
-            }
-            let command = format!("dagmar backfill {pipeline} {first}..{last}");
-            error
-                .with_help(format!(
-                    "{command} --missing    runs the partitions that it has not reached"
-                ))
-                .with_help(format!(
-                    "{command} --failed    runs those that failed or were cancelled"
-                ))
-        })?;
+        let v1::Backfill {
+            pipeline,
+            first,
+            last,
+            ..
+        } = self.backfill(id)?;
+        self.change(&pipeline, PipelineChange::UpdateBackfill { id, state })
+            .map_err(|error| {
+                if error.code != Code::RunEnded {
+                    return error;
+                }
+                let command = format!("dagmar backfill {pipeline} {first}..{last}");
+                error
+                    .with_help(format!(
+                        "{command} --missing    runs the partitions that it has not reached"
+                    ))
+                    .with_help(format!(
+                        "{command} --failed    runs those that failed or were cancelled"
+                    ))
+            })?;
         self.backfill(id)
     }
 
@@ -157,7 +187,10 @@ fn parse_steps(name: &str, graph: &Graph, steps: &[String]) -> Result<Vec<String
         let path = parse_step_path(step)?;
         if path.is_empty() || !graph.may_contain(&path) {
             let root = graph.root();
-            let names = root.nodes().filter(|it| !root.kind(*it).is_terminal()).take(STEPS_MAX);
+            let names = root
+                .nodes()
+                .filter(|it| !root.kind(*it).is_terminal())
+                .take(STEPS_MAX);
             let names: Vec<&str> = names.map(|node| root.name(node)).collect();
             return Err(Error::new(
                 Code::NotFound,
@@ -194,7 +227,11 @@ pub(super) fn describe(
         last: plan.keys.1.clone(),
         state: state.into(),
         filter: filter.into(),
-        steps: plan.steps.iter().map(|step| format_step_path(step)).collect(),
+        steps: plan
+            .steps
+            .iter()
+            .map(|step| format_step_path(step))
+            .collect(),
         max_runs: plan.max_runs,
         total: backfill.total(),
         running: pipeline.active_runs_of_backfill(backfill.id).count() as u32,

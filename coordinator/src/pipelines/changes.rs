@@ -47,7 +47,10 @@ fn differences<T: PartialEq>(
     [old, new]: &[BTreeMap<String, T>; 2],
 ) -> impl Iterator<Item = (&String, Option<&T>, Option<&T>)> {
     let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
-    names.into_iter().map(|name| (name, old.get(name), new.get(name))).filter(|(_, a, b)| a != b)
+    names
+        .into_iter()
+        .map(|name| (name, old.get(name), new.get(name)))
+        .filter(|(_, a, b)| a != b)
 }
 
 fn value_changes(prefix: &str, values: [BTreeMap<String, String>; 2]) -> Vec<String> {
@@ -64,13 +67,21 @@ fn name_changes<T: PartialEq>(kind: &str, values: [BTreeMap<String, T>; 2]) -> V
     });
     let mut lines: Vec<String> = all.by_ref().take(LISTED_MAX).collect();
     lines.extend(
-        Some(all.count()).filter(|more| *more > 0).map(|it| format!("and {it} more {kind}s")),
+        Some(all.count())
+            .filter(|more| *more > 0)
+            .map(|it| format!("and {it} more {kind}s")),
     );
     lines
 }
 
 fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
-    let PipelineSettings { partition, triggers, max_runs, deadline, notify } = settings;
+    let PipelineSettings {
+        partition,
+        triggers,
+        max_runs,
+        deadline,
+        notify,
+    } = settings;
     let (schedule, objects) = (triggers.schedule.as_ref(), triggers.objects.as_ref());
     let calendar = settings.calendar().ok().flatten();
     let rules = notify.iter().map(|rule| {
@@ -80,21 +91,40 @@ fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
     let entries = [
         (
             "partition",
-            partition.as_ref().map(|it| format!("{}, every {}", it.name, it.period.as_str())),
+            partition
+                .as_ref()
+                .map(|it| format!("{}, every {}", it.name, it.period.as_str())),
         ),
-        ("partition.from", calendar.map(|it| it.key(it.partitioning().first))),
-        ("partition.time_zone", partition.as_ref().map(|it| it.time_zone.clone())),
+        (
+            "partition.from",
+            calendar.map(|it| it.key(it.partitioning().first)),
+        ),
+        (
+            "partition.time_zone",
+            partition.as_ref().map(|it| it.time_zone.clone()),
+        ),
         ("on.schedule", schedule.map(|it| it.cron.clone())),
-        ("on.schedule.time_zone", schedule.and_then(|it| it.time_zone.clone())),
-        ("on.schedule.catch_up", schedule.and_then(|it| it.catch_up).map(format_span_short)),
+        (
+            "on.schedule.time_zone",
+            schedule.and_then(|it| it.time_zone.clone()),
+        ),
+        (
+            "on.schedule.catch_up",
+            schedule.and_then(|it| it.catch_up).map(format_span_short),
+        ),
         ("on.success", Some(triggers.success.join(", "))),
         ("on.objects", objects.map(|it| it.url.clone())),
-        ("on.objects.every", objects.map(|it| format_span_short(it.poll_interval))),
+        (
+            "on.objects.every",
+            objects.map(|it| format_span_short(it.poll_interval)),
+        ),
         ("max_runs", max_runs.map(|limit| limit.to_string())),
         ("deadline", deadline.map(format_span_short)),
         ("notify", Some(rules.collect::<Vec<_>>().join("; "))),
     ];
-    let entries = entries.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
+    let entries = entries
+        .into_iter()
+        .filter_map(|(name, value)| Some((name.to_owned(), value?)));
     entries.filter(|(_, value)| !value.is_empty()).collect()
 }
 
@@ -137,8 +167,18 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
                 NodeKind::Wait(number) => wait = Some(graph.wait(number)),
                 NodeKind::Stub => {}
             }
-            let when = graph.condition(number, node).map(|condition| condition.when.as_deref());
-            steps.insert(path, StepDefinition { task, wait, when, predecessors });
+            let when = graph
+                .condition(number, node)
+                .map(|condition| condition.when.as_deref());
+            steps.insert(
+                path,
+                StepDefinition {
+                    task,
+                    wait,
+                    when,
+                    predecessors,
+                },
+            );
         }
     }
     steps
@@ -150,13 +190,24 @@ fn parameters(submission: &Submission) -> BTreeMap<String, String> {
     let describe = |(name, value): &(std::sync::Arc<str>, _)| {
         let is_default = !explicit.iter().any(|it| **it == **name) && !parameter::is_hidden(name);
         let note = if is_default { " (default)" } else { "" };
-        (name.to_string(), format!("{}{note}", data::identity(value).raw_json()))
+        (
+            name.to_string(),
+            format!("{}{note}", data::identity(value).raw_json()),
+        )
     };
     submission.parameters.iter().map(describe).collect()
 }
 
 fn services(context: &RunContext) -> impl PartialEq {
-    let RunContext { executor, run_log_store, catalog, secrets, tracker, notifier, .. } = context;
+    let RunContext {
+        executor,
+        run_log_store,
+        catalog,
+        secrets,
+        tracker,
+        notifier,
+        ..
+    } = context;
     (executor, run_log_store, catalog, secrets, tracker, notifier)
 }
 
@@ -164,8 +215,15 @@ fn files(
     blobs: &dyn BlobSource,
     context: &RunContext,
 ) -> Result<BTreeMap<String, FileState>, Error> {
-    let Some(root) = context.snapshot() else { return Ok(BTreeMap::new()) };
+    let Some(root) = context.snapshot() else {
+        return Ok(BTreeMap::new());
+    };
     let snapshot = code_snapshot::load(blobs, root)?;
-    let states = snapshot.entries().iter().map(|it| (display_path(&it.path), state_of(it)));
-    Ok(states.filter(|(_, state)| *state != FileState::Directory).collect())
+    let states = snapshot
+        .entries()
+        .iter()
+        .map(|it| (display_path(&it.path), state_of(it)));
+    Ok(states
+        .filter(|(_, state)| *state != FileState::Directory)
+        .collect())
 }

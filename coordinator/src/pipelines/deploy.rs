@@ -54,19 +54,25 @@ impl Pipelines {
         check_startable(&graph, &new)?;
         self.destinations.check(&new.context)?;
         self.destinations.check_rules(&graph.settings)?;
-        let changes =
-            old.as_ref().map(|old| changes::between(&self.blobs, old, &new)).transpose()?;
+        let changes = old
+            .as_ref()
+            .map(|old| changes::between(&self.blobs, old, &new))
+            .transpose()?;
         let is_changed = changes.as_ref().is_none_or(|changes| !changes.is_empty());
 
         let mut version = describe_version(&new);
         let old_project = pipeline.as_ref().map(|it| &it.current_version().project);
         if let Some(project) = old_project.filter(|it| is_changed && **it != version.project) {
-            warnings.push(format!("the previous version of {name} was deployed from {project}"));
+            warnings.push(format!(
+                "the previous version of {name} was deployed from {project}"
+            ));
         }
         let mut activation = self.activation(&name, pipeline.as_deref(), &graph, new.request)?;
         warnings.extend(self.undeployed(&activation)?);
         warnings.extend(skipped_partitions(&graph.settings)?);
-        let pools = self.driver.read(move |state| state.undefined_pools(&graph))?;
+        let pools = self
+            .driver
+            .read(move |state| state.undefined_pools(&graph))?;
         warnings.extend(pools.iter().map(|pool| undefined_pool_message(pool)));
         let summary = if is_changed && request.dry_run {
             let mut draft = pipeline.as_deref().cloned().unwrap_or_default();
@@ -89,7 +95,10 @@ impl Pipelines {
             pipeline: Some(summary),
             is_changed,
             changes: changes.unwrap_or_default(),
-            kept_parameters: kept.iter().map(|(name, value)| named_value(name, value)).collect(),
+            kept_parameters: kept
+                .iter()
+                .map(|(name, value)| named_value(name, value))
+                .collect(),
             warnings,
         })
     }
@@ -103,7 +112,10 @@ impl Pipelines {
         // A repeated request must not go back twice, or fail because it has reached the first version.
         if self.driver.read(move |state| state.has_answered(id))? {
             let pipeline = Some(self.summary(name, &pipeline));
-            return Ok(v1::RollBackPipelineResponse { pipeline, changes: Vec::new() });
+            return Ok(v1::RollBackPipelineResponse {
+                pipeline,
+                changes: Vec::new(),
+            });
         }
         let version = match request.version {
             0 => pipeline
@@ -121,12 +133,17 @@ impl Pipelines {
         }?;
         let new = template::load(&self.blobs, version.template, name, id)?;
         let old = self.load_replaced(name, &pipeline, &mut Vec::new())?;
-        let changes = old.map(|old| changes::between(&self.blobs, &old, &new)).transpose()?;
+        let changes = old
+            .map(|old| changes::between(&self.blobs, &old, &new))
+            .transpose()?;
         let mut activation = self.activation(name, Some(&pipeline), &new.decode_graph()?, id)?;
         activation.version = NewVersion::RolledBack(version.number);
         self.change(name, PipelineChange::Activate(activation))?;
         let pipeline = Some(self.summary(name, &*self.find(name)?));
-        Ok(v1::RollBackPipelineResponse { pipeline, changes: changes.unwrap_or_default() })
+        Ok(v1::RollBackPipelineResponse {
+            pipeline,
+            changes: changes.unwrap_or_default(),
+        })
     }
 
     /// The template of the current version. Replacing it is the remedy if it is lost.
@@ -159,11 +176,19 @@ impl Pipelines {
         // An unchanged prefix keeps its watch, so a rollback works while the bucket is unavailable.
         let is_watched = pipeline.is_some_and(|it| url(&it.settings) == url(&graph.settings));
         let activation = Activation {
-            objects: if is_watched { None } else { self.objects.baseline(&graph.settings)? },
+            objects: if is_watched {
+                None
+            } else {
+                self.objects.baseline(&graph.settings)?
+            },
             request,
             replaces: pipeline.map(|pipeline| pipeline.current),
             version: NewVersion::Deployed(PipelineVersion::default()),
-            description: graph.description.chars().take(DESCRIPTION_CHARS_MAX).collect(),
+            description: graph
+                .description
+                .chars()
+                .take(DESCRIPTION_CHARS_MAX)
+                .collect(),
             settings: graph.settings.clone(),
             children: graph.child_pipelines(),
             next_time: schedule.and_then(|schedule| schedule.next_time(clock::wall())),
@@ -177,12 +202,19 @@ impl Pipelines {
 
     /// Warns about the pipelines that a version depends on, and that do not exist yet.
     fn undeployed(&self, activation: &Activation) -> Result<Vec<String>, Error> {
-        let mut names = [&activation.settings.triggers.success[..], &activation.children].concat();
+        let mut names = [
+            &activation.settings.triggers.success[..],
+            &activation.children,
+        ]
+        .concat();
         let names = self.driver.read(move |state| {
             names.retain(|name| state.deployments().get(name).is_none());
             names
         })?;
-        Ok(names.iter().map(|name| format!("pipeline {name} is not deployed yet")).collect())
+        Ok(names
+            .iter()
+            .map(|name| format!("pipeline {name} is not deployed yet"))
+            .collect())
     }
 }
 
@@ -203,13 +235,20 @@ fn skipped_partitions(settings: &PipelineSettings) -> Result<Option<String>, Err
 }
 
 fn pipeline_name(requested: String, graph: &Graph) -> Result<String, Error> {
-    let name = if requested.is_empty() { graph.name.clone() } else { requested };
+    let name = if requested.is_empty() {
+        graph.name.clone()
+    } else {
+        requested
+    };
     if is_pipeline_name(&name) {
         return Ok(name);
     }
-    Err(Error::new(Code::Usage, format!("cannot deploy a pipeline as \"{}\"", sanitize(&name)))
-        .with_detail(PIPELINE_NAME_RULE)
-        .with_help("set `name` in the pipeline, or pass --name"))
+    Err(Error::new(
+        Code::Usage,
+        format!("cannot deploy a pipeline as \"{}\"", sanitize(&name)),
+    )
+    .with_detail(PIPELINE_NAME_RULE)
+    .with_help("set `name` in the pipeline, or pass --name"))
 }
 
 /// Many projects have a pipeline of the same name. Only a repository identifies a project: its
@@ -234,11 +273,15 @@ fn check_same_project(
 
 fn describe_version(submission: &Submission) -> PipelineVersion {
     let context = &submission.context;
-    let identity = context.identity_of(context.snapshot()).filter(|it| !it.identifier.is_empty());
+    let identity = context
+        .identity_of(context.snapshot())
+        .filter(|it| !it.identifier.is_empty());
     let Submitter { name, role } = context.submitter.clone().unwrap_or_default();
     PipelineVersion {
         author: (name, role),
-        commit: identity.map(|it| sanitize(&it.identifier)).unwrap_or_default(),
+        commit: identity
+            .map(|it| sanitize(&it.identifier))
+            .unwrap_or_default(),
         is_dirty: identity.is_some_and(|it| !it.dependable),
         has_remote: identity.is_some_and(|it| !it.url.is_empty()),
         project: context.project.clone(),
@@ -254,11 +297,15 @@ fn keep_parameters(
     graph: &Graph,
     unset: &[String],
 ) -> Result<Vec<(Arc<str>, Value)>, Error> {
-    let Some(old) = old else { return Ok(Vec::new()) };
+    let Some(old) = old else {
+        return Ok(Vec::new());
+    };
     let declares = |graph: &Graph, name: &str| graph.parameters.iter().any(|it| it.name == name);
     let is_explicit =
         |it: &Submission, name: &str| it.context.explicit_parameters.iter().any(|it| it == name);
-    if let Some(name) = unset.iter().find(|name| !is_explicit(old, name) && !declares(graph, name))
+    if let Some(name) = unset
+        .iter()
+        .find(|name| !is_explicit(old, name) && !declares(graph, name))
     {
         return Err(Error::new(
             Code::Usage,
@@ -272,13 +319,24 @@ fn keep_parameters(
             && !(is_explicit(new, name) || was_removed || graph.settings.binds(name))
             && !unset.iter().any(|it| it == name)
     };
-    let kept: Vec<_> = old.parameters.iter().filter(|(name, _)| is_kept(name)).cloned().collect();
+    let kept: Vec<_> = old
+        .parameters
+        .iter()
+        .filter(|(name, _)| is_kept(name))
+        .cloned()
+        .collect();
     let inherited = &[&new.parameters[..], &kept].concat();
-    new.parameters = start::merge(graph, ParameterSources { inherited, ..Default::default() })
-        .map_err(|error| {
-            error.with_help("set a kept value again with -p, or drop it with --unset")
-        })?;
-    new.context.explicit_parameters.extend(kept.iter().map(|(name, _)| name.to_string()));
+    new.parameters = start::merge(
+        graph,
+        ParameterSources {
+            inherited,
+            ..Default::default()
+        },
+    )
+    .map_err(|error| error.with_help("set a kept value again with -p, or drop it with --unset"))?;
+    new.context
+        .explicit_parameters
+        .extend(kept.iter().map(|(name, _)| name.to_string()));
     Ok(kept)
 }
 
@@ -295,7 +353,9 @@ fn check_startable(graph: &Graph, template: &Submission) -> Result<(), Error> {
             Code::Usage,
             format!("a deployment cannot fix {name}: each run has its own"),
         )
-        .with_help(format!("dagmar run NAME -p {name}=…    after the deployment")));
+        .with_help(format!(
+            "dagmar run NAME -p {name}=…    after the deployment"
+        )));
     }
     let is_supplied = |name: &str| {
         settings.triggers.is_empty()

@@ -35,15 +35,23 @@ impl Pipelines {
             Some(request.page_size as usize).filter(|size| (1..PAGE_SIZE_MAX).contains(size));
         let size = size.unwrap_or(PAGE_SIZE_MAX);
         let mut page: Vec<(Arc<str>, Arc<DeployedPipeline>)> = self.driver.read(move |state| {
-            let following = state.deployments().after(&request.page_token).take(size + 1);
-            following.map(|(name, pipeline)| (name.clone(), pipeline.clone())).collect()
+            let following = state
+                .deployments()
+                .after(&request.page_token)
+                .take(size + 1);
+            following
+                .map(|(name, pipeline)| (name.clone(), pipeline.clone()))
+                .collect()
         })?;
         let has_more = page.len() > size;
         page.truncate(size);
         let last = page.last().filter(|_| has_more);
         Ok(v1::ListPipelinesResponse {
             next_page_token: last.map(|(name, _)| name.to_string()).unwrap_or_default(),
-            pipelines: page.iter().map(|(name, pipeline)| self.summary(name, pipeline)).collect(),
+            pipelines: page
+                .iter()
+                .map(|(name, pipeline)| self.summary(name, pipeline))
+                .collect(),
         })
     }
 
@@ -53,16 +61,24 @@ impl Pipelines {
         let page = if request.partitions.is_empty() && pipeline.settings.partition.is_none() {
             PartitionPage::default()
         } else {
-            partition_page(&pipeline, &calendar_of(name, &pipeline)?, &request.partitions)?
+            partition_page(
+                &pipeline,
+                &calendar_of(name, &pipeline)?,
+                &request.partitions,
+            )?
         };
         // The rest is useful even while the store is unavailable.
         let digest = pipeline.current_version().template;
         let template = template::load(&self.blobs, digest, name, RequestId::default());
         let template = template.inspect_err(|error| summary.errors.push(error.message.clone()));
-        let declared = template.as_ref().map(|it| settable_parameters(it, &pipeline.settings));
+        let declared = template
+            .as_ref()
+            .map(|it| settable_parameters(it, &pipeline.settings));
         let declared_parameters = declared.unwrap_or_default();
         let parameters = template.map(|it| it.parameters).unwrap_or_default();
-        let visible = parameters.iter().filter(|(name, _)| !parameter::is_hidden(name));
+        let visible = parameters
+            .iter()
+            .filter(|(name, _)| !parameter::is_hidden(name));
         let upstream = pipeline.settings.triggers.success.iter();
         let is_awaited = |name: &&String| {
             pipeline.settings.partition.is_none() && !pipeline.successes.contains_key(*name)
@@ -70,7 +86,9 @@ impl Pipelines {
         Ok(v1::GetPipelineResponse {
             pipeline: Some(summary),
             versions: pipeline.versions.values().rev().map(version).collect(),
-            parameters: visible.map(|(name, value)| named_value(name, value)).collect(),
+            parameters: visible
+                .map(|(name, value)| named_value(name, value))
+                .collect(),
             declared_parameters,
             partitions: page.partitions,
             older_partitions: page.older,
@@ -97,7 +115,9 @@ impl Pipelines {
                 .ok_or_else(|| refusal_error(PipelineRefusal::NoSuchVersion(number)))?;
             template::load(&self.blobs, version.template, name, RequestId::default())
         };
-        let right = Some(request.right_version).filter(|it| *it > 0).unwrap_or(pipeline.current);
+        let right = Some(request.right_version)
+            .filter(|it| *it > 0)
+            .unwrap_or(pipeline.current);
         let (left, right) = (load(request.left_version)?, load(right)?);
         Ok(v1::DiffPipelineVersionsResponse {
             changes: changes::between(&self.blobs, &left, &right)?,
@@ -109,21 +129,30 @@ impl Pipelines {
         let settings = &pipeline.settings;
         let (triggers, partition) = (&settings.triggers, settings.partition.as_ref());
         let schedule = settings.cluster_schedule().ok().flatten();
-        let time_zone =
-            schedule.and_then(|it| it.time_zone).or(partition.map(|it| it.time_zone.clone()));
+        let time_zone = schedule
+            .and_then(|it| it.time_zone)
+            .or(partition.map(|it| it.time_zone.clone()));
         v1::PipelineSummary {
             name: name.to_owned(),
             description: pipeline.description.clone(),
             version: Some(version(pipeline.current_version())),
             paused_by: pipeline.paused_by.clone().unwrap_or_default(),
-            cron: triggers.schedule.as_ref().map(|it| it.cron.clone()).unwrap_or_default(),
+            cron: triggers
+                .schedule
+                .as_ref()
+                .map(|it| it.cron.clone())
+                .unwrap_or_default(),
             time_zone: time_zone.unwrap_or_default(),
             next_run_time: pipeline
                 .next_time
                 .filter(|_| pipeline.paused_by.is_none())
                 .map(timestamp),
             upstream: triggers.success.clone(),
-            objects: triggers.objects.as_ref().map(|it| it.url.clone()).unwrap_or_default(),
+            objects: triggers
+                .objects
+                .as_ref()
+                .map(|it| it.url.clone())
+                .unwrap_or_default(),
             partition_name: partition.map(|it| it.name.clone()).unwrap_or_default(),
             partition_period: partition.map_or("", |it| it.period.as_str()).to_owned(),
             first_partition: settings
@@ -156,7 +185,11 @@ impl Pipelines {
 impl DeployedPipelines for Pipelines {
     fn names(&self) -> Result<Vec<Arc<str>>, Error> {
         let read = |state: NamespaceView<'_>| {
-            state.deployments().iter().map(|(it, _)| it.clone()).collect()
+            state
+                .deployments()
+                .iter()
+                .map(|(it, _)| it.clone())
+                .collect()
         };
         Ok(self.driver.read(read)?)
     }
@@ -166,7 +199,10 @@ impl DeployedPipelines for Pipelines {
             let find = |name: String| state.deployments().get(&name).map(|it| (name, it.clone()));
             names.into_iter().filter_map(find).collect()
         })?;
-        Ok(found.iter().map(|(name, pipeline)| self.summary(name, pipeline)).collect())
+        Ok(found
+            .iter()
+            .map(|(name, pipeline)| self.summary(name, pipeline))
+            .collect())
     }
 
     fn start_error(&self, name: &str) -> Option<String> {
@@ -177,10 +213,15 @@ impl DeployedPipelines for Pipelines {
 
 /// The start and the end of a partition follow from its key.
 fn settable_parameters(template: &Submission, settings: &PipelineSettings) -> Vec<v1::Parameter> {
-    let derived = settings.partition.iter().flat_map(|it| it.parameter_names().into_iter().skip(1));
+    let derived = settings
+        .partition
+        .iter()
+        .flat_map(|it| it.parameter_names().into_iter().skip(1));
     let derived: Vec<String> = derived.collect();
     // The graph was verified when it was deployed.
-    let mut declared = v1::Graph::decode(&template.graph[..]).unwrap_or_default().parameters;
+    let mut declared = v1::Graph::decode(&template.graph[..])
+        .unwrap_or_default()
+        .parameters;
     declared.retain(|it| !parameter::is_hidden(&it.name) && !derived.contains(&it.name));
     declared
 }
@@ -199,11 +240,23 @@ fn partition_page(
     calendar: &Calendar<'_>,
     range: &str,
 ) -> Result<PartitionPage, Error> {
-    let (oldest, complete) = (calendar.partitioning().first, calendar.last_complete(clock::wall()));
-    let newest = pipeline.partitions.keys().next_back().map_or(complete, |it| complete.max(*it));
+    let (oldest, complete) = (
+        calendar.partitioning().first,
+        calendar.last_complete(clock::wall()),
+    );
+    let newest = pipeline
+        .partitions
+        .keys()
+        .next_back()
+        .map_or(complete, |it| complete.max(*it));
     let (listed, first, last, count) = if range.is_empty() {
         let first = oldest.max(PartitionNo(complete.0 - RECENT_PARTITIONS + 1));
-        (recent_partitions(pipeline, calendar, first..=complete), first, newest, RECENT_PARTITIONS)
+        (
+            recent_partitions(pipeline, calendar, first..=complete),
+            first,
+            newest,
+            RECENT_PARTITIONS,
+        )
     } else {
         let listed: Vec<PartitionNo> = parse_range(calendar, range)?.collect();
         let [first, last] = [listed.first(), listed.last()].map(|it| *it.unwrap_or(&oldest));
@@ -217,7 +270,10 @@ fn partition_page(
         format!("{}..{}", calendar.key(from), calendar.key(to))
     };
     Ok(PartitionPage {
-        partitions: listed.into_iter().map(|it| partition_status(pipeline, calendar, it)).collect(),
+        partitions: listed
+            .into_iter()
+            .map(|it| partition_status(pipeline, calendar, it))
+            .collect(),
         older: text(first.0 - count, first.0 - 1),
         newer: text(last.0 + 1, last.0 + count),
     })
@@ -263,7 +319,9 @@ fn recent_partitions(
         !latest.contains(number)
             && (row.latest.is_some() || !awaited(pipeline, calendar, **number).is_empty())
     });
-    let others = others.map(|(number, _)| *number).take(RECENT_PARTITIONS as usize);
+    let others = others
+        .map(|(number, _)| *number)
+        .take(RECENT_PARTITIONS as usize);
     let mut recent: Vec<PartitionNo> = numbers(latest.clone()).chain(others).collect();
     recent.sort_unstable();
     recent
@@ -278,9 +336,17 @@ fn awaited<'a>(
 ) -> Vec<Condition<'a>> {
     let row = pipeline.partitions.get(&number);
     let row = row.filter(|row| row.latest.is_none() && row.met != MetConditions::default());
-    let unmet = row.map(|row| row.met.unmet(&pipeline.settings)).unwrap_or_default();
-    let is_past = pipeline.next_time.is_none_or(|next| calendar.last_complete(next) > number);
-    if is_past && unmet.contains(&Condition::Schedule) { Vec::new() } else { unmet }
+    let unmet = row
+        .map(|row| row.met.unmet(&pipeline.settings))
+        .unwrap_or_default();
+    let is_past = pipeline
+        .next_time
+        .is_none_or(|next| calendar.last_complete(next) > number);
+    if is_past && unmet.contains(&Condition::Schedule) {
+        Vec::new()
+    } else {
+        unmet
+    }
 }
 
 pub(super) fn partition_status(
@@ -337,5 +403,13 @@ fn version(version: &PipelineVersion) -> v1::PipelineVersion {
         ..
     } = version.clone();
     let (create_time, author) = (Some(timestamp(created)), Some(Submitter { name, role }));
-    v1::PipelineVersion { number, create_time, author, commit, is_dirty, project, file }
+    v1::PipelineVersion {
+        number,
+        create_time,
+        author,
+        commit,
+        is_dirty,
+        project,
+        file,
+    }
 }

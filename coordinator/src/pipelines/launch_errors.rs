@@ -13,8 +13,12 @@ impl LaunchErrors {
     /// change with every attempt.
     pub fn record(&self, pipeline: &Arc<str>, error: &Error) -> Option<String> {
         let message = format!("cannot start a run of {pipeline}: {error}");
-        let previous = self.lock().insert(pipeline.clone(), Error::new(error.code, &message));
-        previous.is_none_or(|previous| previous.code != error.code).then_some(message)
+        let previous = self
+            .lock()
+            .insert(pipeline.clone(), Error::new(error.code, &message));
+        previous
+            .is_none_or(|previous| previous.code != error.code)
+            .then_some(message)
     }
 
     pub fn message(&self, pipeline: &str) -> Option<String> {
@@ -44,11 +48,17 @@ mod tests {
     fn each_kind_of_error_is_reported_once_and_the_latest_text_is_shown() {
         let errors = LaunchErrors::default();
         let is_reported = |pipeline: &str, code, text: &str| {
-            errors.record(&pipeline.into(), &Error::new(code, text)).is_some()
+            errors
+                .record(&pipeline.into(), &Error::new(code, text))
+                .is_some()
         };
         assert!(is_reported("etl", Code::Busy, "10 runs wait"));
         assert!(!is_reported("etl", Code::Busy, "11 runs wait"));
-        assert!(errors.message("etl").is_some_and(|text| text.ends_with("11 runs wait")));
+        assert!(
+            errors
+                .message("etl")
+                .is_some_and(|text| text.ends_with("11 runs wait"))
+        );
         assert!(is_reported("train", Code::Busy, "11 runs wait"));
         assert!(is_reported("etl", Code::Storage, "the disk is full"));
         errors.remove("etl");

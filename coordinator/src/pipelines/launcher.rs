@@ -44,9 +44,17 @@ impl Launcher {
     ) -> io::Result<Launcher> {
         let (stop, stopped) = bounded(0);
         let (backoffs, last_time) = (BTreeMap::new(), None);
-        let work = LauncherThread { pipelines, roster, run_sinks, backoffs, last_time };
+        let work = LauncherThread {
+            pipelines,
+            roster,
+            run_sinks,
+            backoffs,
+            last_time,
+        };
         let serve = move || work.serve(&woken, &stopped);
-        std::thread::Builder::new().name("launcher".to_owned()).spawn(serve)?;
+        std::thread::Builder::new()
+            .name("launcher".to_owned())
+            .spawn(serve)?;
         Ok(Launcher { _stop: stop })
     }
 }
@@ -69,7 +77,12 @@ struct Backoff {
 
 impl LauncherThread {
     fn serve(mut self, woken: &Receiver<()>, stopped: &Receiver<()>) {
-        let Ok(events) = self.pipelines.driver.cluster().watch(WatchFilter::Lifecycle) else {
+        let Ok(events) = self
+            .pipelines
+            .driver
+            .cluster()
+            .watch(WatchFilter::Lifecycle)
+        else {
             return;
         };
         let mut timeout = Duration::ZERO;
@@ -85,7 +98,11 @@ impl LauncherThread {
                 tracing::debug!("cannot look for due runs: {error}");
                 false
             });
-            timeout = if has_progressed { Duration::ZERO } else { POLL_INTERVAL };
+            timeout = if has_progressed {
+                Duration::ZERO
+            } else {
+                POLL_INTERVAL
+            };
         }
     }
 
@@ -98,7 +115,10 @@ impl LauncherThread {
             self.pipelines.launch_errors.clear();
             return Ok(false);
         }
-        let now = trusted_time(clock::wall(), roster.and_then(|roster| roster.quorum_time()));
+        let now = trusted_time(
+            clock::wall(),
+            roster.and_then(|roster| roster.quorum_time()),
+        );
         let may_be_ahead = self.last_time.is_none_or(|last| last.since(now) > ON_TIME);
         let read = move |state: NamespaceView<'_>| {
             (state.trigger_work(now, may_be_ahead), state.launches())
@@ -112,7 +132,12 @@ impl LauncherThread {
             }
         }
         let has_planned = !commands.is_empty()
-            && self.pipelines.driver.cluster().propose_all(commands)?.contains(&Reply::Done);
+            && self
+                .pipelines
+                .driver
+                .cluster()
+                .propose_all(commands)?
+                .contains(&Reply::Done);
         self.last_time = Some(now);
         Ok(self.launch_all(launches, now)? || has_planned)
     }
@@ -135,10 +160,15 @@ impl LauncherThread {
         } else {
             Vec::new()
         };
-        let remaining: BTreeMap<&str, &[Launch]> =
-            remaining.chunk_by(|a, b| a.name == b.name).map(|it| (&*it[0].name, it)).collect();
-        let is_due =
-            |launch: &Launch| remaining.get(&*launch.name).is_some_and(|it| it.contains(launch));
+        let remaining: BTreeMap<&str, &[Launch]> = remaining
+            .chunk_by(|a, b| a.name == b.name)
+            .map(|it| (&*it[0].name, it))
+            .collect();
+        let is_due = |launch: &Launch| {
+            remaining
+                .get(&*launch.name)
+                .is_some_and(|it| it.contains(launch))
+        };
         let mut has_progressed = false;
         for (name, failure) in failures {
             match failure {
@@ -160,12 +190,18 @@ impl LauncherThread {
         // A run that cannot be retried must not hold up the other partitions. Any other failure
         // concerns the whole pipeline, whose runs stay due until it is fixed.
         if launch.retry.is_some() && !error.code.is_transient() {
-            let abandon = PipelineChange::Abandon { ticket: launch.due.ticket };
+            let abandon = PipelineChange::Abandon {
+                ticket: launch.due.ticket,
+            };
             return self.pipelines.change(&launch.name, abandon).map(|_| true);
         }
         let previous = self.backoffs.get(&launch.name);
         let delay = previous.map_or(POLL_INTERVAL, |it| BACKOFF_MAX.min(it.delay * 2));
-        let backoff = Backoff { version: launch.version, delay, until: Instant::now() + delay };
+        let backoff = Backoff {
+            version: launch.version,
+            delay,
+            until: Instant::now() + delay,
+        };
         self.backoffs.insert(launch.name, backoff);
         Ok(false)
     }
@@ -180,10 +216,17 @@ impl LauncherThread {
 
 impl Pipelines {
     fn launch(&self, launch: &Launch, now: WallTime) -> Result<(), Error> {
-        let mut submission =
-            template::load(&self.blobs, launch.template, &launch.name, new_request_id()?)?;
+        let mut submission = template::load(
+            &self.blobs,
+            launch.template,
+            &launch.name,
+            new_request_id()?,
+        )?;
         if let (Some((run, steps)), Some(backfill)) = (&launch.retry, launch.due.backfill)
-            && !self.runs.summary(run).is_err_and(|error| error.code == Code::NotFound)
+            && !self
+                .runs
+                .summary(run)
+                .is_err_and(|error| error.code == Code::NotFound)
         {
             let selection = RetrySelection::Named(steps.iter().cloned().collect());
             let author = launch.backfill_author.clone();
@@ -192,7 +235,10 @@ impl Pipelines {
                     ticket: launch.due.ticket,
                     backfill,
                 })),
-                submitter: author.map(|name| Submitter { name, ..Submitter::default() }),
+                submitter: author.map(|name| Submitter {
+                    name,
+                    ..Submitter::default()
+                }),
                 ..RetryRequest::recorded(run.clone(), submission.request, selection)
             };
             return self.runs.retry(request, StartMode::Detached).map(drop);
@@ -207,7 +253,9 @@ impl Pipelines {
 
 /// This host's time, unless it is far from the time that a majority of coordinators has reached.
 fn trusted_time(local: WallTime, agreed: Option<WallTime>) -> WallTime {
-    agreed.filter(|agreed| agreed.0.abs_diff(local.0) > ON_TIME.0).unwrap_or(local)
+    agreed
+        .filter(|agreed| agreed.0.abs_diff(local.0) > ON_TIME.0)
+        .unwrap_or(local)
 }
 
 /// The results are in any order.
@@ -221,8 +269,9 @@ fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> 
     std::thread::scope(|scope| {
         for _ in 1..items.len().min(THREADS_MAX) {
             // This thread does the work of one that cannot start.
-            let _ =
-                std::thread::Builder::new().name("launcher".to_owned()).spawn_scoped(scope, serve);
+            let _ = std::thread::Builder::new()
+                .name("launcher".to_owned())
+                .spawn_scoped(scope, serve);
         }
         serve();
     });
@@ -239,6 +288,9 @@ mod tests {
         assert_eq!(trusted_time(now, None), now);
         assert_eq!(trusted_time(now.plus(minute), Some(now)), now.plus(minute));
         assert_eq!(trusted_time(now.plus(minute).plus(minute), Some(now)), now);
-        assert_eq!(trusted_time(now.minus(minute).minus(minute), Some(now)), now);
+        assert_eq!(
+            trusted_time(now.minus(minute).minus(minute), Some(now)),
+            now
+        );
     }
 }

@@ -45,7 +45,12 @@ pub struct Pipelines {
 impl Pipelines {
     pub fn pause(&self, name: &str, by: Option<Submitter>) -> Result<v1::PipelineSummary, Error> {
         self.find(name)?;
-        self.change(name, PipelineChange::Pause { by: by.map(|user| user.name) })?;
+        self.change(
+            name,
+            PipelineChange::Pause {
+                by: by.map(|user| user.name),
+            },
+        )?;
         Ok(self.summary(name, &*self.find(name)?))
     }
 
@@ -53,11 +58,16 @@ impl Pipelines {
         let (pipeline, downstream) = (self.find(name)?, self.downstream(name)?);
         self.change(name, PipelineChange::Remove)?;
         self.launch_errors.remove(name);
-        let waiting = downstream.iter().map(|other| format!("{other} still waits for {name}"));
+        let waiting = downstream
+            .iter()
+            .map(|other| format!("{other} still waits for {name}"));
         let active = pipeline.active_runs().map(|run| format!("{run} continues"));
-        let queued =
-            pipeline.queued_runs().map(|run| format!("{run} was queued, and is cancelled"));
-        Ok(v1::RemovePipelineResponse { warnings: waiting.chain(active).chain(queued).collect() })
+        let queued = pipeline
+            .queued_runs()
+            .map(|run| format!("{run} was queued, and is cancelled"));
+        Ok(v1::RemovePipelineResponse {
+            warnings: waiting.chain(active).chain(queued).collect(),
+        })
     }
 
     fn find(&self, name: &str) -> Result<Arc<DeployedPipeline>, Error> {
@@ -67,7 +77,11 @@ impl Pipelines {
     fn downstream(&self, name: &str) -> Result<Vec<String>, Error> {
         let name = name.to_owned();
         let read = move |state: NamespaceView<'_>| {
-            state.deployments().downstream(&name).map(|other| other.to_string()).collect()
+            state
+                .deployments()
+                .downstream(&name)
+                .map(|other| other.to_string())
+                .collect()
         };
         Ok(self.driver.read(read)?)
     }
@@ -94,9 +108,12 @@ fn lookup(driver: &NamespaceHandle, name: &str) -> Result<Option<Arc<DeployedPip
 
 fn find(driver: &NamespaceHandle, name: &str) -> Result<Arc<DeployedPipeline>, Error> {
     lookup(driver, name)?.ok_or_else(|| {
-        Error::new(Code::NotFound, format!("pipeline {} is not deployed", sanitize(name)))
-            .with_help("dagmar pipeline ls")
-            .with_help("dagmar deploy FILE")
+        Error::new(
+            Code::NotFound,
+            format!("pipeline {} is not deployed", sanitize(name)),
+        )
+        .with_help("dagmar pipeline ls")
+        .with_help("dagmar deploy FILE")
     })
 }
 
@@ -113,31 +130,37 @@ pub fn refusal_error(refusal: PipelineRefusal) -> Error {
     match refusal {
         PipelineRefusal::NotFound => Error::new(Code::NotFound, "the pipeline has been removed")
             .with_help("dagmar pipeline ls"),
-        PipelineRefusal::ConcurrentChange => {
-            Error::new(Code::Busy, "another version of the pipeline was deployed meanwhile")
-                .with_help("try again")
-        }
-        PipelineRefusal::NoSuchVersion(number) => {
-            Error::new(Code::NotFound, format!("the pipeline has no version {number}"))
-                .with_help("dagmar pipeline show NAME    lists the versions that are kept")
-        }
+        PipelineRefusal::ConcurrentChange => Error::new(
+            Code::Busy,
+            "another version of the pipeline was deployed meanwhile",
+        )
+        .with_help("try again"),
+        PipelineRefusal::NoSuchVersion(number) => Error::new(
+            Code::NotFound,
+            format!("the pipeline has no version {number}"),
+        )
+        .with_help("dagmar pipeline show NAME    lists the versions that are kept"),
         PipelineRefusal::Cycle(names) => {
             let message = format!("the triggers would form a cycle: {}", names.join(" -> "));
             Error::new(Code::BadPipeline, message).with_help(
                 "remove an `on.success` or a `type: run` step from one of these pipelines",
             )
         }
-        PipelineRefusal::PeriodMismatch { upstream, downstream } => {
+        PipelineRefusal::PeriodMismatch {
+            upstream,
+            downstream,
+        } => {
             let message =
                 format!("{downstream} waits for {upstream}, whose partitions have another length");
             Error::new(Code::BadPipeline, message)
                 .with_detail("a success counts for the same partition of the downstream pipeline")
                 .with_help("give both pipelines the same `every`")
         }
-        PipelineRefusal::PeriodInUse => {
-            Error::new(Code::StillRunning, "cannot change the partitions while runs are pending")
-                .with_help("dagmar pipeline show NAME    lists the runs and backfills to wait for")
-        }
+        PipelineRefusal::PeriodInUse => Error::new(
+            Code::StillRunning,
+            "cannot change the partitions while runs are pending",
+        )
+        .with_help("dagmar pipeline show NAME    lists the runs and backfills to wait for"),
         PipelineRefusal::NoSuchBackfill(id) => {
             Error::new(Code::NotFound, format!("backfill {id} not found"))
                 .with_help("dagmar backfill ls")

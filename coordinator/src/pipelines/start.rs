@@ -28,16 +28,24 @@ impl Pipelines {
         request: v1::StartPipelineRequest,
         submitter: Submitter,
     ) -> Result<v1::StartPipelineResponse, Error> {
-        let v1::StartPipelineRequest { name, parameters, idempotency_key, run_id, tag, .. } =
-            request;
+        let v1::StartPipelineRequest {
+            name,
+            parameters,
+            idempotency_key,
+            run_id,
+            tag,
+            ..
+        } = request;
         let arguments = BTreeMap::from_iter(parameters);
         let key = Some(idempotency_key).filter(|key| !key.is_empty());
         // First, because the current version may no longer accept these parameters.
         if let Some(response) = self.find_duplicate(&name, key.as_deref(), &arguments)? {
             return Ok(response);
         }
-        let texts: Vec<String> =
-            arguments.iter().map(|(name, it)| format!("{name}={it}")).collect();
+        let texts: Vec<String> = arguments
+            .iter()
+            .map(|(name, it)| format!("{name}={it}"))
+            .collect();
         let deployment = RunDeployment {
             pipeline: name.clone(),
             trigger: TriggerKind::Manual.into(),
@@ -45,7 +53,10 @@ impl Pipelines {
             arguments: arguments.clone(),
             ..RunDeployment::default()
         };
-        let sources = ParameterSources { arguments: &texts, ..ParameterSources::default() };
+        let sources = ParameterSources {
+            arguments: &texts,
+            ..ParameterSources::default()
+        };
         let request = optional_request_id(&request.request_id)?;
         let mut submission = self.instantiate(deployment, request, sources, None)?;
         submission.context.submitter = Some(submitter);
@@ -57,9 +68,14 @@ impl Pipelines {
         }
         let response = describe(&submission.run, &submission.context);
         let partition = submission.context.partition.as_ref();
-        let open = partition.filter(|it| it.end_time > Some(clock::wall())).map(|it| {
-            format!("{} has not ended yet, so this run may not see all of its data", it.key)
-        });
+        let open = partition
+            .filter(|it| it.end_time > Some(clock::wall()))
+            .map(|it| {
+                format!(
+                    "{} has not ended yet, so this run may not see all of its data",
+                    it.key
+                )
+            });
         match self.runs.submit(submission.into()) {
             Ok(started) => Ok(v1::StartPipelineResponse {
                 run_id: started.run.to_string(),
@@ -67,9 +83,9 @@ impl Pipelines {
                 ..response
             }),
             // A concurrent request with the same key may have won.
-            Err(error) if error.code == Code::RunIdTaken => {
-                self.find_duplicate(&name, key.as_deref(), &arguments)?.ok_or(error)
-            }
+            Err(error) if error.code == Code::RunIdTaken => self
+                .find_duplicate(&name, key.as_deref(), &arguments)?
+                .ok_or(error),
             Err(error) => Err(error),
         }
     }
@@ -83,18 +99,37 @@ impl Pipelines {
         sources: ParameterSources<'_>,
         partition: Option<&str>,
     ) -> Result<Submission, Error> {
-        let (name, pipeline) = (deployment.pipeline.clone(), self.find(&deployment.pipeline)?);
+        let (name, pipeline) = (
+            deployment.pipeline.clone(),
+            self.find(&deployment.pipeline)?,
+        );
         let version = pipeline.current_version();
         let mut submission = template::load(&self.blobs, version.template, &name, request)?;
         let graph = submission.decode_graph()?;
-        let Submission { parameters, context, run, .. } = &mut submission;
-        deployment.arguments.keys().try_for_each(|name| check_known(&graph, parameters, name))?;
-        *parameters = merge(&graph, ParameterSources { inherited: parameters, ..sources })?;
+        let Submission {
+            parameters,
+            context,
+            run,
+            ..
+        } = &mut submission;
+        deployment
+            .arguments
+            .keys()
+            .try_for_each(|name| check_known(&graph, parameters, name))?;
+        *parameters = merge(
+            &graph,
+            ParameterSources {
+                inherited: parameters,
+                ..sources
+            },
+        )?;
         if let Some((partitioning, key)) = graph.settings.partition.as_ref().zip(partition) {
             // Of two values with one name, `bind` keeps the later.
             parameters.insert(0, (partitioning.name.as_str().into(), Value::text(key)));
         }
-        context.explicit_parameters.extend(deployment.arguments.keys().cloned());
+        context
+            .explicit_parameters
+            .extend(deployment.arguments.keys().cloned());
         deployment.version = version.number;
         context.deployment = Some(deployment);
         logical_time::bind(&graph, parameters, context, clock::wall())?;
@@ -121,38 +156,64 @@ impl Pipelines {
             return Err(Error::new(Code::Usage, message));
         }
         let pipeline = self.find(name)?;
-        let Some(run) = pipeline.run_with_key(key) else { return Ok(None) };
+        let Some(run) = pipeline.run_with_key(key) else {
+            return Ok(None);
+        };
         let context = match self.runs.run_log(run) {
             // The run has been removed, and its event must still not start another.
             Err(error) if error.code == Code::NotFound => RunContext::default(),
             run_log => run_log?.record.context,
         };
-        if context.deployment.as_ref().is_some_and(|it| it.arguments != *arguments) {
+        if context
+            .deployment
+            .as_ref()
+            .is_some_and(|it| it.arguments != *arguments)
+        {
             let message = format!("this idempotency key has started {run} with other parameters");
             return Err(
                 Error::new(Code::RequestReused, message).with_help("use one key for each event")
             );
         }
-        Ok(Some(v1::StartPipelineResponse { is_duplicate: true, ..describe(run, &context) }))
+        Ok(Some(v1::StartPipelineResponse {
+            is_duplicate: true,
+            ..describe(run, &context)
+        }))
     }
 }
 
 impl ChildStarter for Pipelines {
     fn start_child(&self, request: ChildRequest) -> Result<RunId, Error> {
-        let ChildRequest { pipeline, parameters, partition, parent, submitter, initiators } =
-            request;
+        let ChildRequest {
+            pipeline,
+            parameters,
+            partition,
+            parent,
+            submitter,
+            initiators,
+        } = request;
         check_child_parameters(&parameters)?;
-        let given = || parameters.iter().map(|(name, value)| (name.to_string(), value));
-        let values = given().map(|(name, value)| (name, value.to_json())).collect();
+        let given = || {
+            parameters
+                .iter()
+                .map(|(name, value)| (name.to_string(), value))
+        };
+        let values = given()
+            .map(|(name, value)| (name, value.to_json()))
+            .collect();
         let deployment = RunDeployment {
             pipeline,
             trigger: TriggerKind::Parent.into(),
             // Only the names matter here, and a value may be larger than a context.
-            arguments: given().map(|(name, value)| (name, sanitize(&value.unquoted()))).collect(),
+            arguments: given()
+                .map(|(name, value)| (name, sanitize(&value.unquoted())))
+                .collect(),
             parent: Some(parent),
             ..RunDeployment::default()
         };
-        let sources = ParameterSources { values: Some(&values), ..ParameterSources::default() };
+        let sources = ParameterSources {
+            values: Some(&values),
+            ..ParameterSources::default()
+        };
         let partition = partition.as_ref().map(|partition| partition.key.as_str());
         let mut submission = self.instantiate(deployment, new_request_id()?, sources, partition)?;
         submission.context.submitter = submitter;
@@ -163,7 +224,10 @@ impl ChildStarter for Pipelines {
 
 /// The values are parsed, and one of them may have many names.
 fn check_child_parameters(parameters: &[(Arc<str>, Value)]) -> Result<(), Error> {
-    let bytes: usize = parameters.iter().map(|(_, value)| value.raw_json().len()).sum();
+    let bytes: usize = parameters
+        .iter()
+        .map(|(_, value)| value.raw_json().len())
+        .sum();
     if bytes <= CHILD_PARAMETERS_BYTES_MAX {
         return Ok(());
     }
@@ -177,7 +241,11 @@ fn describe(run: &RunId, context: &RunContext) -> v1::StartPipelineResponse {
     v1::StartPipelineResponse {
         run_id: run.to_string(),
         version: context.deployment.as_ref().map_or(0, |it| it.version),
-        partition: context.partition.as_ref().map(|it| it.key.clone()).unwrap_or_default(),
+        partition: context
+            .partition
+            .as_ref()
+            .map(|it| it.key.clone())
+            .unwrap_or_default(),
         ..v1::StartPipelineResponse::default()
     }
 }
@@ -186,15 +254,20 @@ fn describe(run: &RunId, context: &RunContext) -> v1::StartPipelineResponse {
 /// declares no parameters accepts any.
 fn check_known(graph: &Graph, stored: &[(Arc<str>, Value)], name: &str) -> Result<(), Error> {
     let declared = graph.parameters.iter().map(|it| it.name.as_str());
-    let mut known: Vec<&str> = declared.chain(stored.iter().map(|(name, _)| &**name)).collect();
+    let mut known: Vec<&str> = declared
+        .chain(stored.iter().map(|(name, _)| &**name))
+        .collect();
     known.retain(|name| !parameter::is_hidden(name));
     known.sort_unstable();
     known.dedup();
     if graph.parameters.iter().all(|it| it.is_implicit) || known.contains(&name) {
         return Ok(());
     }
-    Err(Error::new(Code::BadPipeline, format!("the pipeline has no parameter {}", sanitize(name)))
-        .with_detail(format!("its parameters: {}", known.join(", "))))
+    Err(Error::new(
+        Code::BadPipeline,
+        format!("the pipeline has no parameter {}", sanitize(name)),
+    )
+    .with_detail(format!("its parameters: {}", known.join(", "))))
 }
 
 /// Merges values over the defaults of a graph and checks their types. Some may be missing.
@@ -203,12 +276,22 @@ pub(super) fn merge(
     sources: ParameterSources<'_>,
 ) -> Result<Vec<(Arc<str>, Value)>, Error> {
     let declarations = ParameterDeclarations::of_graph(graph);
-    let initial =
-        initial_values(&declarations, &ParameterSources { allows_missing: true, ..sources });
+    let initial = initial_values(
+        &declarations,
+        &ParameterSources {
+            allows_missing: true,
+            ..sources
+        },
+    );
     initial.values.ok_or_else(|| {
-        let errors = initial.diagnostics.iter().filter(|it| it.severity == Severity::Error);
+        let errors = initial
+            .diagnostics
+            .iter()
+            .filter(|it| it.severity == Severity::Error);
         let invalid = Error::new(Code::BadPipeline, "the parameters are invalid");
-        errors.fold(invalid, |error, found| error.with_detail(found.message.clone()))
+        errors.fold(invalid, |error, found| {
+            error.with_detail(found.message.clone())
+        })
     })
 }
 
@@ -218,11 +301,17 @@ pub(super) fn check_complete(
     values: &[(Arc<str>, Value)],
     may_be_missing: &dyn Fn(&str) -> bool,
 ) -> Result<(), Error> {
-    let mut declared = graph.parameters.iter().map(|parameter| parameter.name.as_str());
+    let mut declared = graph
+        .parameters
+        .iter()
+        .map(|parameter| parameter.name.as_str());
     let is_missing =
         |name: &&str| !may_be_missing(name) && !values.iter().any(|(other, _)| **other == **name);
     declared.find(is_missing).map_or(Ok(()), |name| {
-        Err(Error::new(Code::BadPipeline, format!("missing value for parameter {name}"))
-            .with_help(format!("pass `-p {name}=…`, or declare a default")))
+        Err(Error::new(
+            Code::BadPipeline,
+            format!("missing value for parameter {name}"),
+        )
+        .with_help(format!("pass `-p {name}=…`, or declare a default")))
     })
 }

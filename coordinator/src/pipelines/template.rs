@@ -41,8 +41,11 @@ impl Template {
 
     fn decode(bytes: &[u8]) -> Result<Self, Error> {
         let damaged = |reason: String| {
-            Error::new(Code::Damaged, "cannot read the stored version of the pipeline")
-                .with_detail(reason)
+            Error::new(
+                Code::Damaged,
+                "cannot read the stored version of the pipeline",
+            )
+            .with_detail(reason)
         };
         let (_, body) = envelope::open(EnvelopeKind::PipelineTemplate, VERSION, bytes)
             .map_err(|error| damaged(error.to_string()))?;
@@ -52,8 +55,19 @@ impl Template {
 
 /// Returns when the template is durable.
 pub(super) fn store(blobs: &ClusterBlobs, submission: &Submission) -> Result<Digest, Error> {
-    let Submission { graph, tag, parameters, context, .. } = submission.clone();
-    let template = Template { graph: Digest::of(&graph), tag, parameters, context };
+    let Submission {
+        graph,
+        tag,
+        parameters,
+        context,
+        ..
+    } = submission.clone();
+    let template = Template {
+        graph: Digest::of(&graph),
+        tag,
+        parameters,
+        context,
+    };
     let bytes = template.encode();
     let digest = Digest::of(&bytes);
     blobs.store_own(&mut |sink| {
@@ -71,18 +85,27 @@ pub(super) fn load(
     request: RequestId,
 ) -> Result<Submission, Error> {
     let is_lost = |error: Error| match error.code {
-        Code::NotFound | Code::Damaged => {
-            Error::new(Code::FilesMissing, format!("the stored version of {name} is lost"))
-                .with_detail(error.message)
-                .with_help("deploy the pipeline again")
-        }
+        Code::NotFound | Code::Damaged => Error::new(
+            Code::FilesMissing,
+            format!("the stored version of {name} is lost"),
+        )
+        .with_detail(error.message)
+        .with_help("deploy the pipeline again"),
         _ => error,
     };
     let template = read(blobs, template).and_then(|bytes| Template::decode(&bytes));
-    let Template { graph, tag, parameters, context } = template.map_err(is_lost)?;
+    let Template {
+        graph,
+        tag,
+        parameters,
+        context,
+    } = template.map_err(is_lost)?;
     Ok(Submission {
         request,
-        run: RunId::new(&format!("{name}-{:.8}", Digest::of(&request.0.to_be_bytes()))),
+        run: RunId::new(&format!(
+            "{name}-{:.8}",
+            Digest::of(&request.0.to_be_bytes())
+        )),
         is_id_generated: true,
         tag,
         graph: read(blobs, graph).map_err(is_lost)?.into(),
@@ -103,7 +126,10 @@ pub fn follow_all(
     references: &mut References<'_>,
 ) -> Result<(), Error> {
     let templates: BTreeSet<Digest> = driver.read(|state| {
-        let versions = state.deployments().iter().flat_map(|(_, it)| it.versions.values());
+        let versions = state
+            .deployments()
+            .iter()
+            .flat_map(|(_, it)| it.versions.values());
         versions.map(|version| version.template).collect()
     })?;
     for digest in templates {
@@ -128,15 +154,29 @@ pub fn latest_for(
 ) -> Result<Submission, Error> {
     let pipeline = super::find(driver, &deployment.pipeline)?;
     let version = pipeline.current_version();
-    let mut submission = load(blobs, version.template, &deployment.pipeline, RequestId::default())?;
+    let mut submission = load(
+        blobs,
+        version.template,
+        &deployment.pipeline,
+        RequestId::default(),
+    )?;
     let graph = submission.decode_graph()?;
     let own = record.own_parameters(&graph);
-    let Submission { parameters, context, .. } = &mut submission;
-    context.explicit_parameters.extend(own.iter().map(|(name, _)| name.to_string()));
+    let Submission {
+        parameters,
+        context,
+        ..
+    } = &mut submission;
+    context
+        .explicit_parameters
+        .extend(own.iter().map(|(name, _)| name.to_string()));
     // Of two values with one name, `bind` keeps the later.
     parameters.extend(own);
     context.scheduled_time = record.context.scheduled_time;
-    context.deployment = Some(RunDeployment { version: version.number, ..deployment.clone() });
+    context.deployment = Some(RunDeployment {
+        version: version.number,
+        ..deployment.clone()
+    });
     logical_time::bind(&graph, parameters, context, record.submitted_at)?;
     if context.partition != record.context.partition {
         let (run, number) = (&record.run_id, version.number);
@@ -144,7 +184,10 @@ pub fn latest_for(
             Code::Usage,
             format!("version {number} has other partitions than {run}"),
         )
-        .with_help(format!("dagmar run {}    starts a new run", deployment.pipeline)));
+        .with_help(format!(
+            "dagmar run {}    starts a new run",
+            deployment.pipeline
+        )));
     }
     super::start::check_complete(&graph, parameters, &|_| false).map(|()| submission)
 }
@@ -158,7 +201,10 @@ mod tests {
             graph: Digest([7; 32]),
             tag: "t".to_owned(),
             parameters: vec![("n".into(), Value::infer("1"))],
-            context: RunContext { pipeline_name: "p".to_owned(), ..RunContext::default() },
+            context: RunContext {
+                pipeline_name: "p".to_owned(),
+                ..RunContext::default()
+            },
         }
     }
 

@@ -26,7 +26,11 @@ struct Call {
 
 impl AuditScope {
     pub fn new(record: AuditRecord, authorization: Option<Authorization>) -> AuditScope {
-        AuditScope(Arc::new(Mutex::new(Call { record, authorization, is_committed: false })))
+        AuditScope(Arc::new(Mutex::new(Call {
+            record,
+            authorization,
+            is_committed: false,
+        })))
     }
 
     pub fn current() -> Option<AuditScope> {
@@ -60,7 +64,11 @@ impl AuditScope {
     /// Records something that is not in the request. Call it before proposing the change.
     pub fn add_detail(name: &str, value: impl ToString) {
         if let Some(scope) = AuditScope::current() {
-            scope.lock().record.details.insert(name.to_owned(), value.to_string());
+            scope
+                .lock()
+                .record
+                .details
+                .insert(name.to_owned(), value.to_string());
         }
     }
 
@@ -75,8 +83,13 @@ impl AuditScope {
     /// Makes commands depend on the caller's access.
     pub(super) fn authorize(&self, commands: Vec<Command>) -> Vec<Command> {
         let call = self.lock();
-        let Some(caller) = &call.authorization else { return commands };
-        commands.into_iter().map(|command| command.on_behalf_of(caller)).collect()
+        let Some(caller) = &call.authorization else {
+            return commands;
+        };
+        commands
+            .into_iter()
+            .map(|command| command.on_behalf_of(caller))
+            .collect()
     }
 
     /// The command to propose right after the call's next change; None once the log has the record.

@@ -34,7 +34,11 @@ pub fn write_backup(driver: &DriverHandle, directory: &Path) -> Result<(LogIndex
     let frozen = driver.freeze()?;
     // A restored state starts a new log, so the term and the members do not matter.
     let (index, term) = (frozen.last_applied(), BOOTSTRAP.1);
-    let meta = SnapshotMeta { index, term, ..SnapshotMeta::default() };
+    let meta = SnapshotMeta {
+        index,
+        term,
+        ..SnapshotMeta::default()
+    };
     files::create_dir_all(directory)?;
     let snapshots = LocalSnapshots::new(directory, ClusterId::default());
     let path = snapshots.file(&meta);
@@ -80,10 +84,15 @@ impl Backups {
                     self.cover_until(checked_at);
                     continue;
                 }
-                let Ok(applied) = self.driver.read(|state| state.last_applied()) else { return };
+                let Ok(applied) = self.driver.read(|state| state.last_applied()) else {
+                    return;
+                };
                 let started_at = Instant::now();
-                let stored =
-                    if applied == last { Ok(applied) } else { self.store_one(RETAINED_BACKUPS) };
+                let stored = if applied == last {
+                    Ok(applied)
+                } else {
+                    self.store_one(RETAINED_BACKUPS)
+                };
                 match stored {
                     Ok(index) => {
                         (last, was_healthy) = (index, true);
@@ -101,20 +110,28 @@ impl Backups {
                     .clamp(BACKUP_INTERVAL, BACKUP_INTERVAL_MAX);
             }
         };
-        std::thread::Builder::new().name("backup".to_owned()).spawn(work).map(|_| ())
+        std::thread::Builder::new()
+            .name("backup".to_owned())
+            .spawn(work)
+            .map(|_| ())
     }
 
     /// Stores a backup in place of all earlier ones, which may hold runs that are to be removed.
     pub fn replace_all(&self) -> Result<(), Error> {
         if !(self.is_leader)() {
-            return Err(Error::new(Code::Busy, "another coordinator has become the leader")
-                .with_help("try again"));
+            return Err(
+                Error::new(Code::Busy, "another coordinator has become the leader")
+                    .with_help("try again"),
+            );
         }
         self.store_one(1).map(drop)
     }
 
     fn store_one(&self, retained: usize) -> Result<LogIndex, Error> {
-        let staging_dir = self.staging_dir.lock().unwrap_or_else(PoisonError::into_inner);
+        let staging_dir = self
+            .staging_dir
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let (index, path) = write_backup(&self.driver, &staging_dir)?;
         let now = clock::wall();
         let stored = self.runtime.block_on(async {
@@ -123,7 +140,9 @@ impl Backups {
             self.store.put_files(&[(name, path)]).await?;
             let names = self.store.list_after(BACKUPS_DIR, "").await?;
             for old in names.iter().take(names.len().saturating_sub(retained)) {
-                self.store.remove_file(&format!("{BACKUPS_DIR}/{old}")).await?;
+                self.store
+                    .remove_file(&format!("{BACKUPS_DIR}/{old}"))
+                    .await?;
             }
             Ok(index)
         });
@@ -153,10 +172,14 @@ pub async fn newest(store: &SharedStore) -> Result<Option<(String, WallTime)>, E
 
 /// The error for a new cluster in a store that has a backup, which the cluster would overwrite.
 pub async fn unrestored(store: &SharedStore) -> Result<Option<Error>, Error> {
-    let Some((_, created_at)) = newest(store).await? else { return Ok(None) };
+    let Some((_, created_at)) = newest(store).await? else {
+        return Ok(None);
+    };
     let url = store.url();
-    let message =
-        format!("{url} contains a backup of another cluster, taken at {}", created_at.rfc3339());
+    let message = format!(
+        "{url} contains a backup of another cluster, taken at {}",
+        created_at.rfc3339()
+    );
     let error = Error::new(Code::Usage, message)
         .with_detail("this coordinator has no log, and a new cluster would overwrite that backup")
         .with_help(format!(
@@ -169,9 +192,15 @@ pub async fn unrestored(store: &SharedStore) -> Result<Option<Error>, Error> {
 
 /// Refuses the store of a pre-release cluster, whose backups and files a new one would replace.
 pub async fn check_format(store: &SharedStore) -> Result<(), Error> {
-    let Some((name, _)) = newest(store).await? else { return Ok(()) };
+    let Some((name, _)) = newest(store).await? else {
+        return Ok(());
+    };
     // The leader of a running cluster may have deleted this backup since.
-    if store.get_bytes(&name).await.is_ok_and(|bytes| prerelease::is_prerelease(&bytes)) {
+    if store
+        .get_bytes(&name)
+        .await
+        .is_ok_and(|bytes| prerelease::is_prerelease(&bytes))
+    {
         let error = prerelease::error(&format!("the store {}", store.url()));
         return Err(error
             .at(name)
@@ -187,9 +216,17 @@ mod tests {
     #[test]
     fn the_newest_backup_sorts_last_even_if_the_clock_went_back() {
         let (hour, mut names) = (3_600_000_000, Vec::<String>::new());
-        for (index, time) in [(1, 5 * hour), (2, 7 * hour), (3, 5 * hour + 1), (4, 5 * hour + 2)] {
-            let name =
-                backup_name(names.last().map(|last| &**last), LogIndex(index), WallTime(time));
+        for (index, time) in [
+            (1, 5 * hour),
+            (2, 7 * hour),
+            (3, 5 * hour + 1),
+            (4, 5 * hour + 2),
+        ] {
+            let name = backup_name(
+                names.last().map(|last| &**last),
+                LogIndex(index),
+                WallTime(time),
+            );
             assert!(names.last().is_none_or(|last| *last < name), "{name}");
             assert_eq!(
                 name.split('-').skip(1).collect::<Vec<_>>(),

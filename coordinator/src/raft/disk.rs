@@ -48,8 +48,13 @@ impl DiskThread {
                 let _ = driver.send(DriverInput::DiskFailed(error.to_string()));
             }
         };
-        let thread = std::thread::Builder::new().name("disk".to_owned()).spawn(work)?;
-        Ok(DiskThread { requests: Some(requests), thread: Some(thread) })
+        let thread = std::thread::Builder::new()
+            .name("disk".to_owned())
+            .spawn(work)?;
+        Ok(DiskThread {
+            requests: Some(requests),
+            thread: Some(thread),
+        })
     }
 
     pub fn persist(&self, persist: PersistRequest) {

@@ -178,12 +178,24 @@ impl DriverHandle {
         let (inputs, receiver) = unbounded();
         let consistency = Consistency::Linearizable;
         let (access, holds) = Default::default();
-        (DriverHandle { inputs, access, holds, quarantine, consistency }, receiver)
+        (
+            DriverHandle {
+                inputs,
+                access,
+                holds,
+                quarantine,
+                consistency,
+            },
+            receiver,
+        )
     }
 
     /// A handle for the rest of a request, after a linearizable read or a proposal.
     pub fn monotonic(&self) -> DriverHandle {
-        DriverHandle { consistency: Consistency::Monotonic, ..self.clone() }
+        DriverHandle {
+            consistency: Consistency::Monotonic,
+            ..self.clone()
+        }
     }
 
     pub fn access(&self) -> &PublishedAccess {
@@ -191,7 +203,10 @@ impl DriverHandle {
     }
 
     pub fn within(&self, namespace: &Namespace) -> NamespaceHandle {
-        NamespaceHandle { driver: self.clone(), namespace: namespace.clone() }
+        NamespaceHandle {
+            driver: self.clone(),
+            namespace: namespace.clone(),
+        }
     }
 
     /// The runs that background threads must skip.
@@ -222,12 +237,16 @@ impl DriverHandle {
     /// Proposes many commands at once, in order, so that they share entries of the log.
     /// The first change of an audited call takes the call's record along.
     pub fn propose_all(&self, commands: Vec<Command>) -> Result<Vec<Reply>, DriverStopped> {
-        let Some(scope) = AuditScope::current() else { return self.commit(commands) };
+        let Some(scope) = AuditScope::current() else {
+            return self.commit(commands);
+        };
         let mut commands = scope.authorize(commands);
 
         let is_change = !matches!(commands.first(), None | Some(Command::Stage { .. }));
         let record = if is_change { scope.command() } else { None };
-        let Some(record) = record else { return self.commit(commands) };
+        let Some(record) = record else {
+            return self.commit(commands);
+        };
         commands.insert(1, record);
         let mut replies = self.commit(commands)?;
         if replies.remove(1) == Reply::Done {
@@ -241,10 +260,16 @@ impl DriverHandle {
         let proposals = commands.into_iter().map(|command| {
             let (reply_to, reply) = bounded(1);
             replies.push(reply);
-            Proposal { command, reply_to: Some(reply_to) }
+            Proposal {
+                command,
+                reply_to: Some(reply_to),
+            }
         });
         self.send(DriverInput::Propose(proposals.collect()))?;
-        replies.into_iter().map(|reply| reply.recv().map_err(|_| DriverStopped)).collect()
+        replies
+            .into_iter()
+            .map(|reply| reply.recv().map_err(|_| DriverStopped))
+            .collect()
     }
 
     /// Runs a read on the driver's thread; keep it short. If the caller is isolated, so is the
@@ -288,14 +313,21 @@ impl DriverHandle {
         let read = move |state: &State, running_trials: &dyn Fn() -> RunningTrials| {
             let read = || -> Box<dyn Any + Send> { Box::new(read(state, running_trials)) };
             // A read changes nothing, so the driver can continue after its panic.
-            let result = if is_isolated { panics::isolate(read) } else { Ok(read()) };
+            let result = if is_isolated {
+                panics::isolate(read)
+            } else {
+                Ok(read())
+            };
             // The client may have gone away meanwhile.
             let _ = sender.send(result);
         };
         self.send(DriverInput::Read(Box::new(read), self.consistency))?;
         let result = reply.recv().map_err(|_| DriverStopped)?;
         let result = result.unwrap_or_else(|panicked| panicked.resume());
-        result.downcast().map(|result| *result).map_err(|_| DriverStopped)
+        result
+            .downcast()
+            .map(|result| *result)
+            .map_err(|_| DriverStopped)
     }
 
     /// Copies runs (copy-on-write) for slow reads, along with the attempts that have started.
@@ -310,7 +342,11 @@ impl DriverHandle {
         let (sender, copy) = bounded(1);
         // The client may have gone away meanwhile.
         let callback = move |copy: State| drop(sender.send(Box::new(copy)));
-        self.send(DriverInput::CopyRuns(namespace.clone(), runs, Box::new(callback)))?;
+        self.send(DriverInput::CopyRuns(
+            namespace.clone(),
+            runs,
+            Box::new(callback),
+        ))?;
         Ok((*copy.recv().map_err(|_| DriverStopped)?, running_trials))
     }
 
@@ -330,7 +366,10 @@ impl DriverHandle {
         let (events, receiver) = unbounded();
         let alive = Arc::new(());
         self.send(DriverInput::Watch(filter, events, Arc::downgrade(&alive)))?;
-        Ok(Subscription { events: receiver, _alive: alive })
+        Ok(Subscription {
+            events: receiver,
+            _alive: alive,
+        })
     }
 
     /// Keeps a run in the state until the hold is dropped, so that its last changes can be read
@@ -338,11 +377,17 @@ impl DriverHandle {
     pub fn hold(&self, run: RunNo) -> HoldGuard {
         let mut holds = self.holds.lock().unwrap_or_else(PoisonError::into_inner);
         *holds.entry(run).or_default() += 1;
-        HoldGuard { run, holds: self.holds.clone() }
+        HoldGuard {
+            run,
+            holds: self.holds.clone(),
+        }
     }
 
     pub fn is_held(&self, run: RunNo) -> bool {
-        self.holds.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&run)
+        self.holds
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .contains_key(&run)
     }
 
     /// Compacts the log, dropping all entries that the state no longer needs.
@@ -393,7 +438,8 @@ impl NamespaceHandle {
         F: FnOnce(NamespaceView<'_>) -> T + Send + 'static,
     {
         let namespace = self.namespace.clone();
-        self.driver.read(move |state| read(state.within(&namespace)))
+        self.driver
+            .read(move |state| read(state.within(&namespace)))
     }
 
     /// See [`DriverHandle::copy_of_runs`].

@@ -43,18 +43,25 @@ pub enum OpenError {
 impl OpenError {
     /// The instructions for the operator, if this is the log of a coordinator of Dagmar 0.1.0.
     pub fn upgrade_error(&self) -> Option<Error> {
-        let OpenError::Store(StoreError::Retired { path }) = self else { return None };
+        let OpenError::Store(StoreError::Retired { path }) = self else {
+            return None;
+        };
         let log = shell_quote(&path.display().to_string());
         let kept = shell_quote(&format!("{}-0.1.0", path.display()));
         let data = shell_quote(&path.parent().unwrap_or(path).display().to_string());
 
-        let error = Error::new(Code::Older, "the coordinator's log was written by Dagmar 0.1.0")
-            .at(path.display().to_string())
-            .with_detail("this version cannot replay that log; nothing was changed")
-            .with_detail("see \"Upgrade from 0.1.0\" in docs/operations/upgrades.md")
-            .with_help("dagmar cluster backup FILE    with 0.1.0, once all runs have ended")
-            .with_help(format!("mv {log} {kept}    on every coordinator"))
-            .with_help(format!("dagmar coordinator restore FILE --data {data}    on one of them"));
+        let error = Error::new(
+            Code::Older,
+            "the coordinator's log was written by Dagmar 0.1.0",
+        )
+        .at(path.display().to_string())
+        .with_detail("this version cannot replay that log; nothing was changed")
+        .with_detail("see \"Upgrade from 0.1.0\" in docs/operations/upgrades.md")
+        .with_help("dagmar cluster backup FILE    with 0.1.0, once all runs have ended")
+        .with_help(format!("mv {log} {kept}    on every coordinator"))
+        .with_help(format!(
+            "dagmar coordinator restore FILE --data {data}    on one of them"
+        ));
         Some(error)
     }
 }
@@ -63,8 +70,16 @@ impl OpenLog {
     /// A new log in `directory`, which its first write creates.
     pub fn create(directory: &Path) -> Result<OpenLog, OpenError> {
         let (cluster, storage) = (ClusterId(random_u128()?), StorageId(random_u128()?));
-        let owner = LogOwner { cluster, replica: SINGLE_REPLICA, storage };
-        Ok(OpenLog::create_from(directory, owner, RecoveredLog::bootstrap(&[SINGLE_REPLICA])))
+        let owner = LogOwner {
+            cluster,
+            replica: SINGLE_REPLICA,
+            storage,
+        };
+        Ok(OpenLog::create_from(
+            directory,
+            owner,
+            RecoveredLog::bootstrap(&[SINGLE_REPLICA]),
+        ))
     }
 
     /// A new log of a member, which its first write creates.
@@ -77,16 +92,35 @@ impl OpenLog {
         };
         let log = LogTarget::New(Box::new(create));
         let state = State::new();
-        OpenLog { log, snapshots, owner, recovered, state, starts_with_command: true }
+        OpenLog {
+            log,
+            snapshots,
+            owner,
+            recovered,
+            state,
+            starts_with_command: true,
+        }
     }
 
     /// The existing log in `directory`.
     pub fn open(directory: &Path) -> Result<OpenLog, OpenError> {
-        let OpenedStore { store, snapshots, owner, recovered, has_snapshot } =
-            LocalLogStore::open(directory)?;
+        let OpenedStore {
+            store,
+            snapshots,
+            owner,
+            recovered,
+            has_snapshot,
+        } = LocalLogStore::open(directory)?;
         let state = restore_state(&snapshots, &recovered, has_snapshot)?;
         let log = LogTarget::Open(Box::new(store));
-        Ok(OpenLog { log, snapshots, owner, recovered, state, starts_with_command: false })
+        Ok(OpenLog {
+            log,
+            snapshots,
+            owner,
+            recovered,
+            state,
+            starts_with_command: false,
+        })
     }
 
     /// The log in `directory`, or a new one if nothing was ever acknowledged there.
@@ -101,7 +135,11 @@ impl OpenLog {
 
 /// Reads a log without changing it.
 pub fn read_only(directory: &Path) -> Result<(RecoveredLog, State), OpenError> {
-    let StoreContents { snapshots, recovered, has_snapshot } = LocalLogStore::read_only(directory)?;
+    let StoreContents {
+        snapshots,
+        recovered,
+        has_snapshot,
+    } = LocalLogStore::read_only(directory)?;
     let state = restore_state(&snapshots, &recovered, has_snapshot)?;
     Ok((recovered, state))
 }
@@ -117,7 +155,10 @@ fn restore_state(
     }
     replay::restore(snapshots, &recovered.base).map_err(|failure| match failure {
         RestoreFailure::Store(error) => OpenError::Store(error),
-        RestoreFailure::State(error) => OpenError::Snapshot { at: recovered.base.index, error },
+        RestoreFailure::State(error) => OpenError::Snapshot {
+            at: recovered.base.index,
+            error,
+        },
     })
 }
 

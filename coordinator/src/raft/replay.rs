@@ -24,9 +24,19 @@ pub fn decode_batches(
     let has_batch = move |entry: &&LogEntry| {
         entry.index > base && entry.kind == EntryKind::Data && !entry.data.is_empty()
     };
-    log.iter().filter(has_batch).map(|LogEntry { index, term, data, .. }| {
-        (LogPosition { index: *index, term: *term }, stored::decode_batch(data))
-    })
+    log.iter().filter(has_batch).map(
+        |LogEntry {
+             index, term, data, ..
+         }| {
+            (
+                LogPosition {
+                    index: *index,
+                    term: *term,
+                },
+                stored::decode_batch(data),
+            )
+        },
+    )
 }
 
 /// The reason why a snapshot cannot be restored.
@@ -86,7 +96,12 @@ mod tests {
     fn batches_are_decoded_in_order_and_a_damaged_one_yields_an_error() {
         let term = Term(1);
         let commands = vec![Command::Continue];
-        let batch = CommandBatch { term, at: LogTime(5), wall: WallTime(0), commands };
+        let batch = CommandBatch {
+            term,
+            at: LogTime(5),
+            wall: WallTime(0),
+            commands,
+        };
         let mut data = Vec::new();
         stored::encode_batch(&batch, &mut data);
         let entry = |index: u64| {
@@ -95,14 +110,25 @@ mod tests {
                 40 => Bytes::from_static(b"damaged"),
                 _ => Bytes::from(data.clone()),
             };
-            LogEntry { index: LogIndex(index), term, kind: EntryKind::Data, data }
+            LogEntry {
+                index: LogIndex(index),
+                term,
+                kind: EntryKind::Data,
+                data,
+            }
         };
         let log: Vec<_> = (1..=50).map(entry).collect();
         let decoded: Vec<_> = decode_batches(&log, LogIndex(1)).collect();
         let indices = decoded.iter().map(|(position, _)| position.index.0);
-        assert!(indices.eq((2..=50).filter(|index| *index != 3)), "empty entries are skipped");
+        assert!(
+            indices.eq((2..=50).filter(|index| *index != 3)),
+            "empty entries are skipped"
+        );
         for (position, batch_read) in decoded {
-            assert_eq!(batch_read.ok(), (position.index.0 != 40).then(|| batch.clone()));
+            assert_eq!(
+                batch_read.ok(),
+                (position.index.0 != 40).then(|| batch.clone())
+            );
         }
     }
 }

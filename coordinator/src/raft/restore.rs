@@ -82,8 +82,11 @@ pub fn from_survivor(
     old_log_dir: &Path,
     finished: &FinishedRuns,
 ) -> Result<RestoreSummary, Error> {
-    let (recovered, mut state) = read_only(log_dir)
-        .map_err(|error| error.upgrade_error().unwrap_or_else(|| restore_error(&error)))?;
+    let (recovered, mut state) = read_only(log_dir).map_err(|error| {
+        error
+            .upgrade_error()
+            .unwrap_or_else(|| restore_error(&error))
+    })?;
     let (mut last_time, mut applied) = (None, ApplyOutput::default());
     for (position, batch) in replay::decode_batches(&recovered.entries, recovered.base.index) {
         let batch = batch.map_err(|error| restore_error(&error))?;
@@ -106,23 +109,37 @@ fn create_log(
 ) -> Result<RestoreSummary, Error> {
     let storage = storage_id(log_dir)?;
     let cluster = ClusterId(random_u128().map_err(|error| restore_error(&error))?);
-    let owner = LogOwner { cluster, replica: replica_id_of(storage), storage };
+    let owner = LogOwner {
+        cluster,
+        replica: replica_id_of(storage),
+        storage,
+    };
     let last_index = state.last_applied();
     let drained = draining_workers(&state);
     apply(&mut state, vec![Command::Restored { cluster }]);
     state.skip_fences_until(clock::wall());
     let names = state.namespaces().names();
-    let history_positions =
-        names.map(|name| (name.clone(), state.within(name).history_position())).collect();
+    let history_positions = names
+        .map(|name| (name.clone(), state.within(name).history_position()))
+        .collect();
     state.skip_history_until(clock::wall());
-    for FinishedRun { namespace, run, generation, status } in finished {
+    for FinishedRun {
+        namespace,
+        run,
+        generation,
+        status,
+    } in finished
+    {
         state.mark_archived_after_backup(&namespace, &run, generation, status);
     }
     let mut commands = Vec::new();
     for hello in drained {
         let worker = state.scoped_worker_id(hello.worker);
         commands.push(Command::Hello(WorkerHello { worker, ..hello }));
-        commands.push(Command::Drain { worker, enabled: true });
+        commands.push(Command::Drain {
+            worker,
+            enabled: true,
+        });
     }
     // Workers cannot tell: they forget a trial once the old cluster has recorded its outcome.
     let paused = state.pending_non_idempotent_steps();
@@ -136,7 +153,9 @@ fn create_log(
         });
     }
     let LogPosition { index, term } = apply(&mut state, commands);
-    let live = state.runs().filter(|run| run.status() == RunStatus::Running);
+    let live = state
+        .runs()
+        .filter(|run| run.status() == RunStatus::Running);
     let restored = RestoreSummary {
         live_runs: live.count(),
         history_positions,
@@ -144,12 +163,23 @@ fn create_log(
         last_index,
         last_time,
     };
-    let membership = Membership { voters: vec![owner.replica], learners: Vec::new() };
-    let base = SnapshotMeta { index, term, membership };
+    let membership = Membership {
+        voters: vec![owner.replica],
+        learners: Vec::new(),
+    };
+    let base = SnapshotMeta {
+        index,
+        term,
+        membership,
+    };
     let snapshots = Box::new(LocalSnapshots::new(log_dir, cluster));
     let written = snapshotting::write(state.freeze(), base.clone(), snapshots);
     written.map_err(|error| restore_error(&error))?;
-    let hard_state = HardState { term, vote: None, commit: base.index };
+    let hard_state = HardState {
+        term,
+        vote: None,
+        commit: base.index,
+    };
     let snapshot = Some(base.clone());
     let first = PersistRequest {
         token: WriteToken::UNSOLICITED,
@@ -163,16 +193,25 @@ fn create_log(
 
 fn apply(state: &mut State, commands: Vec<Command>) -> LogPosition {
     let index = LogIndex(state.last_applied().0.max(BOOTSTRAP.0.0) + 1);
-    let position = LogPosition { index, term: BOOTSTRAP.1 };
-    let batch =
-        CommandBatch { term: position.term, at: state.log_time(), wall: clock::wall(), commands };
+    let position = LogPosition {
+        index,
+        term: BOOTSTRAP.1,
+    };
+    let batch = CommandBatch {
+        term: position.term,
+        at: state.log_time(),
+        wall: clock::wall(),
+        commands,
+    };
     state.apply(position, batch, &mut ApplyOutput::default());
     position
 }
 
 /// The draining workers, under the ids that they have on their own disks.
 fn draining_workers(state: &State) -> Vec<WorkerHello> {
-    let workers = state.workers().filter(|worker| worker.is_draining && !worker.is_removed);
+    let workers = state
+        .workers()
+        .filter(|worker| worker.is_draining && !worker.is_removed);
     let hellos = workers.map(|worker| WorkerHello {
         // The mapping is its own inverse.
         worker: state.scoped_worker_id(worker.id),
@@ -194,10 +233,20 @@ impl FinishedRuns {
 
     /// Reads only the segments that are newer than the backup, however long the history is.
     fn in_namespace(&self, state: NamespaceView<'_>) -> Result<Vec<FinishedRun>, Error> {
-        let Some(store) = &self.store else { return Ok(Vec::new()) };
+        let Some(store) = &self.store else {
+            return Ok(Vec::new());
+        };
         let (store, mut finished) = (store.for_namespace(state.name()), Vec::new());
-        let since = self.since.get(state.name()).copied().or(Some(state.history_position()));
-        for segment in store.list()?.iter().filter(|segment| position_of(segment) >= since) {
+        let since = self
+            .since
+            .get(state.name())
+            .copied()
+            .or(Some(state.history_position()));
+        for segment in store
+            .list()?
+            .iter()
+            .filter(|segment| position_of(segment) >= since)
+        {
             let entries = match store.contents(segment) {
                 Err(error) if error.code == Code::Damaged => {
                     tracing::warn!("some finished runs may run again: {error}");
@@ -205,7 +254,10 @@ impl FinishedRuns {
                 }
                 entries => entries?,
             };
-            for entry in entries.into_iter().filter(|it| state.find_run(&it.run).is_some()) {
+            for entry in entries
+                .into_iter()
+                .filter(|it| state.find_run(&it.run).is_some())
+            {
                 let status = match entry.kind {
                     EntryKind::Archive { run, .. } => run.summary.status,
                     // The status of a removed run is no longer known.

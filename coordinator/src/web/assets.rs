@@ -32,7 +32,9 @@ const POLICY: &str = "default-src 'none'; script-src 'self' 'wasm-unsafe-eval'; 
 static FILES: LazyLock<BTreeMap<String, Asset>> = LazyLock::new(|| {
     let path = |name: &str| format!("/{}", if name == INDEX { "" } else { name });
     let files = BUNDLE.iter();
-    files.map(|&(name, bytes)| (path(name), Asset::new(name, Bytes::from_static(bytes)))).collect()
+    files
+        .map(|&(name, bytes)| (path(name), Asset::new(name, Bytes::from_static(bytes))))
+        .collect()
 });
 
 static OPENAPI: LazyLock<Asset> =
@@ -47,7 +49,10 @@ pub(super) fn routes() -> Router {
     let openapi = get(async |request: HeaderMap| OPENAPI.respond(&request));
     let mut routes = Router::new().route(OPENAPI_PATH, openapi);
     for (path, asset) in LazyLock::force(&FILES) {
-        routes = routes.route(path, get(async move |request: HeaderMap| asset.respond(&request)));
+        routes = routes.route(
+            path,
+            get(async move |request: HeaderMap| asset.respond(&request)),
+        );
     }
     routes
 }
@@ -61,7 +66,12 @@ struct Asset {
 
 impl Asset {
     fn new(name: &'static str, content: Bytes) -> Asset {
-        Asset { name, content, tag: OnceLock::new(), gzipped: OnceLock::new() }
+        Asset {
+            name,
+            content,
+            tag: OnceLock::new(),
+            gzipped: OnceLock::new(),
+        }
     }
 
     /// None if compression does not make the file smaller.
@@ -77,7 +87,9 @@ impl Asset {
     }
 
     fn respond(&self, request: &HeaderMap) -> Response {
-        let tag = self.tag.get_or_init(|| format!("\"{}\"", Digest::of(&self.content)));
+        let tag = self
+            .tag
+            .get_or_init(|| format!("\"{}\"", Digest::of(&self.content)));
         // Weak, because both encodings have it.
         let weak_tag = format!("W/{tag}");
         let caching = if self.name.starts_with(HASHED) {
@@ -120,10 +132,16 @@ fn content_type(name: &str) -> &'static str {
 }
 
 fn accepts_gzip(request: &HeaderMap) -> bool {
-    let lists = request.get_all(header::ACCEPT_ENCODING).iter().filter_map(|it| it.to_str().ok());
+    let lists = request
+        .get_all(header::ACCEPT_ENCODING)
+        .iter()
+        .filter_map(|it| it.to_str().ok());
     lists.flat_map(|list| list.split(',')).any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, ""));
-        let weight = weight.trim().strip_prefix("q=").and_then(|it| it.parse::<f32>().ok());
+        let weight = weight
+            .trim()
+            .strip_prefix("q=")
+            .and_then(|it| it.parse::<f32>().ok());
         name.trim().eq_ignore_ascii_case("gzip") && weight.is_none_or(|weight| weight > 0.0)
     })
 }
@@ -162,13 +180,25 @@ mod tests {
         for (accepted, is_gzipped) in [("br, gzip", true), ("gzip;q=0", false), ("br", false)] {
             let response = get(&script, header::ACCEPT_ENCODING, accepted);
             let headers = response.headers();
-            assert_eq!(headers.contains_key(header::CONTENT_ENCODING), is_gzipped, "{accepted}");
-            assert!(headers[header::CACHE_CONTROL].to_str().unwrap().contains("immutable"));
+            assert_eq!(
+                headers.contains_key(header::CONTENT_ENCODING),
+                is_gzipped,
+                "{accepted}"
+            );
+            assert!(
+                headers[header::CACHE_CONTROL]
+                    .to_str()
+                    .unwrap()
+                    .contains("immutable")
+            );
         }
         let index = get(&FILES["/"], header::IF_NONE_MATCH, "\"old\"");
         assert_eq!(index.status(), StatusCode::OK);
         assert_eq!(index.headers()[header::CACHE_CONTROL], "no-cache");
         let tag = index.headers()[header::ETAG].to_str().unwrap();
-        assert_eq!(get(&FILES["/"], header::IF_NONE_MATCH, tag).status(), StatusCode::NOT_MODIFIED);
+        assert_eq!(
+            get(&FILES["/"], header::IF_NONE_MATCH, tag).status(),
+            StatusCode::NOT_MODIFIED
+        );
     }
 }

@@ -74,12 +74,24 @@ async fn respond(
     let (selector, signed_hash, inline) = if is_download(request.uri.path()) {
         (Some(parse_selector(&request.uri)), None, false)
     } else {
-        let ArtifactGrant { selector, sha256, inline, .. } =
-            signer.verify(&request.uri, clock::wall())?;
+        let ArtifactGrant {
+            selector,
+            sha256,
+            inline,
+            ..
+        } = signer.verify(&request.uri, clock::wall())?;
         (selector, Some(sha256), inline)
     };
-    let lookup = call(&request.extensions, v1::GetArtifactRequest { selector: selector.clone() });
-    let found = runs.get_artifact(lookup).await.map_err(|status| from_status(&status))?;
+    let lookup = call(
+        &request.extensions,
+        v1::GetArtifactRequest {
+            selector: selector.clone(),
+        },
+    );
+    let found = runs
+        .get_artifact(lookup)
+        .await
+        .map_err(|status| from_status(&status))?;
     let artifact = found.into_inner().artifact.unwrap_or_default();
     let content = stored_content(&artifact)?;
     if signed_hash.is_some_and(|hash| hash != artifact.sha256) {
@@ -97,7 +109,10 @@ async fn respond(
     let headers = [
         (header::ETAG, tag.clone()),
         (header::CONTENT_TYPE, content_type.to_owned()),
-        (header::CONTENT_DISPOSITION, format!("{kind}; {}", name_parameters(name))),
+        (
+            header::CONTENT_DISPOSITION,
+            format!("{kind}; {}", name_parameters(name)),
+        ),
         (header::CONTENT_SECURITY_POLICY, policy.to_owned()),
     ];
 
@@ -105,7 +120,11 @@ async fn respond(
         Selected::Whole => (StatusCode::OK, 0..size, None),
         Selected::Part(range) => {
             let text = format!("bytes {}-{}/{size}", range.start, range.end - 1);
-            (StatusCode::PARTIAL_CONTENT, range, Some([(header::CONTENT_RANGE, text)]))
+            (
+                StatusCode::PARTIAL_CONTENT,
+                range,
+                Some([(header::CONTENT_RANGE, text)]),
+            )
         }
         Selected::NotModified => {
             return Ok((StatusCode::NOT_MODIFIED, FIXED_HEADERS, headers).into_response());
@@ -118,11 +137,23 @@ async fn respond(
     let length = range.end - range.start;
     let mut body = Body::empty();
     if request.method == Method::GET {
-        let read = v1::ReadArtifactRequest { selector, offset: range.start, length: Some(length) };
+        let read = v1::ReadArtifactRequest {
+            selector,
+            offset: range.start,
+            length: Some(length),
+        };
         let chunks = runs.read_artifact(call(&request.extensions, read)).await;
         let mut chunks = chunks.map_err(|status| from_status(&status))?.into_inner();
-        let first = chunks.message().await.map_err(|it| from_status(&it))?.unwrap_or_default();
-        if first.artifact.as_ref().is_none_or(|read| read.sha256 != artifact.sha256) {
+        let first = chunks
+            .message()
+            .await
+            .map_err(|it| from_status(&it))?
+            .unwrap_or_default();
+        if first
+            .artifact
+            .as_ref()
+            .is_none_or(|read| read.sha256 != artifact.sha256)
+        {
             let message = format!("a step has just replaced `{}`", artifact.path);
             return Err(Error::new(Code::Busy, message).with_help("repeat the request"));
         }
@@ -134,21 +165,30 @@ async fn respond(
 }
 
 pub(super) fn file_name(artifact: &v1::Artifact) -> &OsStr {
-    path_from_wire(&artifact.path, &artifact.raw_path).file_name().unwrap_or_default()
+    path_from_wire(&artifact.path, &artifact.raw_path)
+        .file_name()
+        .unwrap_or_default()
 }
 
 /// The content type of a file that a browser may display.
 fn inline_type(name: &OsStr) -> Option<&'static str> {
-    Some(match Path::new(name).extension()?.to_str()?.to_ascii_lowercase().as_str() {
-        "png" => "image/png",
-        "jpg" | "jpeg" => "image/jpeg",
-        "gif" => "image/gif",
-        "webp" => "image/webp",
-        "avif" => "image/avif",
-        "svg" => "image/svg+xml",
-        "html" | "htm" => "text/html; charset=utf-8",
-        _ => return None,
-    })
+    Some(
+        match Path::new(name)
+            .extension()?
+            .to_str()?
+            .to_ascii_lowercase()
+            .as_str()
+        {
+            "png" => "image/png",
+            "jpg" | "jpeg" => "image/jpeg",
+            "gif" => "image/gif",
+            "webp" => "image/webp",
+            "avif" => "image/avif",
+            "svg" => "image/svg+xml",
+            "html" | "htm" => "text/html; charset=utf-8",
+            _ => return None,
+        },
+    )
 }
 
 /// A call on behalf of the caller of the request with these extensions.
@@ -156,7 +196,10 @@ pub(super) fn call<M>(extensions: &Extensions, message: M) -> tonic::Request<M> 
     let mut call = tonic::Request::new(message);
     *call.extensions_mut() = extensions.clone();
     // Behind `dagmar ui`, the call leaves this process without its extensions.
-    if let Some(name) = extensions.get::<Namespace>().and_then(|it| it.as_str().parse().ok()) {
+    if let Some(name) = extensions
+        .get::<Namespace>()
+        .and_then(|it| it.as_str().parse().ok())
+    {
         call.metadata_mut().insert(NAMESPACE_HEADER, name);
     }
     call
@@ -168,10 +211,17 @@ fn parse_selector(uri: &Uri) -> v1::ArtifactSelector {
     let path: Vec<u8> = percent_decode_str(path).collect();
     let (path, raw_path) = path_to_wire(Path::new(OsStr::from_bytes(&path)));
     let mut parameters = uri.query().unwrap_or_default().split('&');
-    let step = parameters.find_map(|it| it.strip_prefix("step=")).unwrap_or_default();
+    let step = parameters
+        .find_map(|it| it.strip_prefix("step="))
+        .unwrap_or_default();
     let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
     let step = decode(&step.replace('+', " "));
-    v1::ArtifactSelector { run_id: decode(run), step, path, raw_path }
+    v1::ArtifactSelector {
+        run_id: decode(run),
+        step,
+        path,
+        raw_path,
+    }
 }
 
 /// The name in ASCII for simple clients, and in UTF-8 (RFC 6266).
@@ -196,7 +246,10 @@ enum Selected {
 
 /// Whether the client already has the content with this ETag.
 pub(super) fn is_unmodified(headers: &HeaderMap, tag: &str) -> bool {
-    let lists = headers.get_all(header::IF_NONE_MATCH).iter().filter_map(|it| it.to_str().ok());
+    let lists = headers
+        .get_all(header::IF_NONE_MATCH)
+        .iter()
+        .filter_map(|it| it.to_str().ok());
     let mut known = lists.flat_map(|list| list.split(',')).map(str::trim);
     known.any(|known| known == "*" || known.trim_start_matches("W/") == tag)
 }
@@ -205,7 +258,9 @@ fn select(headers: &HeaderMap, tag: &str, size: u64) -> Selected {
     if is_unmodified(headers, tag) {
         return Selected::NotModified;
     }
-    let is_current = headers.get(header::IF_RANGE).is_none_or(|known| known == tag);
+    let is_current = headers
+        .get(header::IF_RANGE)
+        .is_none_or(|known| known == tag);
     let range = headers.get(header::RANGE).filter(|_| is_current);
     match range.and_then(|range| parse_range(range.to_str().ok()?, size)) {
         None => Selected::Whole,
@@ -221,7 +276,11 @@ fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
         return Some(size.saturating_sub(last.parse().ok()?)..size);
     }
     let first: u64 = first.parse().ok()?;
-    let last = if last.is_empty() { u64::MAX } else { last.parse().ok()? };
+    let last = if last.is_empty() {
+        u64::MAX
+    } else {
+        last.parse().ok()?
+    };
     (first <= last).then(|| first..last.saturating_add(1).min(size))
 }
 
@@ -234,7 +293,10 @@ mod tests {
     fn ranges_and_conditions_select_a_part_of_ten_bytes() {
         let check = |headers: &[(&str, &str)]| {
             let parse = |(name, value): &(&str, &str)| {
-                (name.parse::<header::HeaderName>().unwrap(), value.parse().unwrap())
+                (
+                    name.parse::<header::HeaderName>().unwrap(),
+                    value.parse().unwrap(),
+                )
             };
             select(&headers.iter().map(parse).collect(), "\"a\"", 10)
         };
@@ -252,8 +314,14 @@ mod tests {
         ] {
             assert_eq!(check(&[("range", range)]), expected, "{range}");
         }
-        assert_eq!(check(&[("range", "bytes=2-"), ("if-range", "\"a\"")]), Part(2..10));
-        assert_eq!(check(&[("range", "bytes=2-"), ("if-range", "W/\"a\"")]), Whole);
+        assert_eq!(
+            check(&[("range", "bytes=2-"), ("if-range", "\"a\"")]),
+            Part(2..10)
+        );
+        assert_eq!(
+            check(&[("range", "bytes=2-"), ("if-range", "W/\"a\"")]),
+            Whole
+        );
         assert_eq!(check(&[("if-none-match", "\"b\", W/\"a\"")]), NotModified);
         assert_eq!(check(&[("if-none-match", "\"b\"")]), Whole);
     }

@@ -87,7 +87,11 @@ pub fn is_ui_method(path: &str) -> bool {
 /// Adds the web UI to the methods, makes them callable as JSON, and bounds their requests.
 pub fn add_routes(methods: Router, source: UiSource, signer: UrlSigner) -> Router {
     let downloads = download::routes(methods.clone(), signer.clone());
-    let service = WebServiceServer::new(WebGrpc { methods: methods.clone(), source, signer });
+    let service = WebServiceServer::new(WebGrpc {
+        methods: methods.clone(),
+        source,
+        signer,
+    });
     methods
         .route_service("/dagmar.v1.WebService/{*method}", service)
         .layer(from_fn(admit_messages))
@@ -113,7 +117,9 @@ async fn json_gateway(request: Request, next: Next) -> Response {
     let namespace = request.headers().get(NAMESPACE_HEADER).cloned();
     let call = tower::service_fn(move |mut request: axum::http::Request<Body>| {
         if let Some(namespace) = &namespace {
-            request.headers_mut().insert(NAMESPACE_HEADER, namespace.clone());
+            request
+                .headers_mut()
+                .insert(NAMESPACE_HEADER, namespace.clone());
         }
         let next = next.clone();
         async move {
@@ -121,15 +127,21 @@ async fn json_gateway(request: Request, next: Next) -> Response {
             Ok::<_, std::convert::Infallible>(next.run(request).await)
         }
     });
-    json::transcode(request.map(Body::new), call).await.map(axum::body::Body::new)
+    json::transcode(request.map(Body::new), call)
+        .await
+        .map(axum::body::Body::new)
 }
 
 /// A browser presents its client certificate on behalf of any page, also of a displayed artifact.
 /// The artifact's CSP and the CORS preflight already stop such calls; this does not rely on them.
 fn is_from_sandbox(headers: &HeaderMap) -> bool {
     // Because of the web UI's referrer policy, some browsers hide its origin, too.
-    headers.get(header::ORIGIN).is_some_and(|origin| origin == "null")
-        && headers.get("sec-fetch-site").is_none_or(|site| site != "same-origin")
+    headers
+        .get(header::ORIGIN)
+        .is_some_and(|origin| origin == "null")
+        && headers
+            .get("sec-fetch-site")
+            .is_none_or(|site| site != "same-origin")
 }
 
 #[cfg(test)]
@@ -145,7 +157,9 @@ mod tests {
             let names = literal.split_once("Service/");
             names.is_some_and(|(service, method)| is_name(service) && is_name(method))
         };
-        let scripts = assets::BUNDLE.iter().filter(|(name, _)| name.ends_with(".js"));
+        let scripts = assets::BUNDLE
+            .iter()
+            .filter(|(name, _)| name.ends_with(".js"));
         let scripts = scripts.map(|(_, script)| std::str::from_utf8(script).unwrap());
         let literals = scripts.flat_map(|script| script.split(['"', '\'', '`']));
         let called: BTreeSet<&str> = literals.filter(is_method).collect();

@@ -42,8 +42,12 @@ impl UiSource {
     /// The methods that work here for a caller.
     fn methods(&self, caller: &Caller, namespace: &Namespace) -> Vec<String> {
         let is_available = |method: &&str| {
-            let Some(rule) = rules::of(&format!("{METHOD_PREFIX}{method}")) else { return false };
-            let needs_cluster = CLUSTER_SERVICES.iter().any(|service| method.starts_with(service));
+            let Some(rule) = rules::of(&format!("{METHOD_PREFIX}{method}")) else {
+                return false;
+            };
+            let needs_cluster = CLUSTER_SERVICES
+                .iter()
+                .any(|service| method.starts_with(service));
             match (self, caller) {
                 (_, Caller::Member(member)) => rules::permits(rule, member, namespace),
                 (UiSource::Proxy(_) | UiSource::Coordinator(_), _) => true,
@@ -55,7 +59,12 @@ impl UiSource {
                 }
             }
         };
-        UI_METHODS.iter().copied().filter(is_available).map(str::to_owned).collect()
+        UI_METHODS
+            .iter()
+            .copied()
+            .filter(is_available)
+            .map(str::to_owned)
+            .collect()
     }
 
     /// The part of a session that depends on the caller.
@@ -64,7 +73,13 @@ impl UiSource {
             Caller::Member(member) => Some(&member.grants),
             Caller::Local | Caller::Anonymous => None,
         };
-        let first = || grants.filter(|it| it.cluster.is_none())?.namespaces.keys().next();
+        let first = || {
+            grants
+                .filter(|it| it.cluster.is_none())?
+                .namespaces
+                .keys()
+                .next()
+        };
         let namespace = named.or_else(first).cloned().unwrap_or_default();
         let role = grants.and_then(|grants| grants.role_in(&namespace));
         v1::GetSessionResponse {
@@ -93,10 +108,16 @@ impl WebService for WebGrpc {
         let access = if let UiSource::Proxy(_) = self.source {
             // Unlike GetCaller, this needs no leader.
             let mut coordinator = WebServiceClient::new(self.methods.clone());
-            coordinator.get_session(call(extensions, v1::GetSessionRequest {})).await?.into_inner()
+            coordinator
+                .get_session(call(extensions, v1::GetSessionRequest {}))
+                .await?
+                .into_inner()
         } else {
             let is_named = request.metadata().contains_key(NAMESPACE_HEADER);
-            self.source.access(&Caller::of(extensions), extensions.get().filter(|_| is_named))
+            self.source.access(
+                &Caller::of(extensions),
+                extensions.get().filter(|_| is_named),
+            )
         };
         let (source, location) = match &self.source {
             UiSource::Directory(name) => (v1::RunSource::Directory, name),
@@ -121,16 +142,36 @@ impl WebService for WebGrpc {
         let (_, extensions, v1::CreateArtifactUrlRequest { selector, inline }) =
             request.into_parts();
         let mut runs = RunServiceClient::new(self.methods.clone());
-        let lookup = call(&extensions, v1::GetArtifactRequest { selector: selector.clone() });
-        let artifact = runs.get_artifact(lookup).await?.into_inner().artifact.unwrap_or_default();
+        let lookup = call(
+            &extensions,
+            v1::GetArtifactRequest {
+                selector: selector.clone(),
+            },
+        );
+        let artifact = runs
+            .get_artifact(lookup)
+            .await?
+            .into_inner()
+            .artifact
+            .unwrap_or_default();
         let content = stored_content(&artifact).map_err(|error| to_status(&error))?;
         let creator = match Caller::of(&extensions) {
             Caller::Member(member) => member.credential.to_string(),
             Caller::Local | Caller::Anonymous => Credential::LocalUrl.to_string(),
         };
-        let namespace = extensions.get().map(Namespace::to_field).unwrap_or_default();
+        let namespace = extensions
+            .get()
+            .map(Namespace::to_field)
+            .unwrap_or_default();
         let (sha256, created_at) = (content.hash.to_string(), clock::wall().0);
-        let grant = ArtifactGrant { selector, sha256, inline, creator, created_at, namespace };
+        let grant = ArtifactGrant {
+            selector,
+            sha256,
+            inline,
+            creator,
+            created_at,
+            namespace,
+        };
         Ok(Response::new(v1::CreateArtifactUrlResponse {
             url: self.signer.sign(&grant, file_name(&artifact)),
             expire_time: Some(timestamp(grant.expires_at())),
@@ -150,12 +191,24 @@ mod tests {
 
     fn member(role: Role, scope: &NamespaceSet) -> Caller {
         let identity = Identity::unlisted("anna", role, Credential::None);
-        Caller::Member(Identity { grants: Grants::new(role, scope), ..identity }.into())
+        Caller::Member(
+            Identity {
+                grants: Grants::new(role, scope),
+                ..identity
+            }
+            .into(),
+        )
     }
 
     fn probe(session: &v1::GetSessionResponse) -> [u8; 5] {
-        ["/GetRun", "/ListPools", "/CancelRun", "/GetPipeline", "/DrainWorker"]
-            .map(|probe| u8::from(session.methods.iter().any(|method| method.ends_with(probe))))
+        [
+            "/GetRun",
+            "/ListPools",
+            "/CancelRun",
+            "/GetPipeline",
+            "/DrainWorker",
+        ]
+        .map(|probe| u8::from(session.methods.iter().any(|method| method.ends_with(probe))))
     }
 
     #[test]
@@ -172,10 +225,17 @@ mod tests {
         for (role, named, expected) in [
             (Role::Viewer, None, ("ml", "viewer", [1, 1, 0, 1, 0])),
             (Role::Admin, None, ("ml", "admin", [1, 1, 1, 1, 0])),
-            (Role::Admin, Some(Namespace::DEFAULT), ("default", "", [0; 5])),
+            (
+                Role::Admin,
+                Some(Namespace::DEFAULT),
+                ("default", "", [0; 5]),
+            ),
         ] {
             let session = COORDINATOR.access(&member(role, &ml), named.as_ref());
-            assert_eq!((&*session.namespace, &*session.role, probe(&session)), expected);
+            assert_eq!(
+                (&*session.namespace, &*session.role, probe(&session)),
+                expected
+            );
         }
     }
 

@@ -63,9 +63,16 @@ impl UrlSigner {
 
     /// Returns a URL that is relative to the server's root.
     pub(crate) fn sign(&self, grant: &ArtifactGrant, name: &OsStr) -> String {
-        let (grant, name) = (URL_SAFE_NO_PAD.encode(grant.encode_to_vec()), name.as_bytes());
+        let (grant, name) = (
+            URL_SAFE_NO_PAD.encode(grant.encode_to_vec()),
+            name.as_bytes(),
+        );
         let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&self.0, &signed_bytes(&grant, name)));
-        format!("{}{signature}/{grant}/{}", &PREFIX[1..], percent_encode(name, ESCAPED))
+        format!(
+            "{}{signature}/{grant}/{}",
+            &PREFIX[1..],
+            percent_encode(name, ESCAPED)
+        )
     }
 
     pub fn verify(&self, url: &Uri, now: WallTime) -> Result<ArtifactGrant, Error> {
@@ -74,16 +81,22 @@ impl UrlSigner {
         };
         match self.signed_grant(url) {
             None => Err(refused("the URL is not valid for this server".to_owned())),
-            Some(grant) if now > grant.expires_at() => {
-                Err(refused(format!("the URL expired at {}", grant.expires_at().rfc3339())))
-            }
+            Some(grant) if now > grant.expires_at() => Err(refused(format!(
+                "the URL expired at {}",
+                grant.expires_at().rfc3339()
+            ))),
             Some(grant) => Ok(grant),
         }
     }
 
     fn signed_grant(&self, url: &Uri) -> Option<ArtifactGrant> {
-        let path = url.path().strip_prefix(PREFIX).filter(|_| url.query().is_none())?;
-        let [signature, grant, name] = path.split('/').collect::<Vec<_>>()[..] else { return None };
+        let path = url
+            .path()
+            .strip_prefix(PREFIX)
+            .filter(|_| url.query().is_none())?;
+        let [signature, grant, name] = path.split('/').collect::<Vec<_>>()[..] else {
+            return None;
+        };
         // Browsers and proxies may change how a name is escaped.
         let name: Vec<u8> = percent_decode_str(name).collect();
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
@@ -104,8 +117,15 @@ mod tests {
     const NOW: WallTime = WallTime(1_000);
 
     fn grant() -> ArtifactGrant {
-        let selector = v1::ArtifactSelector { path: "out/a.png".to_owned(), ..Default::default() };
-        ArtifactGrant { selector: Some(selector), created_at: NOW.0, ..Default::default() }
+        let selector = v1::ArtifactSelector {
+            path: "out/a.png".to_owned(),
+            ..Default::default()
+        };
+        ArtifactGrant {
+            selector: Some(selector),
+            created_at: NOW.0,
+            ..Default::default()
+        }
     }
 
     fn verify(secret: &[u8], url: &str, now: WallTime) -> Result<ArtifactGrant, Error> {
@@ -127,9 +147,22 @@ mod tests {
     fn any_change_makes_a_url_invalid() {
         let url = UrlSigner::new(b"secret").sign(&grant(), OsStr::new("a.png"));
         let directory = url.strip_suffix("/a.png").unwrap();
-        let endings = ["", "/", "/b.png", "/a.png/", "/x/../a.png", "/..%2Fa.png", "/a.png?step=x"];
+        let endings = [
+            "",
+            "/",
+            "/b.png",
+            "/a.png/",
+            "/x/../a.png",
+            "/..%2Fa.png",
+            "/a.png?step=x",
+        ];
         let flipped = url.char_indices().map(|(at, old)| {
-            format!("{}{}{}", &url[..at], if old == 'A' { 'B' } else { 'A' }, &url[at + 1..])
+            format!(
+                "{}{}{}",
+                &url[..at],
+                if old == 'A' { 'B' } else { 'A' },
+                &url[at + 1..]
+            )
         });
         for changed in flipped.chain(endings.map(|ending| format!("{directory}{ending}"))) {
             let refused = verify(b"secret", &changed, NOW).map_err(|error| error.code);

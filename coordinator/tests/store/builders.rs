@@ -8,12 +8,17 @@ use dagmar_coordinator::raft::store::{LocalLogStore, LocalSnapshots, LogOwner, R
 use dagmar_replica::{PersistRequest, RecoveredLog, Replica, ReplicaConfig, SnapshotMeta};
 use tempfile::TempDir;
 
-pub const OWNER: LogOwner =
-    LogOwner { cluster: ClusterId(7), replica: ReplicaId(1), storage: StorageId(9) };
+pub const OWNER: LogOwner = LogOwner {
+    cluster: ClusterId(7),
+    replica: ReplicaId(1),
+    storage: StorageId(9),
+};
 
 /// For tests that open a store thousands of times and simulate no loss of power.
 pub fn dir_in_memory() -> TempDir {
-    TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap()
+    TempDir::new_in("/dev/shm")
+        .or_else(|_| TempDir::new())
+        .unwrap()
 }
 
 /// A single replica, and the store that its writes go to.
@@ -25,7 +30,11 @@ pub struct TestReplica {
 }
 
 fn config() -> ReplicaConfig {
-    ReplicaConfig { id: OWNER.replica, seed: 1, boot_nonce: 1 }
+    ReplicaConfig {
+        id: OWNER.replica,
+        seed: 1,
+        boot_nonce: 1,
+    }
 }
 
 impl TestReplica {
@@ -38,7 +47,12 @@ impl TestReplica {
         let persist = replica.ready().unwrap().persist.unwrap();
         let (store, snapshots) = LocalLogStore::create(path, OWNER, &base, &persist).unwrap();
         replica.on_persisted(persist.token);
-        let mut node = TestReplica { replica, store, snapshots, applied: (base.index, base.term) };
+        let mut node = TestReplica {
+            replica,
+            store,
+            snapshots,
+            applied: (base.index, base.term),
+        };
         node.process_ready();
         node
     }
@@ -50,7 +64,12 @@ impl TestReplica {
         let mut replica = Replica::new(config(), opened.recovered).unwrap();
         replica.campaign();
         let (store, snapshots) = (opened.store, opened.snapshots);
-        let mut node = TestReplica { replica, store, snapshots, applied };
+        let mut node = TestReplica {
+            replica,
+            store,
+            snapshots,
+            applied,
+        };
         node.process_ready();
         node
     }
@@ -79,7 +98,11 @@ impl TestReplica {
 
     pub fn snapshot_meta(&self) -> SnapshotMeta {
         let (index, term) = self.applied;
-        SnapshotMeta { index, term, membership: self.replica.membership() }
+        SnapshotMeta {
+            index,
+            term,
+            membership: self.replica.membership(),
+        }
     }
 }
 

@@ -34,7 +34,9 @@ fn killed_store(temp: &TempDir) -> PathBuf {
             let meta = node.snapshot_meta();
             let chunks = vec![vec![5; 1_000], vec![6; 100]];
             node.snapshots.save(&meta, &mut chunks.into_iter()).unwrap();
-            node.store.truncate_before(LogIndex(meta.index.0 - 2)).unwrap();
+            node.store
+                .truncate_before(LogIndex(meta.index.0 - 2))
+                .unwrap();
         }
     }
     let killed = temp.path().join("killed");
@@ -72,17 +74,27 @@ fn count_detected(
         fs::write(probe.join(&file), damaged).unwrap();
         match contents(&probe) {
             Ok(recovered) => {
-                assert!(recovered == intact, "{file}, {}: opens with other contents", describe());
+                assert!(
+                    recovered == intact,
+                    "{file}, {}: opens with other contents",
+                    describe()
+                );
                 false
             }
             Err(error) => {
-                assert!(error.contains("keep a copy"), "{file}, {}: {error}", describe());
+                assert!(
+                    error.contains("keep a copy"),
+                    "{file}, {}: {error}",
+                    describe()
+                );
                 true
             }
         }
     };
     let flips = positions(&bytes).into_iter().filter(|(offset, bit)| {
-        is_detected(&flipped(&bytes, *offset, *bit), &|| format!("bit {bit} of byte {offset}"))
+        is_detected(&flipped(&bytes, *offset, *bit), &|| {
+            format!("bit {bit} of byte {offset}")
+        })
     });
     let flips = flips.count();
     let truncations = (0..bytes.len())
@@ -99,7 +111,11 @@ fn is_exhaustive() -> bool {
 fn log_bit_positions(bytes: &[u8]) -> Vec<(usize, usize)> {
     let (mut positions, mut repeats, mut previous) = (Vec::new(), 0, None);
     for (offset, byte) in bytes.iter().enumerate() {
-        repeats = if previous == Some(byte) { repeats + 1 } else { 0 };
+        repeats = if previous == Some(byte) {
+            repeats + 1
+        } else {
+            0
+        };
         previous = Some(byte);
         let is_data = repeats <= PADDING_RUN_BYTES;
         if offset < HEADER_BYTES || (is_data && is_exhaustive()) {
@@ -114,7 +130,11 @@ fn log_bit_positions(bytes: &[u8]) -> Vec<(usize, usize)> {
 #[test]
 fn a_flipped_bit_or_truncation_in_the_log_is_detected_or_harmless() {
     let temp = dir_in_memory();
-    let stride = if is_exhaustive() { 1 } else { TRUNCATION_STRIDE };
+    let stride = if is_exhaustive() {
+        1
+    } else {
+        TRUNCATION_STRIDE
+    };
     let (flips, truncations) = count_detected(&temp, "log.redb", log_bit_positions, stride);
     assert!(flips > 1_000, "only {flips} were detected");
     assert!(truncations > 500, "only {truncations} were detected");
@@ -145,8 +165,16 @@ fn only_the_commit_selector_bit_can_hide_an_entry_from_a_stale_watermark() {
 }
 
 fn all_bit_positions(bytes: &[u8]) -> Vec<(usize, usize)> {
-    let bits = move |offset: usize| if is_exhaustive() { 0..8 } else { offset % 8..offset % 8 + 1 };
-    (0..bytes.len()).flat_map(|offset| bits(offset).map(move |bit| (offset, bit))).collect()
+    let bits = move |offset: usize| {
+        if is_exhaustive() {
+            0..8
+        } else {
+            offset % 8..offset % 8 + 1
+        }
+    };
+    (0..bytes.len())
+        .flat_map(|offset| bits(offset).map(move |bit| (offset, bit)))
+        .collect()
 }
 
 #[test]

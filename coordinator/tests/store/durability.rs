@@ -26,7 +26,10 @@ fn all_transactions_survive_a_restart() {
     node.propose(b"second");
     drop(node);
     let (recovered, _) = contents(temp.path()).unwrap();
-    assert_eq!(payloads(&recovered), [b"first".to_vec(), b"second".to_vec()]);
+    assert_eq!(
+        payloads(&recovered),
+        [b"first".to_vec(), b"second".to_vec()]
+    );
     assert_eq!(recovered.hard_state.vote, Some(OWNER.replica));
     let mut node = TestReplica::open(temp.path());
     node.propose(&vec![7; 100 << 10]);
@@ -39,12 +42,21 @@ fn all_transactions_survive_a_restart() {
 #[test]
 fn a_partially_created_store_is_ignored() {
     let temp = TempDir::new().unwrap();
-    assert!(matches!(LocalLogStore::open(temp.path()), Err(StoreError::NoLog { .. })));
+    assert!(matches!(
+        LocalLogStore::open(temp.path()),
+        Err(StoreError::NoLog { .. })
+    ));
     fs::write(temp.path().join("log.redb.new"), b"half of a log").unwrap();
-    assert!(matches!(LocalLogStore::open(temp.path()), Err(StoreError::NoLog { .. })));
+    assert!(matches!(
+        LocalLogStore::open(temp.path()),
+        Err(StoreError::NoLog { .. })
+    ));
     let node = TestReplica::create(temp.path(), b"first");
     drop(node);
-    assert_eq!(payloads(&contents(temp.path()).unwrap().0), [b"first".to_vec()]);
+    assert_eq!(
+        payloads(&contents(temp.path()).unwrap().0),
+        [b"first".to_vec()]
+    );
     let base = RecoveredLog::bootstrap(&[OWNER.replica]).base;
     let recreated = LocalLogStore::create(temp.path(), OWNER, &base, &empty_persist());
     assert!(matches!(recreated, Err(StoreError::Exists { .. })));
@@ -57,7 +69,10 @@ fn opening_a_locked_store_reports_the_holder() {
     let error = LocalLogStore::open(temp.path()).err().unwrap();
     let pid = std::process::id();
     assert!(matches!(error, StoreError::Locked { pid: Some(found), .. } if found == pid));
-    assert!(error.to_string().contains(&format!("(pid {pid})")), "{error}");
+    assert!(
+        error.to_string().contains(&format!("(pid {pid})")),
+        "{error}"
+    );
     drop(node);
     assert!(LocalLogStore::open(temp.path()).is_ok());
 }
@@ -77,9 +92,19 @@ fn entries_of_a_later_leader_replace_uncommitted_ones() {
         kind: EntryKind::Data,
         data: text.into(),
     };
-    let hard_state = HardState { term: Term(9), vote: None, commit: LogIndex(4) };
+    let hard_state = HardState {
+        term: Term(9),
+        vote: None,
+        commit: LogIndex(4),
+    };
     let entries = vec![entry(5, b"other")];
-    node.store.persist(&PersistRequest { entries, hard_state, ..empty_persist() }).unwrap();
+    node.store
+        .persist(&PersistRequest {
+            entries,
+            hard_state,
+            ..empty_persist()
+        })
+        .unwrap();
     drop(node);
     let (recovered, _) = contents(temp.path()).unwrap();
     assert_eq!(payloads(&recovered), [&b"first"[..], b"a", b"other"]);
@@ -93,10 +118,17 @@ fn a_snapshot_survives_a_restart_and_allows_truncation() {
     node.propose(b"second");
     let meta = node.snapshot_meta();
     let refused = node.store.truncate_before(LogIndex(meta.index.0 + 1));
-    assert!(matches!(refused, Err(StoreError::NotSnapshotted { .. })), "no snapshot covers it yet");
+    assert!(
+        matches!(refused, Err(StoreError::NotSnapshotted { .. })),
+        "no snapshot covers it yet"
+    );
     let chunks = [vec![1; 1 << 20], vec![2; 10], Vec::new()];
-    node.snapshots.save(&meta, &mut chunks.clone().into_iter()).unwrap();
-    node.store.truncate_before(LogIndex(meta.index.0 + 1)).unwrap();
+    node.snapshots
+        .save(&meta, &mut chunks.clone().into_iter())
+        .unwrap();
+    node.store
+        .truncate_before(LogIndex(meta.index.0 + 1))
+        .unwrap();
     node.propose(b"third");
     drop(node);
     let (recovered, state) = contents(temp.path()).unwrap();
@@ -112,11 +144,15 @@ fn two_snapshots_are_kept_and_an_unfinished_one_is_removed() {
     for number in 0..4u8 {
         node.propose(&[number]);
         let meta = node.snapshot_meta();
-        node.snapshots.save(&meta, &mut vec![vec![number]].into_iter()).unwrap();
+        node.snapshots
+            .save(&meta, &mut vec![vec![number]].into_iter())
+            .unwrap();
         saved.push(meta);
     }
     assert_eq!(node.snapshots.list().unwrap(), saved[2..]);
-    let unfinished = temp.path().join("snapshots/00000000000000000099-1.unfinished");
+    let unfinished = temp
+        .path()
+        .join("snapshots/00000000000000000099-1.unfinished");
     fs::write(&unfinished, b"half").unwrap();
     drop(node);
     let (recovered, state) = contents(temp.path()).unwrap();
@@ -130,18 +166,41 @@ fn a_snapshot_from_the_leader_replaces_the_log() {
     let mut node = TestReplica::create(temp.path(), b"first");
     node.propose(b"never committed");
     let membership = node.replica.membership();
-    let meta = SnapshotMeta { index: LogIndex(50), term: Term(8), membership };
-    node.snapshots.save(&meta, &mut vec![b"state".to_vec()].into_iter()).unwrap();
+    let meta = SnapshotMeta {
+        index: LogIndex(50),
+        term: Term(8),
+        membership,
+    };
+    node.snapshots
+        .save(&meta, &mut vec![b"state".to_vec()].into_iter())
+        .unwrap();
     let crashed = temp.path().join("crashed");
     copy_store_files(temp.path(), &crashed);
-    let hard_state = HardState { term: Term(8), vote: None, commit: LogIndex(50) };
+    let hard_state = HardState {
+        term: Term(8),
+        vote: None,
+        commit: LogIndex(50),
+    };
     let snapshot = Some(meta.clone());
-    node.store.persist(&PersistRequest { snapshot, hard_state, ..empty_persist() }).unwrap();
+    node.store
+        .persist(&PersistRequest {
+            snapshot,
+            hard_state,
+            ..empty_persist()
+        })
+        .unwrap();
     drop(node);
-    for (path, case) in [(temp.path(), "installed"), (&crashed, "killed before the rebase")] {
+    for (path, case) in [
+        (temp.path(), "installed"),
+        (&crashed, "killed before the rebase"),
+    ] {
         let (recovered, state) = contents(path).unwrap();
         assert_eq!(state, b"state", "{case}");
-        assert_eq!((&recovered.base, recovered.entries.len()), (&meta, 0), "{case}");
+        assert_eq!(
+            (&recovered.base, recovered.entries.len()),
+            (&meta, 0),
+            "{case}"
+        );
         assert_eq!(recovered.hard_state, hard_state, "{case}");
         let entry = LogEntry {
             index: LogIndex(51),
@@ -149,8 +208,16 @@ fn a_snapshot_from_the_leader_replaces_the_log() {
             kind: EntryKind::Data,
             data: b"next"[..].into(),
         };
-        let next = PersistRequest { entries: vec![entry], hard_state, ..empty_persist() };
-        LocalLogStore::open(path).unwrap().store.persist(&next).unwrap();
+        let next = PersistRequest {
+            entries: vec![entry],
+            hard_state,
+            ..empty_persist()
+        };
+        LocalLogStore::open(path)
+            .unwrap()
+            .store
+            .persist(&next)
+            .unwrap();
         assert_eq!(payloads(&contents(path).unwrap().0), [b"next"], "{case}");
     }
     fs::remove_dir_all(temp.path().join("snapshots")).unwrap();
@@ -173,7 +240,10 @@ fn a_stale_or_foreign_log_is_refused() {
     assert!(error.contains("the log was rolled back"), "{error}");
     assert!(error.contains("restore from a backup"), "{error}");
     let other = temp.path().join("other");
-    let owner = LogOwner { storage: StorageId(10), ..OWNER };
+    let owner = LogOwner {
+        storage: StorageId(10),
+        ..OWNER
+    };
     let base = RecoveredLog::bootstrap(&[OWNER.replica]).base;
     drop(LocalLogStore::create(&other, owner, &base, &empty_persist()).unwrap());
     fs::copy(other.join("log.redb"), intact.join("log.redb")).unwrap();
@@ -188,20 +258,33 @@ fn a_failed_write_poisons_the_snapshot_store() {
     // A file in place of the snapshot directory makes the write fail.
     fs::write(temp.path().join("snapshots"), b"").unwrap();
     let meta = node.snapshot_meta();
-    let first = node.snapshots.save(&meta, &mut std::iter::empty()).unwrap_err();
+    let first = node
+        .snapshots
+        .save(&meta, &mut std::iter::empty())
+        .unwrap_err();
     assert!(matches!(first, StoreError::Io { .. }), "{first}");
     fs::remove_file(temp.path().join("snapshots")).unwrap();
-    let second = node.snapshots.save(&meta, &mut std::iter::empty()).unwrap_err();
+    let second = node
+        .snapshots
+        .save(&meta, &mut std::iter::empty())
+        .unwrap_err();
     assert!(matches!(second, StoreError::Poisoned { .. }), "{second}");
 }
 
 fn empty_persist() -> PersistRequest {
     let recovered = RecoveredLog::bootstrap(&[OWNER.replica]);
-    let config = ReplicaConfig { id: OWNER.replica, seed: 1, boot_nonce: 1 };
+    let config = ReplicaConfig {
+        id: OWNER.replica,
+        seed: 1,
+        boot_nonce: 1,
+    };
     let mut replica = Replica::new(config, recovered).unwrap();
     replica.campaign();
     let persist = replica.ready().unwrap().persist.unwrap();
-    PersistRequest { entries: Vec::new(), ..persist }
+    PersistRequest {
+        entries: Vec::new(),
+        ..persist
+    }
 }
 
 /// Copies the parts of a store whose directory holds other things too.

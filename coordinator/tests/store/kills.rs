@@ -16,7 +16,9 @@ const ROUNDS: u64 = 20;
 /// printed.
 fn kill_writer(temp: &Path, entries: usize, delay: Duration) -> Option<u64> {
     let mut child = writer(temp).spawn().unwrap();
-    let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
+    let lines = BufReader::new(child.stdout.take().unwrap())
+        .lines()
+        .map_while(Result::ok);
     let mut durable = lines.filter_map(|line| {
         let (_, number) = line.split_once("durable ")?;
         number.trim().parse().ok()
@@ -43,17 +45,34 @@ fn acknowledged_writes_survive_a_kill() {
             continue;
         }
         let (recovered, state) = contents(temp.path()).unwrap();
-        assert!(recovered.last_index().0 >= acknowledged, "round {round}: {acknowledged} is lost");
-        for entry in recovered.entries.iter().filter(|entry| entry.data.len() >= 24) {
+        assert!(
+            recovered.last_index().0 >= acknowledged,
+            "round {round}: {acknowledged} is lost"
+        );
+        for entry in recovered
+            .entries
+            .iter()
+            .filter(|entry| entry.data.len() >= 24)
+        {
             let index = entry.index.0;
             assert_eq!(entry.data[..8], index.to_le_bytes(), "round {round}");
-            assert!(entry.data[8..].iter().all(|byte| *byte == index as u8), "round {round}");
+            assert!(
+                entry.data[8..].iter().all(|byte| *byte == index as u8),
+                "round {round}"
+            );
         }
         if !state.is_empty() {
             snapshots += 1;
-            assert_eq!(state[..8], recovered.base.index.0.to_le_bytes(), "round {round}");
+            assert_eq!(
+                state[..8],
+                recovered.base.index.0.to_le_bytes(),
+                "round {round}"
+            );
         }
     }
-    assert!(acknowledged > 100, "only {acknowledged} entries in all rounds");
+    assert!(
+        acknowledged > 100,
+        "only {acknowledged} entries in all rounds"
+    );
     assert!(snapshots > 0, "no round ended after a snapshot");
 }

@@ -16,7 +16,9 @@ const SNAPSHOT_EVERY: u64 = 40;
 /// Not a test, but the entry point of the process that [`writer`] starts.
 #[test]
 fn the_writer() {
-    let Some(temp) = std::env::var_os(DIR_VARIABLE) else { return };
+    let Some(temp) = std::env::var_os(DIR_VARIABLE) else {
+        return;
+    };
     let temp = Path::new(&temp);
     let mut node = if temp.join("log.redb").exists() {
         TestReplica::open(temp)
@@ -33,10 +35,15 @@ fn the_writer() {
         writeln!(stdout.lock(), "durable {next}").unwrap();
         if next.is_multiple_of(SNAPSHOT_EVERY) {
             let meta = node.snapshot_meta();
-            let chunks = vec![meta.index.0.to_le_bytes().to_vec(), vec![next as u8; 200_000]];
+            let chunks = vec![
+                meta.index.0.to_le_bytes().to_vec(),
+                vec![next as u8; 200_000],
+            ];
             node.snapshots.save(&meta, &mut chunks.into_iter()).unwrap();
             node.replica.on_snapshot_saved(meta.clone());
-            node.store.truncate_before(LogIndex(meta.index.0 + 1)).unwrap();
+            node.store
+                .truncate_before(LogIndex(meta.index.0 + 1))
+                .unwrap();
             node.store.sync_watermark().unwrap();
         }
     }

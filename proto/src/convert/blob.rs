@@ -24,7 +24,11 @@ pub fn blob_chunks(
         let mut data = Vec::new();
         let read = content.by_ref().take(CHUNK_BYTES).read_to_end(&mut data);
         is_last = !matches!(read, Ok(read) if read as u64 == CHUNK_BYTES);
-        Some(read.map(|_| v1::BlobChunk { digest: blob.0.to_vec(), data, is_last }))
+        Some(read.map(|_| v1::BlobChunk {
+            digest: blob.0.to_vec(),
+            data,
+            is_last,
+        }))
     })
 }
 
@@ -40,7 +44,10 @@ pub fn digests(digests: &[Vec<u8>]) -> Result<Vec<Digest>, MalformedMessage> {
 }
 
 pub fn digest_bytes(digests: impl IntoIterator<Item = Digest>) -> Vec<Vec<u8>> {
-    digests.into_iter().map(|digest| digest.0.to_vec()).collect()
+    digests
+        .into_iter()
+        .map(|digest| digest.0.to_vec())
+        .collect()
 }
 
 #[cfg(test)]

@@ -13,7 +13,9 @@ pub fn submitted_context(bytes: &[u8]) -> Result<RunContext, InvalidContext> {
         return Err(InvalidContext::TooLarge(bytes.len()));
     }
     let context = RunContext::from_bytes(bytes)?;
-    let descriptor = crate::POOL.as_ref().and_then(|pool| pool.get_message_by_name(MESSAGE));
+    let descriptor = crate::POOL
+        .as_ref()
+        .and_then(|pool| pool.get_message_by_name(MESSAGE));
     if let Some(descriptor) = descriptor {
         reject_unknown_fields(&descriptor, bytes)?;
     }
@@ -30,7 +32,10 @@ fn reject_unknown_fields(
     while let Some(field) = take_field(&mut rest) {
         let Some(descriptor) = message.get_field(field.number) else {
             let message = message.name().to_owned();
-            return Err(InvalidContext::UnknownField { message, number: field.number });
+            return Err(InvalidContext::UnknownField {
+                message,
+                number: field.number,
+            });
         };
         if let Kind::Message(inner) = descriptor.kind() {
             reject_unknown_fields(&inner, field.content)?;
@@ -64,7 +69,11 @@ mod tests {
             ..RunContext::default()
         };
         assert_eq!(submitted_context(&context.to_bytes()).unwrap(), context);
-        let descriptor = crate::POOL.as_ref().unwrap().get_message_by_name(MESSAGE).unwrap();
+        let descriptor = crate::POOL
+            .as_ref()
+            .unwrap()
+            .get_message_by_name(MESSAGE)
+            .unwrap();
         let message = DynamicMessage::decode(descriptor, context.to_bytes()).unwrap();
         let expected = serde_json::json!({
             "codeSnapshot": {"sha256": format!("{}=", "A".repeat(43))},
@@ -80,7 +89,13 @@ mod tests {
     #[test]
     fn unknown_fields_are_rejected_at_any_depth() {
         let error_for = |bytes: &[u8]| submitted_context(bytes).unwrap_err().to_string();
-        assert_eq!(error_for(b"\x98\x06\x01"), "RunContext has no field number 99");
-        assert_eq!(error_for(b"\x0a\x02\x48\x01"), "Submitter has no field number 9");
+        assert_eq!(
+            error_for(b"\x98\x06\x01"),
+            "RunContext has no field number 99"
+        );
+        assert_eq!(
+            error_for(b"\x0a\x02\x48\x01"),
+            "Submitter has no field number 9"
+        );
     }
 }

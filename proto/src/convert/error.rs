@@ -39,8 +39,11 @@ pub fn to_status(error: &Error) -> Status {
         type_url: ERROR_URL.to_owned(),
         value: v1::Error::from(error).encode_to_vec(),
     };
-    let rich =
-        RichStatus { code: code as i32, message: error.message.clone(), details: vec![detail] };
+    let rich = RichStatus {
+        code: code as i32,
+        message: error.message.clone(),
+        details: vec![detail],
+    };
     Status::with_details(code, error.message.clone(), rich.encode_to_vec().into())
 }
 
@@ -54,7 +57,10 @@ pub fn is_transport_error(status: &Status) -> bool {
 /// Extracts the error from a status, or builds one from its code and message.
 pub fn from_status(status: &Status) -> Error {
     let embedded = RichStatus::decode(status.details()).ok().and_then(|rich| {
-        let detail = rich.details.into_iter().find(|detail| detail.type_url == ERROR_URL)?;
+        let detail = rich
+            .details
+            .into_iter()
+            .find(|detail| detail.type_url == ERROR_URL)?;
         v1::Error::decode(&*detail.value).ok()
     });
     let Some(message) = embedded else {

@@ -7,8 +7,18 @@ use crate::v1;
 /// The requirements other than CPUs.
 impl From<&v1::QueuedSteps> for Placement {
     fn from(group: &v1::QueuedSteps) -> Self {
-        let amounts = group.resources.iter().map(|it| (it.name.clone(), it.amount));
-        let requires = group.labels.iter().map(|it| (it.key.clone(), it.value.clone()));
-        Placement { amounts: amounts.collect(), requires: requires.collect(), priority: 0 }
+        let amounts = group
+            .resources
+            .iter()
+            .map(|it| (it.name.clone(), it.amount));
+        let requires = group
+            .labels
+            .iter()
+            .map(|it| (it.key.clone(), it.value.clone()));
+        Placement {
+            amounts: amounts.collect(),
+            requires: requires.collect(),
+            priority: 0,
+        }
     }
 }

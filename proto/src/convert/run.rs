@@ -38,7 +38,10 @@ pub fn submit_request(submission: Submission) -> v1::SubmitRunRequest {
 impl From<&TransferredSteps> for v1::TransferredSteps {
     fn from(transferred: &TransferredSteps) -> Self {
         let steps = transferred.steps.iter().map(Into::into).collect();
-        v1::TransferredSteps { generation: transferred.generation, steps }
+        v1::TransferredSteps {
+            generation: transferred.generation,
+            steps,
+        }
     }
 }
 
@@ -46,8 +49,11 @@ impl TryFrom<v1::TransferredSteps> for TransferredSteps {
     type Error = MalformedMessage;
 
     fn try_from(message: v1::TransferredSteps) -> Result<Self, MalformedMessage> {
-        let steps =
-            message.steps.into_iter().map(NodeRecord::try_from).collect::<Result<_, _>>()?;
+        let steps = message
+            .steps
+            .into_iter()
+            .map(NodeRecord::try_from)
+            .collect::<Result<_, _>>()?;
         Ok(TransferredSteps::new(message.generation, steps))
     }
 }
@@ -206,9 +212,17 @@ fn repeated_frames_from_wire(
         count: message.count,
         labels: message.labels.into_iter().map(Into::into).collect(),
         status: node_status_from_wire(message.status)?,
-        nodes: message.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+        nodes: message
+            .nodes
+            .into_iter()
+            .map(TryInto::try_into)
+            .collect::<Result<_, _>>()?,
     };
-    if repeated.is_valid() { Ok(repeated) } else { Err(MalformedMessage("repeated frame count")) }
+    if repeated.is_valid() {
+        Ok(repeated)
+    } else {
+        Err(MalformedMessage("repeated frame count"))
+    }
 }
 
 impl From<&NodeRecord> for v1::NodeRecord {
@@ -264,7 +278,12 @@ impl TryFrom<v1::NodeRecord> for NodeRecord {
 
 impl From<&ApprovalDecision> for v1::ApprovalDecision {
     fn from(decision: &ApprovalDecision) -> Self {
-        let ApprovalDecision { is_approved, user, comment, decided_at } = decision.clone();
+        let ApprovalDecision {
+            is_approved,
+            user,
+            comment,
+            decided_at,
+        } = decision.clone();
         v1::ApprovalDecision {
             approved: is_approved,
             user,
@@ -278,9 +297,19 @@ impl TryFrom<v1::ApprovalDecision> for ApprovalDecision {
     type Error = MalformedMessage;
 
     fn try_from(message: v1::ApprovalDecision) -> Result<Self, MalformedMessage> {
-        let v1::ApprovalDecision { approved, user, comment, decide_time } = message;
+        let v1::ApprovalDecision {
+            approved,
+            user,
+            comment,
+            decide_time,
+        } = message;
         let decided_at = wall_time(&required(decide_time, "decide_time")?);
-        Ok(ApprovalDecision { is_approved: approved, user, comment, decided_at })
+        Ok(ApprovalDecision {
+            is_approved: approved,
+            user,
+            comment,
+            decided_at,
+        })
     }
 }
 

@@ -18,7 +18,10 @@ use crate::v1;
 
 pub fn timestamp(at: WallTime) -> prost_types::Timestamp {
     let (seconds, micros) = (at.0.div_euclid(1_000_000), at.0.rem_euclid(1_000_000));
-    prost_types::Timestamp { seconds, nanos: micros as i32 * 1_000 }
+    prost_types::Timestamp {
+        seconds,
+        nanos: micros as i32 * 1_000,
+    }
 }
 
 pub fn wall_time(timestamp: &prost_types::Timestamp) -> WallTime {
@@ -34,7 +37,10 @@ pub fn system_time(timestamp: &prost_types::Timestamp) -> SystemTime {
 
 pub fn duration(span: Span) -> prost_types::Duration {
     let seconds = i64::try_from(span.0 / 1_000_000).unwrap_or(i64::MAX);
-    prost_types::Duration { seconds, nanos: (span.0 % 1_000_000) as i32 * 1_000 }
+    prost_types::Duration {
+        seconds,
+        nanos: (span.0 % 1_000_000) as i32 * 1_000,
+    }
 }
 
 pub fn span(duration: &prost_types::Duration) -> Span {
@@ -49,12 +55,17 @@ pub(super) fn required<T>(field: Option<T>, name: &'static str) -> Result<T, Mal
 }
 
 pub(super) fn digest(bytes: &[u8]) -> Result<Digest, MalformedMessage> {
-    bytes.try_into().map(Digest).map_err(|_| MalformedMessage("digest"))
+    bytes
+        .try_into()
+        .map(Digest)
+        .map_err(|_| MalformedMessage("digest"))
 }
 
 /// Parses a request id, which has exactly 16 bytes.
 pub fn request_id(bytes: &[u8]) -> Result<RequestId, MalformedMessage> {
-    let bytes = bytes.try_into().map_err(|_| MalformedMessage("request_id"))?;
+    let bytes = bytes
+        .try_into()
+        .map_err(|_| MalformedMessage("request_id"))?;
     Ok(RequestId(u128::from_be_bytes(bytes)))
 }
 
@@ -83,7 +94,9 @@ pub(super) fn output_key(kind: i32, name: &str) -> Result<Arc<str>, MalformedMes
     if kind == i32::from(v1::OutputKind::Unspecified) {
         return Ok(OutputKind::Parameter.key(name));
     }
-    let known = OutputKind::ALL.into_iter().find(|known| i32::from(output_kind(*known)) == kind);
+    let known = OutputKind::ALL
+        .into_iter()
+        .find(|known| i32::from(output_kind(*known)) == kind);
     Ok(known.ok_or(MalformedMessage("output kind"))?.key(name))
 }
 
@@ -98,7 +111,10 @@ pub fn named_value(key: &str, value: &Value) -> v1::NamedValue {
 }
 
 pub(super) fn values_to_wire(pairs: &[(Arc<str>, Value)]) -> Vec<v1::NamedValue> {
-    pairs.iter().map(|(key, value)| named_value(key, value)).collect()
+    pairs
+        .iter()
+        .map(|(key, value)| named_value(key, value))
+        .collect()
 }
 
 /// Normalizes the JSON, because clients may format it in any way.
@@ -117,15 +133,43 @@ pub(super) fn parse_json(text: &str) -> Result<Value, MalformedMessage> {
 
 impl From<NodeCounts> for v1::NodeCounts {
     fn from(counts: NodeCounts) -> Self {
-        let NodeCounts { waiting, active, succeeded, failed, skipped, cancelled } = counts;
-        v1::NodeCounts { waiting, active, succeeded, failed, skipped, cancelled }
+        let NodeCounts {
+            waiting,
+            active,
+            succeeded,
+            failed,
+            skipped,
+            cancelled,
+        } = counts;
+        v1::NodeCounts {
+            waiting,
+            active,
+            succeeded,
+            failed,
+            skipped,
+            cancelled,
+        }
     }
 }
 
 impl From<v1::NodeCounts> for NodeCounts {
     fn from(counts: v1::NodeCounts) -> Self {
-        let v1::NodeCounts { waiting, active, succeeded, failed, skipped, cancelled } = counts;
-        NodeCounts { waiting, active, succeeded, failed, skipped, cancelled }
+        let v1::NodeCounts {
+            waiting,
+            active,
+            succeeded,
+            failed,
+            skipped,
+            cancelled,
+        } = counts;
+        NodeCounts {
+            waiting,
+            active,
+            succeeded,
+            failed,
+            skipped,
+            cancelled,
+        }
     }
 }
 
@@ -214,7 +258,9 @@ pub(super) fn exit_reason_to_wire(reason: ExitReason) -> v1::ExitReason {
         ExitReason::ProcessLimit => Reason::ProcessLimit(true),
         ExitReason::OutOfDisk => Reason::OutOfDisk(true),
     };
-    v1::ExitReason { reason: Some(reason) }
+    v1::ExitReason {
+        reason: Some(reason),
+    }
 }
 
 pub(super) fn exit_reason_from_wire(
@@ -277,14 +323,33 @@ impl From<v1::ResourceUsage> for ResourceUsage {
 
 impl From<LogRange> for v1::LogRange {
     fn from(range: LogRange) -> Self {
-        let LogRange { fence, segment, offset, length, dropped_bytes, .. } = range;
-        v1::LogRange { segment, offset, length, dropped_bytes, fence: fence.0 }
+        let LogRange {
+            fence,
+            segment,
+            offset,
+            length,
+            dropped_bytes,
+            ..
+        } = range;
+        v1::LogRange {
+            segment,
+            offset,
+            length,
+            dropped_bytes,
+            fence: fence.0,
+        }
     }
 }
 
 impl From<v1::LogRange> for LogRange {
     fn from(range: v1::LogRange) -> Self {
-        let v1::LogRange { segment, offset, length, dropped_bytes, fence } = range;
+        let v1::LogRange {
+            segment,
+            offset,
+            length,
+            dropped_bytes,
+            fence,
+        } = range;
         LogRange {
             fence: Fence(fence),
             segment,

@@ -42,9 +42,23 @@ impl StartEncoder {
         let mut entries = Vec::with_capacity(starts.len() + 1);
         for start in starts {
             let task = self.task(start, &mut entries);
-            let base = start.scope.base.as_ref().map(|base| self.scope(base, &mut entries));
-            let TrialName { run, run_id, tag, path, node, attempt, indices, maps, granted, .. } =
-                &start.name;
+            let base = start
+                .scope
+                .base
+                .as_ref()
+                .map(|base| self.scope(base, &mut entries));
+            let TrialName {
+                run,
+                run_id,
+                tag,
+                path,
+                node,
+                attempt,
+                indices,
+                maps,
+                granted,
+                ..
+            } = &start.name;
             let trial = v1::StartTrial {
                 fence: start.fence.0,
                 task,
@@ -59,10 +73,18 @@ impl StartEncoder {
                 node: node.0,
                 attempt: *attempt,
                 indices: indices.to_vec(),
-                items: maps.iter().map(|map| map.items.join(NAME_SEPARATOR)).collect(),
+                items: maps
+                    .iter()
+                    .map(|map| map.items.join(NAME_SEPARATOR))
+                    .collect(),
                 grant_index: granted.0,
-                lists: maps.iter().map(|map| map.lists.join(NAME_SEPARATOR)).collect(),
-                code_snapshot: start.code_snapshot.map_or_else(Vec::new, |code| code.0.to_vec()),
+                lists: maps
+                    .iter()
+                    .map(|map| map.lists.join(NAME_SEPARATOR))
+                    .collect(),
+                code_snapshot: start
+                    .code_snapshot
+                    .map_or_else(Vec::new, |code| code.0.to_vec()),
                 project: start.project.to_string(),
                 has_namespaces: start.has_namespaces,
                 reuse: i32::from(match start.reuse {
@@ -73,10 +95,13 @@ impl StartEncoder {
                 in_place_snapshot: start
                     .in_place_snapshot
                     .map_or_else(Vec::new, |it| it.0.to_vec()),
-                preceding_steps: start.preceding_steps.as_deref().map(|preceding| PrecedingSteps {
-                    state: preceding.state.to_string(),
-                    failures_json: preceding.failures.to_string(),
-                }),
+                preceding_steps: start
+                    .preceding_steps
+                    .as_deref()
+                    .map(|preceding| PrecedingSteps {
+                        state: preceding.state.to_string(),
+                        failures_json: preceding.failures.to_string(),
+                    }),
             };
             entries.push(entry(v1::start_entry::Entry::Trial(trial)));
         }
@@ -105,7 +130,10 @@ impl StartEncoder {
         let base = scope.base.as_ref().map(|base| self.scope(base, entries));
         let slot = self.scopes.allocate(scope);
         let scope = scope_to_wire(&scope.overlay, base);
-        let definition = v1::ScopeDefinition { slot, scope: Some(scope) };
+        let definition = v1::ScopeDefinition {
+            slot,
+            scope: Some(scope),
+        };
         entries.push(entry(v1::start_entry::Entry::Scope(definition)));
         slot
     }
@@ -121,7 +149,11 @@ struct Slots<T> {
 
 impl<T> Default for Slots<T> {
     fn default() -> Self {
-        Slots { by_address: HashMap::new(), entries: Vec::new(), hand: 0 }
+        Slots {
+            by_address: HashMap::new(),
+            entries: Vec::new(),
+            hand: 0,
+        }
     }
 }
 
@@ -166,7 +198,11 @@ fn scope_to_wire(view: &ValueView, base: Option<u32>) -> v1::Scope {
         values.push(named_value(name, value));
         ranks.push(rank);
     });
-    v1::Scope { values, ranks, base }
+    v1::Scope {
+        values,
+        ranks,
+        base,
+    }
 }
 
 /// The worker's end: what this stream has defined, by slot.
@@ -212,15 +248,25 @@ impl StartDecoder {
     }
 
     fn start(&self, trial: v1::StartTrial) -> Result<StartTrial, MalformedMessage> {
-        let (task, kinds) =
-            self.tasks.get(trial.task as usize).ok_or(MalformedMessage("task slot"))?.clone();
+        let (task, kinds) = self
+            .tasks
+            .get(trial.task as usize)
+            .ok_or(MalformedMessage("task slot"))?
+            .clone();
         if trial.items.len() != trial.lists.len() {
             return Err(MalformedMessage("map names"));
         }
         let names = trial.lists.into_iter().zip(trial.items);
-        let split = |names: String| names.split_terminator(NAME_SEPARATOR).map(Arc::from).collect();
-        let maps =
-            names.map(|(lists, items)| MapNames { lists: split(lists), items: split(items) });
+        let split = |names: String| {
+            names
+                .split_terminator(NAME_SEPARATOR)
+                .map(Arc::from)
+                .collect()
+        };
+        let maps = names.map(|(lists, items)| MapNames {
+            lists: split(lists),
+            items: split(items),
+        });
         let snapshot = |bytes: &[u8]| (!bytes.is_empty()).then(|| digest(bytes)).transpose();
         Ok(StartTrial {
             fence: Fence(trial.fence),
@@ -243,7 +289,11 @@ impl StartDecoder {
             scope: self.scope(required(trial.scope, "scope")?)?,
             kinds,
             code_snapshot: snapshot(&trial.code_snapshot)?,
-            project: if trial.project.is_empty() { Arc::default() } else { trial.project.into() },
+            project: if trial.project.is_empty() {
+                Arc::default()
+            } else {
+                trial.project.into()
+            },
             in_place_snapshot: snapshot(&trial.in_place_snapshot)?,
             has_namespaces: trial.has_namespaces,
             reuse: match v1::Reuse::try_from(trial.reuse) {
@@ -260,9 +310,12 @@ impl StartDecoder {
 
     fn scope(&self, message: v1::Scope) -> Result<Scope, MalformedMessage> {
         let base = match message.base {
-            Some(slot) => {
-                Some(self.scopes.get(slot as usize).ok_or(MalformedMessage("scope slot"))?.clone())
-            }
+            Some(slot) => Some(
+                self.scopes
+                    .get(slot as usize)
+                    .ok_or(MalformedMessage("scope slot"))?
+                    .clone(),
+            ),
             None => None,
         };
         let mut overlay = ValueView::default();

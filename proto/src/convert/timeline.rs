@@ -18,7 +18,11 @@ const PAGE_SIZE_DEFAULT: u32 = 200;
 const PAGE_SIZE_MAX: u32 = 1_000;
 
 pub fn timeline_query(request: v1::GetTimelineRequest) -> Result<TimelineQuery, Error> {
-    let limit = if request.page_size == 0 { PAGE_SIZE_DEFAULT } else { request.page_size };
+    let limit = if request.page_size == 0 {
+        PAGE_SIZE_DEFAULT
+    } else {
+        request.page_size
+    };
     let statuses = request.statuses.into_iter().map(node_status_from_wire);
     let statuses = statuses.collect::<Result<_, _>>();
     Ok(TimelineQuery {
@@ -35,7 +39,11 @@ pub fn timeline_request(run: &RunId, query: &TimelineQuery) -> v1::GetTimelineRe
     v1::GetTimelineRequest {
         run_id: run.as_str().to_owned(),
         path: format_step_path(&query.path),
-        statuses: query.statuses.iter().map(|status| node_status_to_wire(*status)).collect(),
+        statuses: query
+            .statuses
+            .iter()
+            .map(|status| node_status_to_wire(*status))
+            .collect(),
         page_size: u32::try_from(query.limit).unwrap_or(PAGE_SIZE_MAX),
         offset: query.offset as u64,
         only_self: query.only_self,
@@ -44,8 +52,15 @@ pub fn timeline_request(run: &RunId, query: &TimelineQuery) -> v1::GetTimelineRe
 }
 
 pub fn timeline_from_wire(response: v1::GetTimelineResponse) -> Result<Timeline, MalformedMessage> {
-    let rows = response.rows.into_iter().map(TimelineRow::try_from).collect::<Result<_, _>>()?;
-    Ok(Timeline { rows, total: response.total_size })
+    let rows = response
+        .rows
+        .into_iter()
+        .map(TimelineRow::try_from)
+        .collect::<Result<_, _>>()?;
+    Ok(Timeline {
+        rows,
+        total: response.total_size,
+    })
 }
 
 /// Values can be large, so only the row at `path` includes them.
@@ -58,7 +73,10 @@ pub fn timeline_response(
         let mut message = v1::TimelineRow::from(row);
         if *row.path != *path {
             message.outputs.clear();
-            message.attempts.iter_mut().for_each(|attempt| attempt.parameters.clear());
+            message
+                .attempts
+                .iter_mut()
+                .for_each(|attempt| attempt.parameters.clear());
         }
         message
     };

@@ -18,9 +18,9 @@ impl From<&RunChange> for v1::WatchRunResponse {
     fn from(change: &RunChange) -> Self {
         use v1::watch_run_response::Change as Wire;
         let change = match change {
-            RunChange::Started { at } => {
-                Wire::Started(v1::RunStarted { time: Some(timestamp(*at)) })
-            }
+            RunChange::Started { at } => Wire::Started(v1::RunStarted {
+                time: Some(timestamp(*at)),
+            }),
             RunChange::Step(step) => Wire::Step(step.into()),
             RunChange::Missed { count } => Wire::Missed(v1::ChangesMissed { count: *count }),
             RunChange::Ended { at, status, reason } => Wire::Ended(v1::RunEnded {
@@ -29,7 +29,9 @@ impl From<&RunChange> for v1::WatchRunResponse {
                 reason: reason.to_string(),
             }),
         };
-        v1::WatchRunResponse { change: Some(change) }
+        v1::WatchRunResponse {
+            change: Some(change),
+        }
     }
 }
 
@@ -39,11 +41,13 @@ impl TryFrom<v1::WatchRunResponse> for RunChange {
     fn try_from(message: v1::WatchRunResponse) -> Result<Self, MalformedMessage> {
         use v1::watch_run_response::Change as Wire;
         Ok(match required(message.change, "change")? {
-            Wire::Started(started) => {
-                RunChange::Started { at: wall_time(&required(started.time, "time")?) }
-            }
+            Wire::Started(started) => RunChange::Started {
+                at: wall_time(&required(started.time, "time")?),
+            },
             Wire::Step(step) => RunChange::Step(step.try_into()?),
-            Wire::Missed(missed) => RunChange::Missed { count: missed.count },
+            Wire::Missed(missed) => RunChange::Missed {
+                count: missed.count,
+            },
             Wire::Ended(ended) => RunChange::Ended {
                 at: wall_time(&required(ended.time, "time")?),
                 status: run_status_from_wire(ended.status)?,
@@ -149,9 +153,17 @@ impl TryFrom<v1::GetProgressResponse> for RunProgress {
         };
         Ok(RunProgress {
             summary: required(message.summary, "summary")?.try_into()?,
-            steps: message.steps.into_iter().map(step).collect::<Result<_, _>>()?,
+            steps: message
+                .steps
+                .into_iter()
+                .map(step)
+                .collect::<Result<_, _>>()?,
             omitted_step_count: message.omitted_step_count,
-            nested_maps: message.nested_maps.into_iter().map(step).collect::<Result<_, _>>()?,
+            nested_maps: message
+                .nested_maps
+                .into_iter()
+                .map(step)
+                .collect::<Result<_, _>>()?,
         })
     }
 }
@@ -166,10 +178,15 @@ impl From<LogFragment> for v1::ReadLogsResponse {
             data: fragment.bytes,
             time: fragment.at.map(timestamp),
             omitted_bytes: fragment.omitted_bytes,
-            end: fragment.end.map(|LogEnd { dropped_bytes, is_truncated }| v1::LogEnd {
-                dropped_bytes,
-                is_truncated,
-            }),
+            end: fragment.end.map(
+                |LogEnd {
+                     dropped_bytes,
+                     is_truncated,
+                 }| v1::LogEnd {
+                    dropped_bytes,
+                    is_truncated,
+                },
+            ),
             next_offset: 0,
         }
     }
@@ -188,10 +205,15 @@ impl From<v1::ReadLogsResponse> for LogFragment {
             at: message.time.as_ref().map(wall_time),
             omitted_bytes: message.omitted_bytes,
             bytes: message.data,
-            end: message.end.map(|v1::LogEnd { dropped_bytes, is_truncated }| LogEnd {
-                dropped_bytes,
-                is_truncated,
-            }),
+            end: message.end.map(
+                |v1::LogEnd {
+                     dropped_bytes,
+                     is_truncated,
+                 }| LogEnd {
+                    dropped_bytes,
+                    is_truncated,
+                },
+            ),
         }
     }
 }

@@ -27,14 +27,28 @@ pub fn lease_request(message: Sequenced<FromWorker>) -> v1::LeaseRequest {
     let message = match message {
         FromWorker::Hello(hello) => Message::Hello(hello_to_wire(*hello)),
         FromWorker::Heartbeat(heartbeat) => {
-            let Heartbeat { received, sent, started_checksum } = heartbeat;
-            Message::Heartbeat(v1::Heartbeat { received, sent, started_checksum })
+            let Heartbeat {
+                received,
+                sent,
+                started_checksum,
+            } = heartbeat;
+            Message::Heartbeat(v1::Heartbeat {
+                received,
+                sent,
+                started_checksum,
+            })
         }
         FromWorker::Started(started) => {
-            let trials = started.iter().map(|StartedTrial { fence, started_at }| {
-                v1::StartedTrial { fence: fence.0, start_time: Some(timestamp(*started_at)) }
-            });
-            Message::Started(v1::StartedTrials { trials: trials.collect() })
+            let trials =
+                started
+                    .iter()
+                    .map(|StartedTrial { fence, started_at }| v1::StartedTrial {
+                        fence: fence.0,
+                        start_time: Some(timestamp(*started_at)),
+                    });
+            Message::Started(v1::StartedTrials {
+                trials: trials.collect(),
+            })
         }
         FromWorker::Outcomes(outcomes) => {
             let outcomes = outcomes.iter().map(outcome_to_wire).collect();
@@ -47,23 +61,37 @@ pub fn lease_request(message: Sequenced<FromWorker>) -> v1::LeaseRequest {
                 started: lease.started,
                 staging_failure: lease.staging_failure.as_deref().map(str::to_owned),
             });
-            Message::Returned(v1::ReturnedLeases { leases: leases.collect() })
+            Message::Returned(v1::ReturnedLeases {
+                leases: leases.collect(),
+            })
         }
     };
-    v1::LeaseRequest { sequence, message: Some(message) }
+    v1::LeaseRequest {
+        sequence,
+        message: Some(message),
+    }
 }
 
 pub fn from_worker(request: v1::LeaseRequest) -> Result<Sequenced<FromWorker>, MalformedMessage> {
     use v1::lease_request::Message;
     let message = match required(request.message, "lease request")? {
         Message::Hello(hello) => FromWorker::Hello(Box::new(hello_from_wire(hello)?)),
-        Message::Heartbeat(v1::Heartbeat { received, sent, started_checksum }) => {
-            FromWorker::Heartbeat(Heartbeat { received, sent, started_checksum })
-        }
+        Message::Heartbeat(v1::Heartbeat {
+            received,
+            sent,
+            started_checksum,
+        }) => FromWorker::Heartbeat(Heartbeat {
+            received,
+            sent,
+            started_checksum,
+        }),
         Message::Started(started) => {
             let started = started.trials.into_iter().map(|trial| {
                 let started_at = wall_time(&required(trial.start_time, "start_time")?);
-                Ok(StartedTrial { fence: Fence(trial.fence), started_at })
+                Ok(StartedTrial {
+                    fence: Fence(trial.fence),
+                    started_at,
+                })
             });
             FromWorker::Started(started.collect::<Result<_, _>>()?)
         }
@@ -73,16 +101,22 @@ pub fn from_worker(request: v1::LeaseRequest) -> Result<Sequenced<FromWorker>, M
         }
         Message::Idle(function) => FromWorker::Idle(resident_from_wire(function)),
         Message::Returned(returned) => {
-            let returned = returned.leases.into_iter().map(|lease| match lease.staging_failure {
-                Some(reason) if !lease.started => {
-                    ReturnedLease::not_staged(Fence(lease.fence), &reason)
-                }
-                _ => ReturnedLease::new(Fence(lease.fence), lease.started),
-            });
+            let returned = returned
+                .leases
+                .into_iter()
+                .map(|lease| match lease.staging_failure {
+                    Some(reason) if !lease.started => {
+                        ReturnedLease::not_staged(Fence(lease.fence), &reason)
+                    }
+                    _ => ReturnedLease::new(Fence(lease.fence), lease.started),
+                });
             FromWorker::Returned(returned.collect())
         }
     };
-    Ok(Sequenced { sequence: request.sequence, message })
+    Ok(Sequenced {
+        sequence: request.sequence,
+        message,
+    })
 }
 
 /// `starts` remembers what this stream has defined already.
@@ -94,10 +128,12 @@ pub fn lease_response(
     let Sequenced { sequence, message } = message;
     let message = match message {
         ToWorker::HelloResponse(HelloResponse { session, verdicts }) => {
-            let verdicts = verdicts.into_iter().map(|(fence, verdict)| v1::LeaseVerdict {
-                fence: fence.0,
-                verdict: verdict_to_wire(verdict),
-            });
+            let verdicts = verdicts
+                .into_iter()
+                .map(|(fence, verdict)| v1::LeaseVerdict {
+                    fence: fence.0,
+                    verdict: verdict_to_wire(verdict),
+                });
             Message::HelloResponse(v1::HelloResponse {
                 session: session.0,
                 verdicts: verdicts.collect(),
@@ -113,7 +149,10 @@ pub fn lease_response(
         ToWorker::Stale => Message::Stale(v1::Stale {}),
         ToWorker::Release(function) => Message::Release(resident_to_wire(&function)),
     };
-    v1::LeaseResponse { sequence, message: Some(message) }
+    v1::LeaseResponse {
+        sequence,
+        message: Some(message),
+    }
 }
 
 /// `starts` holds what this stream has defined so far.
@@ -143,7 +182,10 @@ pub fn to_worker(
         Message::Stale(v1::Stale {}) => ToWorker::Stale,
         Message::Release(function) => ToWorker::Release(resident_from_wire(function)),
     };
-    Ok(Sequenced { sequence: response.sequence, message })
+    Ok(Sequenced {
+        sequence: response.sequence,
+        message,
+    })
 }
 
 pub fn worker_id_bytes(worker: WorkerId) -> Vec<u8> {
@@ -152,18 +194,23 @@ pub fn worker_id_bytes(worker: WorkerId) -> Vec<u8> {
 
 /// Any length other than 16 bytes is malformed.
 pub fn worker_id(bytes: &[u8]) -> Result<WorkerId, MalformedMessage> {
-    let bytes = bytes.try_into().map_err(|_| MalformedMessage("worker_id"))?;
+    let bytes = bytes
+        .try_into()
+        .map_err(|_| MalformedMessage("worker_id"))?;
     Ok(WorkerId(u128::from_be_bytes(bytes)))
 }
 
 fn hello_to_wire(hello: Hello) -> v1::Hello {
-    let labels = hello.labels.into_iter().map(|(key, value)| v1::Label { key, value });
+    let labels = hello
+        .labels
+        .into_iter()
+        .map(|(key, value)| v1::Label { key, value });
     let amount = |(name, amount)| v1::ResourceAmount { name, amount };
     let resources = hello.resources.into_iter().map(amount);
-    let held = hello
-        .held
-        .iter()
-        .map(|held| v1::HeldLease { fence: held.fence.0, state: lease_state_to_wire(held.state) });
+    let held = hello.held.iter().map(|held| v1::HeldLease {
+        fence: held.fence.0,
+        state: lease_state_to_wire(held.state),
+    });
     v1::Hello {
         worker_id: worker_id_bytes(hello.worker),
         incarnation: hello.incarnation.number,
@@ -187,17 +234,29 @@ fn hello_from_wire(hello: v1::Hello) -> Result<Hello, MalformedMessage> {
         return Err(MalformedMessage("protocol_version"));
     }
     let held = hello.held.into_iter().map(|held| {
-        Ok(HeldFence { fence: Fence(held.fence), state: lease_state_from_wire(held.state)? })
+        Ok(HeldFence {
+            fence: Fence(held.fence),
+            state: lease_state_from_wire(held.state)?,
+        })
     });
-    let mut labels: Vec<_> =
-        hello.labels.into_iter().map(|label| (label.key, label.value)).collect();
+    let mut labels: Vec<_> = hello
+        .labels
+        .into_iter()
+        .map(|label| (label.key, label.value))
+        .collect();
     labels.sort();
-    let mut resources: Vec<_> =
-        hello.resources.into_iter().map(|resource| (resource.name, resource.amount)).collect();
+    let mut resources: Vec<_> = hello
+        .resources
+        .into_iter()
+        .map(|resource| (resource.name, resource.amount))
+        .collect();
     resources.sort();
     Ok(Hello {
         worker: worker_id(&hello.worker_id)?,
-        incarnation: Incarnation { number: hello.incarnation, nonce: hello.incarnation_nonce },
+        incarnation: Incarnation {
+            number: hello.incarnation,
+            nonce: hello.incarnation_nonce,
+        },
         name: hello.name,
         cpu_millis: hello.cpu_millis,
         labels,
@@ -205,7 +264,9 @@ fn hello_from_wire(hello: v1::Hello) -> Result<Hello, MalformedMessage> {
         protocol_version: hello.protocol_version,
         resources,
         lost_after: hello.lost_after.as_ref().map(span),
-        unhealthy_reason: hello.unhealthy_reason.map(|reason| truncate_reason(&reason).to_owned()),
+        unhealthy_reason: hello
+            .unhealthy_reason
+            .map(|reason| truncate_reason(&reason).to_owned()),
         enforcement: enforcement_from_wire(hello.enforcement),
         namespaces: NamespaceSet::from_field(&hello.namespaces)
             .map_err(|_| MalformedMessage("namespaces"))?,
@@ -215,15 +276,23 @@ fn hello_from_wire(hello: v1::Hello) -> Result<Hello, MalformedMessage> {
 }
 
 fn resident_to_wire(function: &ResidentFunction) -> v1::ResidentFunction {
-    v1::ResidentFunction { run_number: function.run.0, path: function.path.to_string() }
+    v1::ResidentFunction {
+        run_number: function.run.0,
+        path: function.path.to_string(),
+    }
 }
 
 fn resident_from_wire(message: v1::ResidentFunction) -> ResidentFunction {
-    ResidentFunction { run: RunNo(message.run_number), path: message.path.into() }
+    ResidentFunction {
+        run: RunNo(message.run_number),
+        path: message.path.into(),
+    }
 }
 
 fn fences_to_wire(fences: &[Fence]) -> v1::Fences {
-    v1::Fences { fences: fences.iter().map(|fence| fence.0).collect() }
+    v1::Fences {
+        fences: fences.iter().map(|fence| fence.0).collect(),
+    }
 }
 
 fn fences_from_wire(message: v1::Fences) -> Vec<Fence> {
@@ -239,8 +308,15 @@ fn outcome_to_wire(outcome: &Outcome) -> v1::Outcome {
         TrialStatus::Cancelled => (v1::AttemptStatus::Cancelled, None),
     };
     let outputs = outcome.outputs.iter().map(|output| {
-        let v1::NamedValue { name, json, kind, .. } = named_value(&output.key, &output.value);
-        v1::TrialOutput { name, json, kind, source: output_source_to_wire(output.source) }
+        let v1::NamedValue {
+            name, json, kind, ..
+        } = named_value(&output.key, &output.value);
+        v1::TrialOutput {
+            name,
+            json,
+            kind,
+            source: output_source_to_wire(output.source),
+        }
     });
     v1::Outcome {
         fence: outcome.fence.0,
@@ -293,5 +369,9 @@ fn outcome_from_wire(message: v1::Outcome) -> Result<Outcome, MalformedMessage> 
 /// Rejects non-canonical JSON, because outcomes are compared by their digests.
 pub(super) fn parse_canonical_json(text: &str) -> Result<Value, MalformedMessage> {
     let value = super::scalars::parse_json(text)?;
-    if value.raw_json() == text { Ok(value) } else { Err(MalformedMessage("json (canonical)")) }
+    if value.raw_json() == text {
+        Ok(value)
+    } else {
+        Err(MalformedMessage("json (canonical)"))
+    }
 }

@@ -51,7 +51,9 @@ where
     S::ResponseBody: http_body::Body<Data = Bytes> + Send + 'static,
     <S::ResponseBody as http_body::Body>::Error: Into<tonic::codegen::StdError>,
 {
-    call(request, service).await.unwrap_or_else(|status| error_response(&from_status(&status)))
+    call(request, service)
+        .await
+        .unwrap_or_else(|status| error_response(&from_status(&status)))
 }
 
 /// An error response.
@@ -65,14 +67,19 @@ pub fn error_response(error: &Error) -> Response<Body> {
         tonic::Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    let mut response = respond(JSON, Body::new(Full::from(format!("{}\n", error.to_json()))));
+    let mut response = respond(
+        JSON,
+        Body::new(Full::from(format!("{}\n", error.to_json()))),
+    );
     *response.status_mut() = status;
     response
 }
 
 fn respond(content_type: &'static str, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
@@ -85,12 +92,17 @@ where
     let (head, body) = request.into_parts();
     let path = head.uri.path();
     let method = find_method(path).ok_or_else(|| {
-        to_status(&Error::new(Code::Newer, format!("unknown method {}", sanitize(path))))
+        to_status(&Error::new(
+            Code::Newer,
+            format!("unknown method {}", sanitize(path)),
+        ))
     })?;
     // Prevents CSRF: browsers send other content types cross-origin without a preflight.
     if !has_content_type(&head.headers, JSON) {
         let error = Error::new(Code::Usage, format!("the content type must be {JSON}"));
-        return Err(to_status(&error.with_help(format!("curl -H 'content-type: {JSON}'"))));
+        return Err(to_status(
+            &error.with_help(format!("curl -H 'content-type: {JSON}'")),
+        ));
     }
     let usage_error = |message: String| to_status(&Error::new(Code::Usage, message));
     let body = body.collect().await;
@@ -105,12 +117,16 @@ where
     let mut request = tonic::Request::new(message);
     *request.extensions_mut() = head.extensions;
     let mut client = Grpc::new(service).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    client.ready().await.map_err(|error| Status::unavailable(error.into().to_string()))?;
+    client
+        .ready()
+        .await
+        .map_err(|error| Status::unavailable(error.into().to_string()))?;
     let path_and_query = head.uri.path_and_query().cloned();
     let path_and_query =
         path_and_query.unwrap_or_else(|| http::uri::PathAndQuery::from_static("/"));
-    let response =
-        client.server_streaming(request, path_and_query, DynamicCodec(method.output())).await?;
+    let response = client
+        .server_streaming(request, path_and_query, DynamicCodec(method.output()))
+        .await?;
     let mut messages = response.into_inner();
     if method.is_server_streaming() {
         let lines = messages.map(|message| {
@@ -131,7 +147,9 @@ pub(crate) fn find_method(path: &str) -> Option<MethodDescriptor> {
     let (service, name) = path.strip_prefix('/')?.split_once('/')?;
     let service = POOL.as_ref()?.get_service_by_name(service)?;
     // Browsers and scripts cannot send a stream.
-    service.methods().find(|method| method.name() == name && !method.is_client_streaming())
+    service
+        .methods()
+        .find(|method| method.name() == name && !method.is_client_streaming())
 }
 
 /// One line of JSON. 64-bit integers stay numbers, since ours fit in those of JavaScript.

@@ -14,15 +14,22 @@ const VERSION: &str = "3.1.0";
 pub fn describe(pool: &DescriptorPool) -> Value {
     let mut schemas = Schemas::default();
     let mut paths = Map::new();
-    for service in
-        pool.services().filter(|candidate| candidate.package_name().starts_with("dagmar."))
+    for service in pool
+        .services()
+        .filter(|candidate| candidate.package_name().starts_with("dagmar."))
     {
-        for method in service.methods().filter(|method| !method.is_client_streaming()) {
+        for method in service
+            .methods()
+            .filter(|method| !method.is_client_streaming())
+        {
             let path = format!("/{}/{}", service.full_name(), method.name());
             paths.insert(path, json!({ "post": operation(&mut schemas, &method) }));
         }
     }
-    paths.insert("/artifacts/{runId}/{path}".to_owned(), json!({ "get": download_operation() }));
+    paths.insert(
+        "/artifacts/{runId}/{path}".to_owned(),
+        json!({ "get": download_operation() }),
+    );
     json!({
         "openapi": VERSION,
         "info": { "title": "Dagmar", "version": env!("CARGO_PKG_VERSION") },
@@ -38,7 +45,10 @@ pub fn describe(pool: &DescriptorPool) -> Value {
 fn operation(schemas: &mut Schemas, method: &MethodDescriptor) -> Value {
     let service = method.parent_service();
     let (content_type, note) = if method.is_server_streaming() {
-        ("application/x-ndjson", "A stream of messages, one per line.")
+        (
+            "application/x-ndjson",
+            "A stream of messages, one per line.",
+        )
     } else {
         ("application/json", "The response.")
     };
@@ -90,8 +100,10 @@ fn download_operation() -> Value {
 }
 
 fn error_schema() -> Value {
-    let (text, texts) =
-        (json!({ "type": "string" }), json!({ "type": "array", "items": { "type": "string" } }));
+    let (text, texts) = (
+        json!({ "type": "string" }),
+        json!({ "type": "array", "items": { "type": "string" } }),
+    );
     json!({
         "type": "object",
         "properties": {
@@ -135,11 +147,14 @@ impl Schemas {
     }
 
     fn enum_reference(&mut self, kind: &EnumDescriptor) -> Value {
-        self.by_name.entry(kind.full_name().to_owned()).or_insert_with(|| {
-            let names: Vec<String> = kind.values().map(|value| value.name().to_owned()).collect();
-            let description = comment(&kind.parent_file(), kind.path());
-            json!({ "type": "string", "description": description, "enum": names })
-        });
+        self.by_name
+            .entry(kind.full_name().to_owned())
+            .or_insert_with(|| {
+                let names: Vec<String> =
+                    kind.values().map(|value| value.name().to_owned()).collect();
+                let description = comment(&kind.parent_file(), kind.path());
+                json!({ "type": "string", "description": description, "enum": names })
+            });
         reference_to(kind.full_name())
     }
 
@@ -175,8 +190,14 @@ fn reference_to(name: &str) -> Value {
 /// The leading comment of a definition. `path` is its `SourceCodeInfo` location path.
 pub fn comment(file: &FileDescriptor, path: &[i32]) -> String {
     let source = file.file_descriptor_proto().source_code_info.as_ref();
-    let location =
-        source.and_then(|source| source.location.iter().find(|candidate| candidate.path == path));
-    let text = location.map(|location| location.leading_comments()).unwrap_or_default();
+    let location = source.and_then(|source| {
+        source
+            .location
+            .iter()
+            .find(|candidate| candidate.path == path)
+    });
+    let text = location
+        .map(|location| location.leading_comments())
+        .unwrap_or_default();
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }

@@ -35,7 +35,9 @@ impl<'de> Deserializer<'de> for NativeNumbers {
                 visitor.visit_seq(SeqDeserializer::new(values.into_iter().map(NativeNumbers)))
             }
             Value::Object(fields) => {
-                let fields = fields.into_iter().map(|(name, value)| (name, NativeNumbers(value)));
+                let fields = fields
+                    .into_iter()
+                    .map(|(name, value)| (name, NativeNumbers(value)));
                 visitor.visit_map(MapDeserializer::new(fields))
             }
         }

@@ -27,12 +27,16 @@ impl Cluster {
         connection::install_crypto_provider();
         let (addresses, credentials) = contexts::find(target, None)?;
         let client = Client::connect(&addresses, &credentials)?.with_notices(stderr());
-        Ok(Cluster { client: client.in_namespace(contexts::selected_namespace(target)?) })
+        Ok(Cluster {
+            client: client.in_namespace(contexts::selected_namespace(target)?),
+        })
     }
 
     /// Selects the namespace of runs, like `dagmar --namespace`.
     pub fn namespace(self, name: &str) -> Result<Cluster, Error> {
-        Ok(Cluster { client: self.client.in_namespace(name.parse()?) })
+        Ok(Cluster {
+            client: self.client.in_namespace(name.parse()?),
+        })
     }
 
     /// Waits for the end of a run, and reports the steps that fail.
@@ -61,10 +65,19 @@ impl Cluster {
     }
 
     fn read_run(&self, run: &RunId) -> Result<Run, ServiceError> {
-        let request = GetRunLogRequest { run_id: run.to_string(), ..Default::default() };
-        let json: String = self.client.run_log_json(request)?.collect::<Result<_, _>>()?;
+        let request = GetRunLogRequest {
+            run_id: run.to_string(),
+            ..Default::default()
+        };
+        let json: String = self
+            .client
+            .run_log_json(request)?
+            .collect::<Result<_, _>>()?;
         let log = serde_json::from_str(&json).map_err(|error| {
-            ServiceError::new(Code::Damaged, format!("the run log of {run} is invalid: {error}"))
+            ServiceError::new(
+                Code::Damaged,
+                format!("the run log of {run} is invalid: {error}"),
+            )
         })?;
         Ok(Run { log })
     }
@@ -80,8 +93,13 @@ impl Pipeline {
         notices.info(pipeline.warnings.render(false));
         let started = service.submit(builder.build(pipeline)?.into())?;
         let run = &started.run;
-        notices.info(format!("{run}  submitted; follow it with: dagmar logs -f {run}"));
-        started.warnings.iter().for_each(|warning| notices.info(warning));
+        notices.info(format!(
+            "{run}  submitted; follow it with: dagmar logs -f {run}"
+        ));
+        started
+            .warnings
+            .iter()
+            .for_each(|warning| notices.info(warning));
         cluster.wait(run, &notices)?;
         let has_succeeded = service.summary(run)?.status == RunStatus::Succeeded;
         cluster.read_run(run)?.into_result(has_succeeded)
@@ -91,7 +109,11 @@ impl Pipeline {
 /// Prints notices on stderr, as the `dagmar` binary does for a local run.
 pub(crate) fn stderr() -> Notices {
     Notices::new(|level, text| {
-        let prefix = if level == NoticeLevel::Warning { "warning: " } else { "" };
+        let prefix = if level == NoticeLevel::Warning {
+            "warning: "
+        } else {
+            ""
+        };
         let lines: Vec<String> = text.lines().map(escape_invisible).collect();
         if !lines.is_empty() {
             // A closed stderr must not stop a run.

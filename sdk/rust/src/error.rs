@@ -38,12 +38,18 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Error::NoFunction(name) => {
-                write!(f, "unknown function `{name}`; register it with `Functions::add`")
+                write!(
+                    f,
+                    "unknown function `{name}`; register it with `Functions::add`"
+                )
             }
             Error::Invalid(diagnostics) => f.write_str(diagnostics.render(false).trim_end()),
             Error::Service(error) => f.write_str(&error.report()),
             Error::Program(error) => {
-                write!(f, "cannot start `dagmar`: {error}; install it, or set DAGMAR_BIN")
+                write!(
+                    f,
+                    "cannot start `dagmar`: {error}; install it, or set DAGMAR_BIN"
+                )
             }
             Error::Refused(reason) => f.write_str(reason),
             Error::Failed(run) => write!(f, "run {} did not succeed", run.id()),

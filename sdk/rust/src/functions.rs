@@ -50,7 +50,11 @@ impl Functions {
             return Err(Error::NoFunction(name.to_owned()));
         }
         let program = env::current_exe().map_err(Error::Program)?;
-        Ok(Step::program([&*program.to_string_lossy(), CALL_ARGUMENT, name]))
+        Ok(Step::program([
+            &*program.to_string_lossy(),
+            CALL_ARGUMENT,
+            name,
+        ]))
     }
 
     /// If this process was started for a step, calls the step's function and returns the exit
@@ -85,13 +89,20 @@ fn call(function: &Function) -> Result<(), Failure> {
         Json::Object(written) => written,
         Json::Null => return Ok(()),
         other => {
-            return Err(format!("a step function must return a struct or (), found {other}").into());
+            return Err(
+                format!("a step function must return a struct or (), found {other}").into(),
+            );
         }
     };
     let mut output = OpenOptions::new();
-    let mut output = output.create(true).append(true).open(env::var("DAGMAR_OUTPUT")?)?;
+    let mut output = output
+        .create(true)
+        .append(true)
+        .open(env::var("DAGMAR_OUTPUT")?)?;
     // Compact JSON contains no line breaks.
-    written.iter().try_for_each(|(name, value)| writeln!(output, "{name}={value}"))?;
+    written
+        .iter()
+        .try_for_each(|(name, value)| writeln!(output, "{name}={value}"))?;
     Ok(())
 }
 

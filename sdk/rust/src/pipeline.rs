@@ -30,7 +30,10 @@ impl Keys {
 
     fn to_json(&self) -> String {
         let entry = |(name, value): &(String, String)| format!("{}:{value}", json!(name));
-        format!("{{{}}}", self.0.iter().map(entry).collect::<Vec<_>>().join(","))
+        format!(
+            "{{{}}}",
+            self.0.iter().map(entry).collect::<Vec<_>>().join(",")
+        )
     }
 }
 
@@ -38,7 +41,10 @@ impl Pipeline {
     /// Creates a pipeline from its steps.
     pub fn new(name: &str, steps: Steps) -> Self {
         let keys = Keys::default().set("name", json!(name).to_string());
-        Pipeline { keys: keys.set("steps", steps.0.to_json()), parameters: Keys::default() }
+        Pipeline {
+            keys: keys.set("steps", steps.0.to_json()),
+            parameters: Keys::default(),
+        }
     }
 
     /// Declares a parameter with its value.
@@ -75,7 +81,10 @@ impl Pipeline {
 
     /// The pipeline file as JSON, which is also valid YAML.
     pub fn to_json(&self) -> String {
-        self.keys.clone().set("parameters", self.parameters.to_json()).to_json()
+        self.keys
+            .clone()
+            .set("parameters", self.parameters.to_json())
+            .to_json()
     }
 }
 
@@ -104,12 +113,16 @@ impl Step {
 
     /// Calls a Python function, such as `model:predict`.
     pub fn python(function: &str) -> Self {
-        Step(Keys::default()).with("command_type", "python").with("command", function)
+        Step(Keys::default())
+            .with("command_type", "python")
+            .with("command", function)
     }
 
     /// Waits for a duration, such as `10m`, without holding a CPU.
     pub fn wait_for(duration: &str) -> Self {
-        Step(Keys::default()).with("type", "wait").with("for", duration)
+        Step(Keys::default())
+            .with("type", "wait")
+            .with("for", duration)
     }
 
     /// Waits for a time in RFC 3339, or in a placeholder such as `${day_end}`.
@@ -119,12 +132,17 @@ impl Step {
 
     /// Runs a shell script at the interval `every` until it succeeds.
     pub fn wait_until(script: &str, every: &str) -> Self {
-        Step(Keys::default()).with("type", "wait").with("until", script).with("every", every)
+        Step(Keys::default())
+            .with("type", "wait")
+            .with("until", script)
+            .with("every", every)
     }
 
     /// Waits until a person approves or rejects the step. `${name}` in `message` is replaced.
     pub fn approval(message: &str) -> Self {
-        Step(Keys::default()).with("type", "approval").with("message", message)
+        Step(Keys::default())
+            .with("type", "approval")
+            .with("message", message)
     }
 
     /// Shows artifacts to the approver: paths, glob patterns, or parameters that hold files.
@@ -135,22 +153,30 @@ impl Step {
 
     /// Starts a deployed pipeline as a child run with [`Step::parameters`], and waits for it.
     pub fn run_pipeline(name: &str) -> Self {
-        Step(Keys::default()).with("type", "run").with("pipeline", name)
+        Step(Keys::default())
+            .with("type", "run")
+            .with("pipeline", name)
     }
 
     /// Runs `steps` once for each element or file of the parameter `list`, passed as `item`.
     pub fn map(list: &str, item: &str, steps: Steps) -> Self {
-        let step = Step(Keys::default()).with("type", "map").with("iterate_on", list);
-        step.with("iterate_as", item).with_raw("branch", steps.branch())
+        let step = Step(Keys::default())
+            .with("type", "map")
+            .with("iterate_on", list);
+        step.with("iterate_as", item)
+            .with_raw("branch", steps.branch())
     }
 
     /// Runs `steps` once for each combination of the values, with each key as a parameter. A value
     /// is a list, or a parameter such as `"$rates"`. The first key varies slowest.
     pub fn matrix<'a>(dimensions: impl IntoIterator<Item = (&'a str, Json)>, steps: Steps) -> Self {
         let dimensions = dimensions.into_iter();
-        let keys =
-            dimensions.fold(Keys::default(), |keys, (key, it)| keys.set(key, it.to_string()));
-        let step = Step(Keys::default()).with("type", "map").with_raw("matrix", keys.to_json());
+        let keys = dimensions.fold(Keys::default(), |keys, (key, it)| {
+            keys.set(key, it.to_string())
+        });
+        let step = Step(Keys::default())
+            .with("type", "map")
+            .with_raw("matrix", keys.to_json());
         step.with_raw("branch", steps.branch())
     }
 
@@ -181,9 +207,12 @@ impl Step {
     /// Runs groups of steps concurrently.
     pub fn parallel<'a>(branches: impl IntoIterator<Item = (&'a str, Steps)>) -> Self {
         let branches = branches.into_iter();
-        let keys =
-            branches.fold(Keys::default(), |keys, (name, steps)| keys.set(name, steps.branch()));
-        Step(Keys::default()).with("type", "parallel").with_raw("branches", keys.to_json())
+        let keys = branches.fold(Keys::default(), |keys, (name, steps)| {
+            keys.set(name, steps.branch())
+        });
+        Step(Keys::default())
+            .with("type", "parallel")
+            .with_raw("branches", keys.to_json())
     }
 
     /// Says what the step does, for `dagmar show`, the web UI and diagrams.
@@ -242,13 +271,19 @@ mod tests {
     #[test]
     fn the_parameters_of_a_step_become_its_with() {
         let step = Step::shell("fit").parameters([("df", json!("$train")), ("rate", json!(0.1))]);
-        assert_eq!(step.0.to_json(), r#"{"command":"fit","with":{"df":"$train","rate":0.1}}"#);
+        assert_eq!(
+            step.0.to_json(),
+            r#"{"command":"fit","with":{"df":"$train","rate":0.1}}"#
+        );
     }
 
     #[test]
     fn a_python_step_can_reuse_its_process() {
         let expected = r#"{"command_type":"python","command":"model:predict","reuse":true}"#;
-        assert_eq!(Step::python("model:predict").reuse(true).0.to_json(), expected);
+        assert_eq!(
+            Step::python("model:predict").reuse(true).0.to_json(),
+            expected
+        );
     }
 
     #[test]
@@ -266,9 +301,17 @@ mod tests {
         let inner = Steps::default().add("work", Step::program(["a", "b c"]).with("retry", 3));
         let steps = Steps::default()
             .add("z", Step::shell("echo \"$x\"").description("d"))
-            .add("each", Step::map("items", "item", inner.clone()).needs(["z"]))
-            .add("both", Step::parallel([("one", inner)]).with("when", "params.x > 1"));
-        let pipeline = Pipeline::new("p", steps).parameter("x", 2).with("time_limit", "1h");
+            .add(
+                "each",
+                Step::map("items", "item", inner.clone()).needs(["z"]),
+            )
+            .add(
+                "both",
+                Step::parallel([("one", inner)]).with("when", "params.x > 1"),
+            );
+        let pipeline = Pipeline::new("p", steps)
+            .parameter("x", 2)
+            .with("time_limit", "1h");
         let work = r#"{"steps":{"work":{"command":["a","b c"],"retry":3}}}"#;
         let expected = [
             r#"{"name":"p","steps":{"z":{"command":"echo \"$x\"","description":"d"},"#,

@@ -40,14 +40,25 @@ impl Pipeline {
     pub fn compile(&self, file: &Path) -> Result<(), Error> {
         let project = ProjectDir::current()?;
         // Parameter values are supplied when the graph is run.
-        let pipeline = PipelineSource { is_graph_only: true, ..self.source(&project) }.compile()?;
+        let pipeline = PipelineSource {
+            is_graph_only: true,
+            ..self.source(&project)
+        }
+        .compile()?;
         cluster::stderr().info(pipeline.warnings.render(false));
-        Ok(files::replace(&project.root().join(file), &graph_file::seal(&pipeline.graph))?)
+        Ok(files::replace(
+            &project.root().join(file),
+            &graph_file::seal(&pipeline.graph),
+        )?)
     }
 
     /// The pipeline with the parameters and the configuration that `dagmar run` would find.
     pub(crate) fn source(&self, project: &ProjectDir) -> PipelineSource {
-        source::pipeline(project, PipelineFile::inline(STDIN, self.to_json()), Overrides::default())
+        source::pipeline(
+            project,
+            PipelineFile::inline(STDIN, self.to_json()),
+            Overrides::default(),
+        )
     }
 
     /// Starts the `dagmar` binary, which has the engine for local runs.
@@ -76,7 +87,11 @@ impl Pipeline {
 
 impl Run {
     pub(crate) fn into_result(self, has_succeeded: bool) -> Result<Run, Error> {
-        if has_succeeded { Ok(self) } else { Err(Error::Failed(Box::new(self))) }
+        if has_succeeded {
+            Ok(self)
+        } else {
+            Err(Error::Failed(Box::new(self)))
+        }
     }
 
     /// The run ID.
@@ -93,11 +108,16 @@ impl Run {
 
 /// Formats an error response: the message, then one detail per line.
 fn error_text(response: &Json) -> String {
-    let message = response["message"].as_str().unwrap_or("`dagmar` exited without a response");
+    let message = response["message"]
+        .as_str()
+        .unwrap_or("`dagmar` exited without a response");
     let details = response["details"].as_array().into_iter().flatten();
     let details = details.map(|detail| match &detail["message"] {
         Json::String(message) => message.clone(),
         _ => detail.as_str().unwrap_or_default().to_owned(),
     });
-    std::iter::once(message.to_owned()).chain(details).collect::<Vec<_>>().join("\n  ")
+    std::iter::once(message.to_owned())
+        .chain(details)
+        .collect::<Vec<_>>()
+        .join("\n  ")
 }

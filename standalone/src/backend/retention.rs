@@ -39,24 +39,36 @@ impl StandaloneBackend {
     /// Keeps deletions waiting, since no run refers to the blobs of an upload yet.
     pub(super) fn begin_submission(&self) -> Result<(), Error> {
         let lock = lock_catalog(self.catalog()?, File::lock_shared)?;
-        *self.submission_lock.lock().unwrap_or_else(PoisonError::into_inner) = Some(lock);
+        *self
+            .submission_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Some(lock);
         Ok(())
     }
 
     /// The submission ends when the result is dropped.
     pub(crate) fn take_submission_lock(&self) -> Option<File> {
-        self.submission_lock.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.submission_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take()
     }
 
     /// Removes the spare inputs and the cache entries that deleted blobs may have left.
     fn remove_derived_files(&self) -> Result<(), Error> {
         let _ = std::fs::remove_dir_all(spare_inputs_dir(&self.project.catalog()));
-        let Some(store) = self.existing_catalog()? else { return Ok(()) };
+        let Some(store) = self.existing_catalog()? else {
+            return Ok(());
+        };
         ResultCache::next_to(store.root()).prune(|trace| store.contains(trace))
     }
 
     fn existing_catalog(&self) -> Result<Option<&BlobStore>, Error> {
-        self.project.catalog().is_dir().then(|| self.catalog()).transpose()
+        self.project
+            .catalog()
+            .is_dir()
+            .then(|| self.catalog())
+            .transpose()
     }
 }
 
@@ -77,7 +89,10 @@ impl BlobSource for StandaloneBackend {
 
 impl Retention for StandaloneBackend {
     fn blob_sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
-        Ok(self.existing_catalog()?.map(|store| store.sizes(blobs)).unwrap_or_default())
+        Ok(self
+            .existing_catalog()?
+            .map(|store| store.sizes(blobs))
+            .unwrap_or_default())
     }
 
     fn prepare_deletion(&self) -> Result<(), Error> {
@@ -92,7 +107,9 @@ impl Retention for StandaloneBackend {
 
     fn unreadable_live_runs(&self) -> Result<Vec<String>, Error> {
         let runs = self.unarchived()?.into_iter();
-        Ok(runs.filter_map(|(_, presence)| Some(presence.err()?.message)).collect())
+        Ok(runs
+            .filter_map(|(_, presence)| Some(presence.err()?.message))
+            .collect())
     }
 
     fn await_archive(&self, run: &RunId) -> Result<bool, Error> {
@@ -113,7 +130,11 @@ impl Retention for StandaloneBackend {
 
     fn all_checkpoints(&self) -> Result<Vec<Digest>, Error> {
         let runs = live_directory::runs_with_checkpoints(&self.project);
-        Ok(runs.iter().map(|run| self.checkpoints_of(run)).collect::<Result<Vec<_>, _>>()?.concat())
+        Ok(runs
+            .iter()
+            .map(|run| self.checkpoints_of(run))
+            .collect::<Result<Vec<_>, _>>()?
+            .concat())
     }
 
     fn follow_roots(
@@ -141,13 +162,19 @@ impl Retention for StandaloneBackend {
     }
 
     fn blobs_older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Error> {
-        self.existing_catalog()?.map_or(Ok(Vec::new()), |store| store.older_than(time))
+        self.existing_catalog()?
+            .map_or(Ok(Vec::new()), |store| store.older_than(time))
     }
 
     fn delete_unused(&self, blobs: &[Digest], time: WallTime) -> Result<Vec<Digest>, Error> {
-        let Some(store) = self.existing_catalog()? else { return Ok(Vec::new()) };
-        let is_unused =
-            |blob: &Digest| store.last_used(*blob).is_some_and(|at| at < clock::system(time));
+        let Some(store) = self.existing_catalog()? else {
+            return Ok(Vec::new());
+        };
+        let is_unused = |blob: &Digest| {
+            store
+                .last_used(*blob)
+                .is_some_and(|at| at < clock::system(time))
+        };
         let unused: Vec<Digest> = blobs.iter().copied().filter(is_unused).collect();
         store.remove(&unused).map(|()| unused)
     }
@@ -158,8 +185,10 @@ impl Retention for StandaloneBackend {
     ) -> Result<(), Error> {
         // A submission of this process that has not started by now has failed.
         drop(self.take_submission_lock());
-        let _lock =
-            self.existing_catalog()?.map(|store| lock_catalog(store, File::lock)).transpose()?;
+        let _lock = self
+            .existing_catalog()?
+            .map(|store| lock_catalog(store, File::lock))
+            .transpose()?;
         work(0)
     }
 
@@ -174,13 +203,19 @@ impl Retention for StandaloneBackend {
         };
         footprint.blobs.retain(|blob| store.contains(*blob));
         // A directory has no background thread for garbage collection.
-        footprint.blobs.extend(store.older_than(SystemTime::now() - BLOB_RETENTION)?);
+        footprint
+            .blobs
+            .extend(store.older_than(SystemTime::now() - BLOB_RETENTION)?);
         // Failed attempts have stored files that no run log references.
         if let Some((start, end)) = footprint.period {
-            let earlier: HashSet<Digest> =
-                store.older_than(clock::system(start) - CLOCK_TICK)?.into_iter().collect();
+            let earlier: HashSet<Digest> = store
+                .older_than(clock::system(start) - CLOCK_TICK)?
+                .into_iter()
+                .collect();
             let until_end = store.older_than(clock::system(end) + CLOCK_TICK)?;
-            footprint.blobs.extend(until_end.into_iter().filter(|blob| !earlier.contains(blob)));
+            footprint
+                .blobs
+                .extend(until_end.into_iter().filter(|blob| !earlier.contains(blob)));
         }
         Ok(())
     }
@@ -191,7 +226,8 @@ impl Retention for StandaloneBackend {
         _footprint: RunFootprint,
         _deleted: &[Digest],
     ) -> Result<(), Error> {
-        runs.iter().for_each(|run| live_directory::remove_checkpoints(&self.project, run));
+        runs.iter()
+            .for_each(|run| live_directory::remove_checkpoints(&self.project, run));
         self.remove_derived_files()?;
         // The archives go last: after a crash they still say what else has to be deleted.
         self.project.history().remove(runs)

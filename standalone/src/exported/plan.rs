@@ -40,9 +40,15 @@ impl ExportPlan {
         let digest = Digest::from_hex(name).ok_or_else(invalid)?;
         let plan: Json =
             serde_json::from_slice(&store.read_blob(digest)?).map_err(|_| invalid())?;
-        let graph = plan["graph"].as_str().and_then(Digest::from_hex).ok_or_else(invalid)?;
+        let graph = plan["graph"]
+            .as_str()
+            .and_then(Digest::from_hex)
+            .ok_or_else(invalid)?;
         let context: Vec<u8> =
             serde_json::from_value(plan["context"].clone()).map_err(|_| invalid())?;
-        Ok(ExportPlan { graph, context: RunContext::from_bytes(&context)? })
+        Ok(ExportPlan {
+            graph,
+            context: RunContext::from_bytes(&context)?,
+        })
     }
 }

@@ -34,10 +34,17 @@ impl ExportedProcess {
         is_for_archive: bool,
         owns: impl Fn(&TrialName) -> bool + Send + Sync + 'static,
     ) -> Result<ExportedProcess, Error> {
-        let ExportedRun { project, store, secrets, .. } = run;
+        let ExportedRun {
+            project,
+            store,
+            secrets,
+            ..
+        } = run;
         let live = LiveRun::claim(project, &submission.run)?.ok_or_else(|| {
-            let message =
-                format!("another process is running {} in this directory", submission.run);
+            let message = format!(
+                "another process is running {} in this directory",
+                submission.run
+            );
             Error::new(Code::RunIdTaken, message)
         })?;
         live.record_jobs(Some(JOBS))?;
@@ -52,11 +59,22 @@ impl ExportedProcess {
             secrets: secrets.clone(),
         };
         let engine = EmbeddedCluster::for_live_run(&live, OpenMode::New, Some(share), None)?;
-        let started = engine.runs().follow(WatchDetail::AllChanges).and_then(|changes| {
-            engine.runs().import(submission, 0, &records.to_import()).map(|_| changes)
-        });
+        let started = engine
+            .runs()
+            .follow(WatchDetail::AllChanges)
+            .and_then(|changes| {
+                engine
+                    .runs()
+                    .import(submission, 0, &records.to_import())
+                    .map(|_| changes)
+            });
         match started {
-            Ok(changes) => Ok(ExportedProcess { live, engine, changes, foreign_steps }),
+            Ok(changes) => Ok(ExportedProcess {
+                live,
+                engine,
+                changes,
+                foreign_steps,
+            }),
             Err(error) => {
                 drop(engine);
                 live.remove().and(Err(error))

@@ -55,13 +55,16 @@ pub fn claim_name(store: &ExportStore, run: &RunId, plan: &str) -> Result<(), Er
     if plans.iter().all(|other| other == plan) {
         return Ok(());
     }
-    Err(Error::new(Code::RunIdTaken, format!("run {run} already exists in {}", store.shared.url()))
-        .with_detail(
-            "the existing run is from a different `dagmar compile`, so its results cannot be \
+    Err(Error::new(
+        Code::RunIdTaken,
+        format!("run {run} already exists in {}", store.shared.url()),
+    )
+    .with_detail(
+        "the existing run is from a different `dagmar compile`, so its results cannot be \
              reused",
-        )
-        .with_help("use a different run ID")
-        .with_help("store: s3://BUCKET/PREFIX    in the executor, with a prefix for each pipeline"))
+    )
+    .with_help("use a different run ID")
+    .with_help("store: s3://BUCKET/PREFIX    in the executor, with a prefix for each pipeline"))
 }
 
 /// Marks a step as started, to distinguish a lost process from a step that never started.
@@ -83,9 +86,13 @@ impl StepRecord {
         let entry = RunLogEntry::Node(self.node.clone());
         // One record is far smaller than a segment.
         segment.push(&entry);
-        let Some((_, bytes)) = segment.finish() else { return Ok(()) };
+        let Some((_, bytes)) = segment.finish() else {
+            return Ok(());
+        };
         let record = store.put(&bytes)?;
-        let log = self.log.map_or_else(|| NO_LOG.to_owned(), |log| log.to_string());
+        let log = self
+            .log
+            .map_or_else(|| NO_LOG.to_owned(), |log| log.to_string());
         store.put_marker(&format!("{}/{record}-{log}", steps_prefix(run)))
     }
 }
@@ -102,12 +109,18 @@ impl StepRecords {
         let mut records = StepRecords::default();
         for (digest, log) in markers {
             let bytes = store.cache.content(digest)?;
-            let name = SegmentInfo { digest, bytes: bytes.len() as u64, entries: 1 };
+            let name = SegmentInfo {
+                digest,
+                bytes: bytes.len() as u64,
+                entries: 1,
+            };
             let read = read_segment(&name, &bytes, &mut |entry| {
                 if let RunLogEntry::Node(node) = entry
                     && (node.status.has_ended() || !records.steps.contains_key(&node.path))
                 {
-                    records.steps.insert(node.path.clone(), StepRecord { node, log });
+                    records
+                        .steps
+                        .insert(node.path.clone(), StepRecord { node, log });
                 }
                 Ok::<(), ArchiveDecodeError>(())
             });
@@ -118,11 +131,16 @@ impl StepRecords {
 
     /// Removes the record of a step, and returns it if the step has ended.
     pub fn take_result(&mut self, path: &str) -> Option<NodeRecord> {
-        self.steps.remove(path).map(|step| step.node).filter(|node| node.status.has_ended())
+        self.steps
+            .remove(path)
+            .map(|step| step.node)
+            .filter(|node| node.status.has_ended())
     }
 
     pub fn was_stopped(&self, path: &str) -> bool {
-        self.steps.get(path).is_some_and(|step| !step.node.status.has_ended())
+        self.steps
+            .get(path)
+            .is_some_and(|step| !step.node.status.has_ended())
     }
 
     /// The start time of the first step.
@@ -139,10 +157,16 @@ impl StepRecords {
         run: &RunId,
         path: Arc<str>,
     ) -> Result<(), Error> {
-        let stopped = self.steps.remove(&path).map(|step| (step.node.attempts, step.log));
+        let stopped = self
+            .steps
+            .remove(&path)
+            .map(|step| (step.node.attempts, step.log));
         let (attempts, log) = stopped.unwrap_or_default();
         let reason = "its process was killed before it could store a result";
-        let node = NodeRecord { attempts, ..empty_record(&path, NodeStatus::Failed, reason) };
+        let node = NodeRecord {
+            attempts,
+            ..empty_record(&path, NodeStatus::Failed, reason)
+        };
         let record = StepRecord { node, log };
         record.upload(store, run)?;
         self.steps.insert(path, record);
@@ -184,7 +208,11 @@ impl StepRecords {
             let path = segment_path(directory, number);
             let copied = fs::copy(store.cache.locate(log)?, &path);
             copied.map_err(|error| Error::storage("write", &path, &error))?;
-            let locations = step.node.attempts.iter_mut().filter_map(|it| it.log.as_mut());
+            let locations = step
+                .node
+                .attempts
+                .iter_mut()
+                .filter_map(|it| it.log.as_mut());
             locations.for_each(|location| location.segment = number);
         }
         Ok(())

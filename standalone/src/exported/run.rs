@@ -80,25 +80,43 @@ impl ExportedRun {
         plan: ExportPlan,
         invocation: Invocation<'_>,
     ) -> Result<Self, Error> {
-        let Invocation { run, step, masked_variables, start_time, .. } = invocation;
+        let Invocation {
+            run,
+            step,
+            masked_variables,
+            start_time,
+            ..
+        } = invocation;
         let mut graph = graph::decode(&invocation.graph)
             .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
         if let Some(path) = step.filter(|path| graph.resolve_path(path).is_none()) {
             return Err(no_such_step(path));
         }
         claim_name(&store, &run, invocation.plan_hash)?;
-        let deadline = start_time.zip(graph.time_limit).map(|(start, limit)| start.plus(limit));
+        let deadline = start_time
+            .zip(graph.time_limit)
+            .map(|(start, limit)| start.plus(limit));
         // The other engine has done the waiting.
         for section in &mut graph.sections {
-            section
-                .map_kinds(|kind| if let NodeKind::Wait(_) = kind { NodeKind::Stub } else { kind });
+            section.map_kinds(|kind| {
+                if let NodeKind::Wait(_) = kind {
+                    NodeKind::Stub
+                } else {
+                    kind
+                }
+            });
         }
         if step.is_some() {
             strip_limits(&mut graph);
         }
         let declared = graph.tasks.iter().flat_map(|task| task.secrets.variables());
-        let hidden = declared.filter(|name| masked_variables.contains(name)).collect();
-        let secrets = SecretVariables { masked: masked_variables.to_vec(), hidden };
+        let hidden = declared
+            .filter(|name| masked_variables.contains(name))
+            .collect();
+        let secrets = SecretVariables {
+            masked: masked_variables.to_vec(),
+            hidden,
+        };
         let submission = Submission {
             request: new_request_id()?,
             run,
@@ -108,7 +126,14 @@ impl ExportedRun {
             graph: graph::encode(&graph).into(),
             parameters: invocation.parameters,
         };
-        Ok(ExportedRun { project: project.clone(), store, submission, graph, secrets, deadline })
+        Ok(ExportedRun {
+            project: project.clone(),
+            store,
+            submission,
+            graph,
+            secrets,
+            deadline,
+        })
     }
 
     pub fn is_past_deadline(&self) -> bool {
@@ -155,7 +180,11 @@ impl ExportedRun {
     pub fn upload_frames(&self, path: &str, name: &str) -> Result<(), Error> {
         let file = self.project.state_dir().join("frames");
         self.write_frames(path, &file)?;
-        self.store.block_on(self.store.shared.put_files(&[(format!("frames/{name}"), file)]))?;
+        self.store.block_on(
+            self.store
+                .shared
+                .put_files(&[(format!("frames/{name}"), file)]),
+        )?;
         Ok(())
     }
 
@@ -194,10 +223,15 @@ impl ExportedRun {
                 is_stopped = true;
             }
         };
-        let archive = self.project.history().open(run, completion.summary.generation)?;
+        let archive = self
+            .project
+            .history()
+            .open(run, completion.summary.generation)?;
         let mut writer = HistorySegmentWriter::new_in(self.project.state_dir())?;
         writer.add_archive(false, |put| archive.copy_files(put))?;
-        self.store.segments().upload(&writer.finish()?, Default::default())?;
+        self.store
+            .segments()
+            .upload(&writer.finish()?, Default::default())?;
         Ok(completion)
     }
 
@@ -272,15 +306,26 @@ impl ExportedRun {
         on_output: &dyn Fn(&LogFragment),
     ) -> Result<Replay<StepRecord>, Error> {
         let run = &self.submission.run;
-        let query = LogQuery { path: Some(path.into()), follow: true, ..LogQuery::default() };
+        let query = LogQuery {
+            path: Some(path.into()),
+            follow: true,
+            ..LogQuery::default()
+        };
         let mut fragments = process.engine.runs().logs(run, query)?;
-        let mut output = OutputForwarder { on_output, completed_attempt: 0 };
+        let mut output = OutputForwarder {
+            on_output,
+            completed_attempt: 0,
+        };
         let deadline = self.time_left().map_or_else(never, after);
         let mut is_stopped = false;
         // The request fails if the run has already ended.
         let cancel = || {
             new_request_id().map(|id| {
-                process.engine.runs().cancel(run, id, &Cancellation::automatic(STOP_REASON)).is_ok()
+                process
+                    .engine
+                    .runs()
+                    .cancel(run, id, &Cancellation::automatic(STOP_REASON))
+                    .is_ok()
             })
         };
         loop {
@@ -341,18 +386,25 @@ impl ExportedRun {
         let node = found.ok_or_else(|| no_such_step(path))?;
         let log = node.attempts.iter().find_map(|attempt| attempt.log);
         let log = log.map(|log| self.store.put_file(&segment_path(&directory, log.segment)));
-        Ok(StepRecord { node, log: log.transpose()? })
+        Ok(StepRecord {
+            node,
+            log: log.transpose()?,
+        })
     }
 
     fn time_left(&self) -> Option<Duration> {
-        self.deadline.map(|deadline| deadline.since(clock::wall()).as_std())
+        self.deadline
+            .map(|deadline| deadline.since(clock::wall()).as_std())
     }
 
     /// The submission with [`REPLAY_TIME_LIMIT`].
     fn timed_out_submission(&self) -> Submission {
         let mut graph = self.graph.clone();
         graph.time_limit = Some(REPLAY_TIME_LIMIT);
-        Submission { graph: graph::encode(&graph).into(), ..self.submission.clone() }
+        Submission {
+            graph: graph::encode(&graph).into(),
+            ..self.submission.clone()
+        }
     }
 
     /// Archives the run with its original start time and graph instead of those of the replay.
@@ -372,7 +424,9 @@ impl ExportedRun {
         }
         let mut completed = archiving::archive(&self.project, &process.live, run_log, None)?;
         let notified = crate::run_sinks::notify(&self.project, &self.submission.run);
-        completed.warnings.extend(notified.err().map(archiving::undelivered_warning));
+        completed
+            .warnings
+            .extend(notified.err().map(archiving::undelivered_warning));
         Ok(completed)
     }
 }
@@ -396,7 +450,9 @@ impl OutputForwarder<'_> {
     fn drain(&mut self, fragments: &Receiver<Result<LogFragment, Error>>, node: &NodeRecord) {
         let last = node.attempts.iter().rfind(|attempt| attempt.log.is_some());
         while last.is_some_and(|last| self.completed_attempt < last.number) {
-            let Ok(Ok(fragment)) = fragments.recv_timeout(OUTPUT_TIMEOUT) else { return };
+            let Ok(Ok(fragment)) = fragments.recv_timeout(OUTPUT_TIMEOUT) else {
+                return;
+            };
             self.forward(&fragment);
         }
     }
@@ -404,7 +460,11 @@ impl OutputForwarder<'_> {
 
 /// Waits for the end of the run. A stopped run needs no further records.
 fn wait_for_end(process: &ExportedProcess, is_stopped: bool) -> Result<Replay<()>, Error> {
-    let others = if is_stopped { &never() } else { &process.foreign_steps };
+    let others = if is_stopped {
+        &never()
+    } else {
+        &process.foreign_steps
+    };
     loop {
         select! {
             recv(process.changes) -> change => {
@@ -440,7 +500,10 @@ fn strip_limits(graph: &mut Graph) {
 fn skipped_record(path: &str, composite: &str) -> StepRecord {
     let composite = format_step_path(composite);
     let reason = format!("{composite} finished without running this step");
-    StepRecord { node: empty_record(path, NodeStatus::Skipped, &reason), log: None }
+    StepRecord {
+        node: empty_record(path, NodeStatus::Skipped, &reason),
+        log: None,
+    }
 }
 
 fn no_such_step(path: &str) -> Error {

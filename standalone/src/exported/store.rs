@@ -25,7 +25,11 @@ impl ExportStore {
     pub fn open(url: &str, cache: &Path) -> Result<ExportStore, Error> {
         let runtime = dagmar_client::runtime()?;
         let (shared, cache) = (SharedStore::open(url)?, Arc::new(BlobStore::open(cache)?));
-        Ok(ExportStore { shared, cache, runtime: Arc::new(runtime) })
+        Ok(ExportStore {
+            shared,
+            cache,
+            runtime: Arc::new(runtime),
+        })
     }
 
     /// Blocks on a request to the shared store.
@@ -54,7 +58,8 @@ impl ExportStore {
         let mut writer = self.cache.writer()?;
         writer.append(digest, bytes, true)?;
         writer.commit()?;
-        self.block_on(self.shared.upload(&self.cache, &[digest])).map(|()| digest)
+        self.block_on(self.shared.upload(&self.cache, &[digest]))
+            .map(|()| digest)
     }
 
     /// Stores a file by content hash, both locally and in the shared store.
@@ -62,7 +67,8 @@ impl ExportStore {
         let mut writer = self.cache.writer()?;
         let (digest, _) = writer.add_file(path)?;
         writer.commit()?;
-        self.block_on(self.shared.upload(&self.cache, &[digest])).map(|()| digest)
+        self.block_on(self.shared.upload(&self.cache, &[digest]))
+            .map(|()| digest)
     }
 
     /// Downloads the blobs that are not cached yet.
@@ -114,7 +120,10 @@ impl RemoteStore for ExportStore {
 
     fn checkpoint(&self, key: Digest) -> Result<Option<Digest>, Error> {
         let markers = self.list(&checkpoint_prefix(key))?;
-        Ok(markers.iter().max().and_then(|last| Digest::from_hex(last.split_once('-')?.1)))
+        Ok(markers
+            .iter()
+            .max()
+            .and_then(|last| Digest::from_hex(last.split_once('-')?.1)))
     }
 }
 

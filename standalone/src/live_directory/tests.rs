@@ -10,7 +10,9 @@ use super::*;
 /// Runs in a child process of the tests below: claims, reports, and waits to be killed.
 #[test]
 fn a_process_that_claims() {
-    let Some(root) = std::env::var_os("DAGMAR_TEST_CLAIM_IN") else { return };
+    let Some(root) = std::env::var_os("DAGMAR_TEST_CLAIM_IN") else {
+        return;
+    };
     let claimed = LiveRun::claim(&Project::at(root).unwrap(), &RunId::new("r")).unwrap();
     if let Some(live) = &claimed {
         write_log(live);
@@ -27,14 +29,21 @@ fn write_log(live: &LiveRun) {
 
 fn spawn_claimant(project: &Project) -> (std::process::Child, bool) {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "live_directory::tests::a_process_that_claims", "--nocapture"])
+        .args([
+            "--exact",
+            "live_directory::tests::a_process_that_claims",
+            "--nocapture",
+        ])
         .env("DAGMAR_TEST_CLAIM_IN", project.root())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
     let stdout = BufReader::new(child.stdout.take().unwrap());
-    let line = stdout.lines().map_while(Result::ok).find(|line| line.starts_with("claimed"));
+    let line = stdout
+        .lines()
+        .map_while(Result::ok)
+        .find(|line| line.starts_with("claimed"));
     (child, line.as_deref() == Some("claimed true"))
 }
 
@@ -58,12 +67,24 @@ fn a_name_is_claimed_by_one_process_and_freed_by_its_death() {
 
     owner.kill().unwrap();
     owner.wait().unwrap();
-    assert_eq!(presence_of(&project, &run), Ok(Some(RunPresence::Interrupted)));
-    assert_eq!(list(&project), Ok(vec![(run.clone(), Ok(RunPresence::Interrupted))]));
-    assert!(LiveRun::claim(&project, &run).unwrap().is_none(), "an interrupted run keeps its name");
+    assert_eq!(
+        presence_of(&project, &run),
+        Ok(Some(RunPresence::Interrupted))
+    );
+    assert_eq!(
+        list(&project),
+        Ok(vec![(run.clone(), Ok(RunPresence::Interrupted))])
+    );
+    assert!(
+        LiveRun::claim(&project, &run).unwrap().is_none(),
+        "an interrupted run keeps its name"
+    );
 
     let live = LiveRun::adopt(&project, &run).unwrap().unwrap();
-    assert!(matches!(presence_of(&project, &run), Ok(Some(RunPresence::Owned(_)))));
+    assert!(matches!(
+        presence_of(&project, &run),
+        Ok(Some(RunPresence::Owned(_)))
+    ));
     live.remove().unwrap();
     assert_eq!(presence_of(&project, &run), Ok(None));
     assert_eq!(list(&project), Ok(Vec::new()));
@@ -95,7 +116,10 @@ fn a_run_that_never_started_is_removed() {
     write_log(&live);
     drop(live);
     remove_stale(&project).unwrap();
-    assert_eq!(presence_of(&project, &run), Ok(Some(RunPresence::Interrupted)));
+    assert_eq!(
+        presence_of(&project, &run),
+        Ok(Some(RunPresence::Interrupted))
+    );
 }
 
 #[test]
@@ -103,7 +127,10 @@ fn an_archive_keeps_its_name_and_the_directory_stays_out_of_git() {
     let temp = TempDir::new().unwrap();
     let (project, run) = (Project::at(temp.path()).unwrap(), RunId::new("r"));
     project.prepare().unwrap();
-    assert_eq!(fs::read_to_string(project.state_dir().join(".gitignore")).unwrap(), "*\n");
+    assert_eq!(
+        fs::read_to_string(project.state_dir().join(".gitignore")).unwrap(),
+        "*\n"
+    );
     fs::create_dir(project.history().runs_dir().join("r")).unwrap();
     assert_eq!(presence_of(&project, &run), Ok(Some(RunPresence::Ended)));
     assert!(LiveRun::claim(&project, &run).unwrap().is_none());

@@ -37,7 +37,9 @@ fn line(name: &str, schedule: &Schedule, program: &Path) -> String {
     match &schedule.time_zone {
         Some(zone) => {
             let minutes = schedule.cron.as_str().split(' ').next();
-            let minutes = minutes.filter(|_| has_whole_hour_offset(zone)).unwrap_or("*");
+            let minutes = minutes
+                .filter(|_| has_whole_hour_offset(zone))
+                .unwrap_or("*");
             format!("{minutes} * * * * {program} schedule start {name} --if-due")
         }
         None => format!("{} {program} schedule start {name}", schedule.cron.as_str()),
@@ -46,7 +48,9 @@ fn line(name: &str, schedule: &Schedule, program: &Path) -> String {
 
 /// Whether a time zone's offset from ours is a whole number of hours, in summer and in winter.
 fn has_whole_hour_offset(zone: &str) -> bool {
-    let Ok(theirs) = TimeZone::get(zone) else { return false };
+    let Ok(theirs) = TimeZone::get(zone) else {
+        return false;
+    };
     let (ours, now) = (TimeZone::system(), Timestamp::now());
     let half_a_year = SignedDuration::from_hours(182 * 24);
     [now, now + half_a_year].into_iter().all(|time| {
@@ -56,13 +60,20 @@ fn has_whole_hour_offset(zone: &str) -> bool {
 }
 
 fn is_entry_of(name: &str, line: &str) -> bool {
-    let mut words = line.split_ascii_whitespace().rev().skip_while(|word| *word == "--if-due");
-    [name, "start", "schedule"].into_iter().all(|word| words.next() == Some(word))
+    let mut words = line
+        .split_ascii_whitespace()
+        .rev()
+        .skip_while(|word| *word == "--if-due");
+    [name, "start", "schedule"]
+        .into_iter()
+        .all(|word| words.next() == Some(word))
 }
 
 /// Returns the lines of the crontab; None if there is no cron here.
 fn read() -> Result<Option<Vec<String>>, Error> {
-    let Ok(output) = capture_output(Command::new("crontab").arg("-l")) else { return Ok(None) };
+    let Ok(output) = capture_output(Command::new("crontab").arg("-l")) else {
+        return Ok(None);
+    };
     let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     // A missing crontab is reported as an error. After any other error, writing could destroy
     // existing entries.
@@ -71,7 +82,10 @@ fn read() -> Result<Option<Vec<String>>, Error> {
         return Err(Error::new(Code::Storage, "cannot read your crontab").with_detail(stderr));
     }
     let text = String::from_utf8(output.stdout).map_err(|error| {
-        Error::new(Code::Damaged, format!("your crontab is not valid UTF-8: {error}"))
+        Error::new(
+            Code::Damaged,
+            format!("your crontab is not valid UTF-8: {error}"),
+        )
     })?;
     Ok(Some(text.lines().map(str::to_owned).collect()))
 }
@@ -81,12 +95,23 @@ fn write(lines: impl Iterator<Item = String>) -> Result<(), Error> {
     let failed =
         |detail: String| Error::new(Code::Storage, "cannot write your crontab").with_detail(detail);
     let mut command = Command::new("crontab");
-    command.arg("-").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    command
+        .arg("-")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
-    let written = child.stdin.take().map_or(Ok(()), |mut input| input.write_all(text.as_bytes()));
-    let output = child.wait_with_output().map_err(|error| failed(error.to_string()))?;
+    let written = child
+        .stdin
+        .take()
+        .map_or(Ok(()), |mut input| input.write_all(text.as_bytes()));
+    let output = child
+        .wait_with_output()
+        .map_err(|error| failed(error.to_string()))?;
     if !output.status.success() {
-        return Err(failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
+        return Err(failed(
+            String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        ));
     }
     written.map_err(|error| failed(error.to_string()))
 }
@@ -101,14 +126,19 @@ mod tests {
     fn a_line_is_found_again_by_its_name() {
         let times = "0 6 * * MON-FRI".parse::<CronExpression>().unwrap();
         let line = |time_zone: Option<&str>| {
-            let schedule =
-                Schedule { cron: times.clone(), time_zone: time_zone.map(str::to_owned) };
+            let schedule = Schedule {
+                cron: times.clone(),
+                time_zone: time_zone.map(str::to_owned),
+            };
             line("etl-3f9c1e", &schedule, Path::new("/opt/a b/100%/dagmar"))
         };
         let expected = r"0 6 * * 1-5 '/opt/a b/100\%/dagmar' schedule start etl-3f9c1e";
         assert_eq!(line(None), expected);
         for line in [line(None), line(Some("Europe/Oslo"))] {
-            assert!(is_entry_of("etl-3f9c1e", &line) && !is_entry_of("etl", &line), "{line}");
+            assert!(
+                is_entry_of("etl-3f9c1e", &line) && !is_entry_of("etl", &line),
+                "{line}"
+            );
         }
     }
 }

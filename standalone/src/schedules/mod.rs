@@ -73,27 +73,47 @@ pub fn schedule_of(
     let graph = graph::decode(&pipeline.graph)
         .map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
     let (settings, triggers) = (&graph.settings, &graph.settings.triggers);
-    let others =
-        [("on.success", !triggers.success.is_empty()), ("on.objects", triggers.objects.is_some())];
+    let others = [
+        ("on.success", !triggers.success.is_empty()),
+        ("on.objects", triggers.objects.is_some()),
+    ];
     // A partition must not start before all of its conditions hold.
     let is_needed = settings.partition.is_some() || triggers.schedule.is_none();
     if let Some((key, _)) = others.iter().find(|(_, is_used)| *is_used && is_needed) {
-        return Err(Error::new(Code::Usage, format!("`{key}` needs a coordinator"))
-            .with_help("dagmar dev    starts one on this machine")
-            .with_help("dagmar deploy FILE    activates all triggers on it"));
+        return Err(
+            Error::new(Code::Usage, format!("`{key}` needs a coordinator"))
+                .with_help("dagmar dev    starts one on this machine")
+                .with_help("dagmar deploy FILE    activates all triggers on it"),
+        );
     }
-    let Some(trigger) = &triggers.schedule else { return Ok(None) };
+    let Some(trigger) = &triggers.schedule else {
+        return Ok(None);
+    };
     let is_missing = |parameter: &&Parameter| {
-        !parameter.is_bound && pipeline.parameters.iter().all(|(name, _)| **name != *parameter.name)
+        !parameter.is_bound
+            && pipeline
+                .parameters
+                .iter()
+                .all(|(name, _)| **name != *parameter.name)
     };
     if let Some(Parameter { name, .. }) = graph.parameters.iter().find(is_missing) {
-        return Err(Error::new(Code::Usage, format!("missing value for parameter {name}"))
-            .with_help(format!("dagmar schedule install FILE -p {name}=…")));
+        return Err(
+            Error::new(Code::Usage, format!("missing value for parameter {name}"))
+                .with_help(format!("dagmar schedule install FILE -p {name}=…")),
+        );
     }
-    let limits =
-        [("catch_up", trigger.catch_up.is_some()), ("max_runs", settings.max_runs.is_some())];
-    for (key, _) in others.into_iter().chain(limits).filter(|(_, is_used)| *is_used) {
-        notices.warn(format!("`{key}` has no effect on this machine; it needs `dagmar deploy`"));
+    let limits = [
+        ("catch_up", trigger.catch_up.is_some()),
+        ("max_runs", settings.max_runs.is_some()),
+    ];
+    for (key, _) in others
+        .into_iter()
+        .chain(limits)
+        .filter(|(_, is_used)| *is_used)
+    {
+        notices.warn(format!(
+            "`{key}` has no effect on this machine; it needs `dagmar deploy`"
+        ));
     }
     settings.schedule()
 }
@@ -107,12 +127,17 @@ pub fn install(
     schedule: &Schedule,
     arguments: Vec<String>,
 ) -> Result<Vec<String>, Error> {
-    let environment =
-        INHERITED_VARIABLES.into_iter().chain(SnapshotLimits::VARIABLES).filter_map(|name| {
+    let environment = INHERITED_VARIABLES
+        .into_iter()
+        .chain(SnapshotLimits::VARIABLES)
+        .filter_map(|name| {
             let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
             Some((name.to_owned(), value))
         });
-    let suffix = context.python_pipeline.as_ref().map(|python| format!(":{}", python.name));
+    let suffix = context
+        .python_pipeline
+        .as_ref()
+        .map(|python| format!(":{}", python.name));
     let local = LocalSchedule {
         directory: directory.to_owned(),
         file: format!("{}{}", context.pipeline_file, suffix.unwrap_or_default()).into(),
@@ -140,7 +165,10 @@ pub fn install(
 
 /// All schedules of the user, by name.
 pub fn list() -> Result<Vec<ScheduleSummary>, Error> {
-    let entries = fs::read_dir(definitions_directory()?).into_iter().flatten().flatten();
+    let entries = fs::read_dir(definitions_directory()?)
+        .into_iter()
+        .flatten()
+        .flatten();
     let names = entries.filter_map(|entry| {
         let name = entry.file_name().into_string().ok()?;
         name.strip_suffix(EXTENSION).map(str::to_owned)
@@ -150,7 +178,12 @@ pub fn list() -> Result<Vec<ScheduleSummary>, Error> {
     let summary = |name: String| {
         let local = LocalSchedule::load(&name)?;
         let (pipeline, last_run) = (local.directory.join(&local.file), local.last_run());
-        Ok(ScheduleSummary { name, pipeline, schedule: local.schedule()?, last_run })
+        Ok(ScheduleSummary {
+            name,
+            pipeline,
+            schedule: local.schedule()?,
+            last_run,
+        })
     };
     names.into_iter().map(summary).collect()
 }
@@ -168,16 +201,23 @@ pub fn remove(directory: &Path, name_or_path: &Path) -> Result<String, Error> {
             return Ok(name);
         }
     }
-    Err(Error::new(Code::NotFound, format!("{query} has no schedule on this machine"))
-        .with_help("dagmar schedule ls")
-        .with_help("dagmar pipeline ls    lists the pipelines that are deployed on a cluster"))
+    Err(Error::new(
+        Code::NotFound,
+        format!("{query} has no schedule on this machine"),
+    )
+    .with_help("dagmar schedule ls")
+    .with_help("dagmar pipeline ls    lists the pipelines that are deployed on a cluster"))
 }
 
 /// Names the schedule of a pipeline file; two files never share a name.
 pub fn name_for(directory: &Path, file: &Path) -> String {
     let path = directory.join(file);
     let stem = file.file_stem().unwrap_or_default().to_string_lossy();
-    let stem: String = stem.chars().filter(char::is_ascii_alphanumeric).take(20).collect();
+    let stem: String = stem
+        .chars()
+        .filter(char::is_ascii_alphanumeric)
+        .take(20)
+        .collect();
     format!("{stem}-{:.6}", Digest::of(path.as_os_str().as_bytes()))
 }
 
@@ -190,8 +230,11 @@ impl LocalSchedule {
             _ => Error::storage("read", &path, &error),
         })?;
         serde_json::from_slice(&text).map_err(|error| {
-            Error::new(Code::Damaged, format!("cannot read {}: {error}", path.display()))
-                .with_help("dagmar schedule install FILE    recreates the schedule")
+            Error::new(
+                Code::Damaged,
+                format!("cannot read {}: {error}", path.display()),
+            )
+            .with_help("dagmar schedule install FILE    recreates the schedule")
         })
     }
 
@@ -208,11 +251,22 @@ impl LocalSchedule {
     /// machine was asleep. Returns only if that fails.
     pub fn exec(&self, now: WallTime) -> Result<(), Error> {
         let mut command = Command::new(current_exe()?);
-        let time = self.schedule()?.latest_time(now).unwrap_or(now).rfc3339_seconds();
+        let time = self
+            .schedule()?
+            .latest_time(now)
+            .unwrap_or(now)
+            .rfc3339_seconds();
         command.args(["run", "--tag", TAG, "--scheduled-time", &time]);
         command.args(&self.arguments).arg(&self.file);
-        let error = command.current_dir(&self.directory).envs(&self.environment).exec();
-        let message = format!("cannot run {} in {}", self.file.display(), self.directory.display());
+        let error = command
+            .current_dir(&self.directory)
+            .envs(&self.environment)
+            .exec();
+        let message = format!(
+            "cannot run {} in {}",
+            self.file.display(),
+            self.directory.display()
+        );
         Err(Error::new(Code::Storage, message).with_detail(error.to_string()))
     }
 
@@ -232,8 +286,19 @@ impl LocalSchedule {
         let directory = ProjectDir::new(&self.directory, state.map(String::as_str));
         let project = Project::open(directory).ok()?;
         let (tag, pipeline) = (TAG.to_owned(), self.pipeline.clone());
-        let query = ListRunsQuery { tag, pipeline, ..ListRunsQuery::default() };
-        project.history().indexed().ok()?.index.all(query).next()?.ok()
+        let query = ListRunsQuery {
+            tag,
+            pipeline,
+            ..ListRunsQuery::default()
+        };
+        project
+            .history()
+            .indexed()
+            .ok()?
+            .index
+            .all(query)
+            .next()?
+            .ok()
     }
 }
 
@@ -243,7 +308,11 @@ fn definitions_directory() -> Result<PathBuf, Error> {
 
 fn definition_path(name: &str) -> Result<PathBuf, Error> {
     // Prevent path traversal through a name from the command line.
-    let name = Path::new(name).file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let name = Path::new(name)
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned();
     Ok(definitions_directory()?.join(name + EXTENSION))
 }
 
@@ -285,7 +354,11 @@ mod tests {
         let schedule = schedule("0 6 * * 1-5", Some("Europe/Oslo"));
         let is_due = |text: &str| schedule.is_due(text.parse::<jiff::Timestamp>().unwrap().into());
         assert!(is_due("2026-12-18T05:00:59Z").unwrap());
-        for other in ["2026-12-18T04:59:59Z", "2026-12-18T05:01:00Z", "2026-12-19T05:00:00Z"] {
+        for other in [
+            "2026-12-18T04:59:59Z",
+            "2026-12-18T05:01:00Z",
+            "2026-12-19T05:00:00Z",
+        ] {
             assert!(!is_due(other).unwrap(), "{other}");
         }
     }
@@ -294,6 +367,9 @@ mod tests {
     fn different_files_get_different_schedule_names() {
         let name = name_for(Path::new("/p"), Path::new("my nightly.yaml"));
         assert!(name.starts_with("mynightly-") && name.len() == 16, "{name}");
-        assert_ne!(name, name_for(Path::new("/q"), Path::new("my nightly.yaml")));
+        assert_ne!(
+            name,
+            name_for(Path::new("/q"), Path::new("my nightly.yaml"))
+        );
     }
 }

@@ -75,16 +75,25 @@ fn description(local: &LocalSchedule) -> String {
 
 fn service_text(name: &str, local: &LocalSchedule, program: &Path) -> String {
     let program = program.display().to_string();
-    let program = program.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%");
+    let program = program
+        .replace('\\', "\\\\")
+        .replace('"', "\\\"")
+        .replace('%', "%%");
     let head = description(local);
     format!("{head}\n[Service]\nType=oneshot\nExecStart=\"{program}\" schedule start {name}\n")
 }
 
 /// A run that was missed while the machine slept starts when it wakes.
 fn timer_text(local: &LocalSchedule, schedule: &Schedule) -> String {
-    let zone = schedule.time_zone.as_ref().map_or_else(String::new, |zone| format!(" {zone}"));
+    let zone = schedule
+        .time_zone
+        .as_ref()
+        .map_or_else(String::new, |zone| format!(" {zone}"));
     let times = schedule.cron.systemd_calendars();
-    let times: String = times.iter().map(|time| format!("OnCalendar={time}{zone}\n")).collect();
+    let times: String = times
+        .iter()
+        .map(|time| format!("OnCalendar={time}{zone}\n"))
+        .collect();
     let head = description(local);
     format!(
         "{head}\n[Timer]\n{times}Persistent=true\nAccuracySec=1s\n\n\

@@ -21,7 +21,9 @@ pub fn check(bytes: &[u8]) {
         let decoded = decode_parameters(&encode_parameters(&parameters));
         assert_eq!(decoded, Ok(parameters));
     }
-    let Ok(batch) = decode_batch(&seal(EnvelopeKind::Batch, 1, bytes)) else { return };
+    let Ok(batch) = decode_batch(&seal(EnvelopeKind::Batch, 1, bytes)) else {
+        return;
+    };
     let mut encoded = Vec::new();
     encode_batch(&batch, &mut encoded);
     assert_eq!(decode_batch(&encoded).as_ref(), Ok(&batch));
@@ -29,7 +31,14 @@ pub fn check(bytes: &[u8]) {
     let index = LogIndex(state.last_applied().0 + 1);
     let mut applied = ApplyOutput::default();
     let commands = batch.commands.len();
-    state.apply(LogPosition { index, term: batch.term }, batch, &mut applied);
+    state.apply(
+        LogPosition {
+            index,
+            term: batch.term,
+        },
+        batch,
+        &mut applied,
+    );
     assert_eq!(applied.replies.len(), commands);
     assert_eq!(state.check(), Ok(()));
 }

@@ -14,7 +14,9 @@ pub fn check(bytes: &[u8]) {
     let middle = bytes.len() / 2;
     let mut assembler = GraphAssembler::default();
     let chunks = [&bytes[..middle], &bytes[middle..]];
-    let pushed = chunks.into_iter().try_for_each(|chunk| assembler.push(chunk));
+    let pushed = chunks
+        .into_iter()
+        .try_for_each(|chunk| assembler.push(chunk));
     let chunks = pushed.and_then(|()| {
         while assembler.advance(1)? == 0 {}
         assembler.finish()

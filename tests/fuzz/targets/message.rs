@@ -15,12 +15,19 @@ pub fn seeds() -> Vec<Vec<u8>> {
         is_id_generated: true,
         tag: "weekly".into(),
         graph: vec![1, 2, 3].into(),
-        parameters: vec![("n".into(), Value::infer("[1, \"two\", 1e400, {\"k\": null}]"))],
+        parameters: vec![(
+            "n".into(),
+            Value::infer("[1, \"two\", 1e400, {\"k\": null}]"),
+        )],
         context: Default::default(),
     };
     let mut seeds = vec![submit_request(submission).encode_to_vec()];
     let run_log = super::segment::run_log();
-    seeds.extend(run_log.iter().map(|entry| v1::RunLogEntry::from(entry).encode_to_vec()));
+    seeds.extend(
+        run_log
+            .iter()
+            .map(|entry| v1::RunLogEntry::from(entry).encode_to_vec()),
+    );
     seeds
 }
 
@@ -41,8 +48,12 @@ where
     Ours: TryFrom<Wire> + PartialEq + std::fmt::Debug,
     Ours::Error: std::fmt::Debug,
 {
-    let Ok(wire) = Wire::decode(bytes) else { return };
-    let Ok(native) = Ours::try_from(wire) else { return };
+    let Ok(wire) = Wire::decode(bytes) else {
+        return;
+    };
+    let Ok(native) = Ours::try_from(wire) else {
+        return;
+    };
     let decoded = Ours::try_from(Wire::from(&native)).expect("a decoded message round-trips");
     assert_eq!(decoded, native);
 }

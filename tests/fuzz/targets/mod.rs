@@ -22,13 +22,49 @@ pub struct Target {
 }
 
 pub const ALL: [Target; 9] = [
-    Target { name: "entry", check: entry::check, seeds: entry::seeds },
-    Target { name: "frame", check: frame::check, seeds: frame::seeds },
-    Target { name: "graph", check: graph::check, seeds: graph::seeds },
-    Target { name: "message", check: message::check, seeds: message::seeds },
-    Target { name: "pipeline", check: pipeline::check, seeds: pipeline::seeds },
-    Target { name: "project", check: project::check, seeds: project::seeds },
-    Target { name: "record", check: record::check, seeds: record::seeds },
-    Target { name: "segment", check: segment::check, seeds: segment::seeds },
-    Target { name: "snapshot", check: snapshot::check, seeds: snapshot::seeds },
+    Target {
+        name: "entry",
+        check: entry::check,
+        seeds: entry::seeds,
+    },
+    Target {
+        name: "frame",
+        check: frame::check,
+        seeds: frame::seeds,
+    },
+    Target {
+        name: "graph",
+        check: graph::check,
+        seeds: graph::seeds,
+    },
+    Target {
+        name: "message",
+        check: message::check,
+        seeds: message::seeds,
+    },
+    Target {
+        name: "pipeline",
+        check: pipeline::check,
+        seeds: pipeline::seeds,
+    },
+    Target {
+        name: "project",
+        check: project::check,
+        seeds: project::seeds,
+    },
+    Target {
+        name: "record",
+        check: record::check,
+        seeds: record::seeds,
+    },
+    Target {
+        name: "segment",
+        check: segment::check,
+        seeds: segment::seeds,
+    },
+    Target {
+        name: "snapshot",
+        check: snapshot::check,
+        seeds: snapshot::seeds,
+    },
 ];

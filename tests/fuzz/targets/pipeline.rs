@@ -19,16 +19,25 @@ const EDGE_CASES: [&str; 4] = [
 ];
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    EXAMPLES.iter().chain(&EDGE_CASES).map(|text| text.as_bytes().to_vec()).collect()
+    EXAMPLES
+        .iter()
+        .chain(&EDGE_CASES)
+        .map(|text| text.as_bytes().to_vec())
+        .collect()
 }
 
 /// The examples, compiled.
 pub fn graphs() -> Vec<graph::Graph> {
-    EXAMPLES.iter().filter_map(|text| dagmar_compiler::compile("example", text).graph).collect()
+    EXAMPLES
+        .iter()
+        .filter_map(|text| dagmar_compiler::compile("example", text).graph)
+        .collect()
 }
 
 pub fn check(bytes: &[u8]) {
-    let Ok(text) = std::str::from_utf8(bytes) else { return };
+    let Ok(text) = std::str::from_utf8(bytes) else {
+        return;
+    };
     let compiled = dagmar_compiler::compile("fuzzed.yaml", text);
     let diagnostics = &compiled.diagnostics;
     assert!(

@@ -10,9 +10,15 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let fence = 7_u64.to_le_bytes();
     let opened = [b"\x01", BOOT.as_bytes(), BOOT.as_bytes()].concat();
     let started = [&[3], &fence[..], &[9, 0, 0, 0], &fence[..]].concat();
-    let bodies =
-        [opened, [&[2], &fence[..], &[0; 12]].concat(), started, [&[4], &fence[..]].concat()];
-    let framed = bodies.iter().map(|body| [&[body.len() as u8], &body[..]].concat());
+    let bodies = [
+        opened,
+        [&[2], &fence[..], &[0; 12]].concat(),
+        started,
+        [&[4], &fence[..]].concat(),
+    ];
+    let framed = bodies
+        .iter()
+        .map(|body| [&[body.len() as u8], &body[..]].concat());
     vec![framed.collect::<Vec<_>>().concat()]
 }
 
@@ -26,7 +32,9 @@ pub fn check(bytes: &[u8]) {
         ends.push(sealed.len());
         rest = tail;
     }
-    let Ok(replayed) = Leftovers::replay(&sealed, BOOT) else { return };
+    let Ok(replayed) = Leftovers::replay(&sealed, BOOT) else {
+        return;
+    };
     assert!(replayed.open.len() < ends.len());
     for end in ends.windows(2).rev().take(4) {
         let before = Leftovers::replay(&sealed[..end[0]], BOOT).expect("a prefix is readable");

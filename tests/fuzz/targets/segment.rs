@@ -13,7 +13,9 @@ const SEGMENT: &[u8] = include_bytes!("../../golden/files/segment-v1.bin");
 
 /// Encoded segments without their envelope.
 pub fn seeds() -> Vec<Vec<u8>> {
-    [MANIFEST, SEGMENT].map(|sealed| sealed[HEADER_BYTES..].to_vec()).into()
+    [MANIFEST, SEGMENT]
+        .map(|sealed| sealed[HEADER_BYTES..].to_vec())
+        .into()
 }
 
 /// The entries of a valid archive.
@@ -26,30 +28,44 @@ pub fn check(bytes: &[u8]) {
         let sealed = seal_manifest(&manifest);
         assert_eq!(open_manifest(&sealed), Ok(manifest));
     }
-    let Ok(entries) = read(&seal(EnvelopeKind::Segment, 1, bytes)) else { return };
+    let Ok(entries) = read(&seal(EnvelopeKind::Segment, 1, bytes)) else {
+        return;
+    };
     let mut writer = SegmentWriter::default();
     for entry in &entries {
         assert_eq!(writer.push(entry), None, "one segment is rewritten as two");
     }
-    let decoded = writer.finish().map_or(Ok(Vec::new()), |(_, bytes)| read(&bytes));
+    let decoded = writer
+        .finish()
+        .map_or(Ok(Vec::new()), |(_, bytes)| read(&bytes));
     assert_eq!(decoded.as_ref(), Ok(&entries));
     for entry in entries {
-        let inner =
-            if let RunLogEntry::Repeated(alike) = &entry { alike.nodes.len() + 1 } else { 1 };
+        let inner = if let RunLogEntry::Repeated(alike) = &entry {
+            alike.nodes.len() + 1
+        } else {
+            1
+        };
         let mut count = 0;
         let spread = unfold(entry, &mut |_| {
             count += 1;
             Ok::<(), ArchiveDecodeError>(())
         });
         assert_eq!(spread, Ok(()));
-        assert!(count <= inner * FOLDED_FRAMES_MAX as usize, "one entry expands to {count}");
+        assert!(
+            count <= inner * FOLDED_FRAMES_MAX as usize,
+            "one entry expands to {count}"
+        );
     }
 }
 
 fn read(sealed: &[u8]) -> Result<Vec<RunLogEntry>, ArchiveDecodeError> {
     let (digest, length) = (Digest::of(sealed), sealed.len() as u64);
     let mut entries = Vec::new();
-    let name = SegmentInfo { digest, bytes: length, entries: 0 };
+    let name = SegmentInfo {
+        digest,
+        bytes: length,
+        entries: 0,
+    };
     read_segment(&name, sealed, &mut |entry| {
         entries.push(entry);
         Ok::<(), ArchiveDecodeError>(())

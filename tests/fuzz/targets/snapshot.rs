@@ -12,7 +12,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn check(bytes: &[u8]) {
-    let Ok(state) = State::restore([seal(EnvelopeKind::SnapshotChunk, 1, bytes)]) else { return };
+    let Ok(state) = State::restore([seal(EnvelopeKind::SnapshotChunk, 1, bytes)]) else {
+        return;
+    };
     let written = encode(state);
     let restored = State::restore(&written).expect("a written snapshot can be restored");
     assert_eq!(encode(restored), written);

@@ -16,7 +16,11 @@ pub fn frozen(name: &str, written: &[u8]) -> Vec<u8> {
         golden == written,
         "the format of {name} has changed at byte {}. Give the new form the next version and its \
          own file; see \"A stored format\" in CONTRIBUTING.md",
-        golden.iter().zip(written).take_while(|(old, new)| old == new).count()
+        golden
+            .iter()
+            .zip(written)
+            .take_while(|(old, new)| old == new)
+            .count()
     );
     golden
 }
@@ -35,7 +39,10 @@ pub fn recorded(name: &str, record: impl FnOnce() -> Vec<u8>) -> Vec<u8> {
     let path = Path::new(DIRECTORY).join(name);
     if !path.exists() {
         let may_create = env::var_os("DAGMAR_WRITE_GOLDEN").is_some();
-        assert!(may_create, "there is no golden file {name}; `just golden` creates it");
+        assert!(
+            may_create,
+            "there is no golden file {name}; `just golden` creates it"
+        );
         fs::write(&path, record()).expect("the golden file can be written");
     }
     fs::read(path).expect("the golden file can be read")

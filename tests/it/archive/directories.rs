@@ -35,19 +35,35 @@ fn project() -> TestProject {
 
 /// `STAGE NAME` for each entry of a step's `data_catalog`.
 fn listed(run_log: &Json, step: &str) -> Vec<String> {
-    let entries = run_log["steps"][step]["data_catalog"].as_array().expect("a list");
+    let entries = run_log["steps"][step]["data_catalog"]
+        .as_array()
+        .expect("a list");
     let text = |entry: &Json, field: &str| entry[field].as_str().expect("a string").to_owned();
-    entries.iter().map(|it| format!("{} {}", text(it, "stage"), text(it, "name"))).collect()
+    entries
+        .iter()
+        .map(|it| format!("{} {}", text(it, "stage"), text(it, "name")))
+        .collect()
 }
 
 fn check_records(project: &TestProject, dagmar: Dagmar<'_>) {
     project.write("ok", "");
-    assert_exit(dagmar(&["run", "--run-id", "one", "-p", "text=first"]), 0, &[]);
-    assert_exit(dagmar(&["run", "--run-id", "two", "-p", "text=other"]), 0, &[]);
+    assert_exit(
+        dagmar(&["run", "--run-id", "one", "-p", "text=first"]),
+        0,
+        &[],
+    );
+    assert_exit(
+        dagmar(&["run", "--run-id", "two", "-p", "text=other"]),
+        0,
+        &[],
+    );
 
     let run_log: Json = serde_json::from_str(&dagmar(&["show", "two", "-o", "json"]).out)
         .expect("the run log is JSON");
-    assert_eq!(listed(&run_log, "make"), ["put out/a.txt", "put out/b.txt", "put out/own"]);
+    assert_eq!(
+        listed(&run_log, "make"),
+        ["put out/a.txt", "put out/b.txt", "put out/own"]
+    );
     assert_eq!(listed(&run_log, "read"), ["get out/a.txt", "get out/b.txt"]);
     let hash = &run_log["steps"]["make"]["data_catalog"][2]["data_hash"];
     assert_eq!(*hash, Digest::of(b"OTHER\n").to_string());
@@ -82,8 +98,14 @@ fn a_cluster_lists_compares_and_retains_the_files_of_directories() {
 fn an_export_leaves_out_files_that_only_share_a_pack() {
     let (project, other) = (project(), project());
     // The outputs of one run would be in the snapshot of the next.
-    [&project, &other].iter().for_each(|project| project.write(".gitignore", "out\n"));
-    assert_exit(project.dagmar(&["run", "--run-id", "one", "-p", "text=canary"]), 1, &[]);
+    [&project, &other]
+        .iter()
+        .for_each(|project| project.write(".gitignore", "out\n"));
+    assert_exit(
+        project.dagmar(&["run", "--run-id", "one", "-p", "text=canary"]),
+        1,
+        &[],
+    );
     assert_exit(project.dagmar(&["run", "--run-id", "r"]), 1, &[]);
     let file = other.path("r.tar").display().to_string();
     assert_exit(project.dagmar(&["export", "r", "-o", &file]), 0, &[]);
@@ -93,15 +115,30 @@ fn an_export_leaves_out_files_that_only_share_a_pack() {
     assert_exit(other.dagmar(&["import", "r.tar"]), 0, &[]);
     let lines: String = (1..=20_000).map(|number| format!("{number}\n")).collect();
     let own_blob = Digest::of(lines.as_bytes()).to_string();
-    assert_exit(other.dagmar(&["catalog", "gc", "--older-than", "0s"]), 0, &[]);
-    assert!(other.list(".dagmar/catalog").contains(&own_blob), "the pack was shared");
-    assert_exit(other.dagmar(&["retry", "r", "pipeline.yaml", "--keep-successful"]), 1, &[]);
+    assert_exit(
+        other.dagmar(&["catalog", "gc", "--older-than", "0s"]),
+        0,
+        &[],
+    );
+    assert!(
+        other.list(".dagmar/catalog").contains(&own_blob),
+        "the pack was shared"
+    );
+    assert_exit(
+        other.dagmar(&["retry", "r", "pipeline.yaml", "--keep-successful"]),
+        1,
+        &[],
+    );
     assert_eq!(other.read("out/a.txt"), lines);
 
     let cluster = Cluster::in_project(TestProject::new());
     other.write("ok", "");
     assert_exit(other.dagmar(&["send", "r", &cluster.address]), 0, &[]);
-    assert_exit(other.dagmar(&["import", "r", "--on", &cluster.address]), 0, &[]);
+    assert_exit(
+        other.dagmar(&["import", "r", "--on", &cluster.address]),
+        0,
+        &[],
+    );
     assert_exit(other.dagmar(&["rm", "r"]), 0, &[]);
     assert!(!other.list(".dagmar/catalog").contains(&own_blob));
 }
@@ -111,7 +148,11 @@ fn a_run_without_its_listings_shows_the_directory_and_is_not_retried() {
     let (project, other) = (project(), project());
     assert_exit(project.dagmar(&["run", "--run-id", "r"]), 1, &[]);
     let file = other.path("r.tar").display().to_string();
-    assert_exit(project.dagmar(&["export", "r", "-o", &file, "--no-files"]), 0, &[]);
+    assert_exit(
+        project.dagmar(&["export", "r", "-o", &file, "--no-files"]),
+        0,
+        &[],
+    );
     assert_exit(other.dagmar(&["import", "r.tar"]), 0, &[]);
     assert_eq!(listed(&other.run_log("r").unwrap(), "make"), ["put out/"]);
     assert_exit(
@@ -130,7 +171,9 @@ fn a_retry_restores_a_directory_unless_a_file_in_it_was_edited() {
     project.write("out/own", "mine");
     // An edit within a few milliseconds would count as the work of a step.
     let later = SystemTime::now() + Duration::from_secs(60);
-    File::open(project.path("out/own")).and_then(|it| it.set_modified(later)).unwrap();
+    File::open(project.path("out/own"))
+        .and_then(|it| it.set_modified(later))
+        .unwrap();
     let retry = || project.dagmar(&["retry", "r", "--keep-successful"]);
     assert_exit(retry(), 2, &["out/own has local changes"]);
     assert_eq!(project.read("out/own"), "mine");
@@ -153,11 +196,24 @@ steps:
   read: {needs: [second], command: cat out/z/x out/z/y, catalog: {get: [out]}}
 ",
     );
-    assert_exit(project.dagmar(&["run", "--isolated", "--run-id", "r"]), 0, &[]);
+    assert_exit(
+        project.dagmar(&["run", "--isolated", "--run-id", "r"]),
+        0,
+        &[],
+    );
     let entries = &project.run_log("r").unwrap()["steps"]["read"]["data_catalog"];
     assert_eq!(entries[1]["name"], "out/z/x");
     assert_eq!(entries[1]["data_hash"], Digest::of(b"2\n").to_string());
-    let step = ["run", "--isolated", "--run-id", "s", "--step", "read", "--from", "r"];
+    let step = [
+        "run",
+        "--isolated",
+        "--run-id",
+        "s",
+        "--step",
+        "read",
+        "--from",
+        "r",
+    ];
     assert_exit(project.dagmar(&step), 0, &[]);
     assert_eq!(project.dagmar(&["logs", "s/read"]).out, "2\n1\n");
 }
@@ -170,13 +226,21 @@ fn varies_applies_to_files_inside_a_directory() {
             "steps: {{a: {{command: '{command}', catalog: {{put: [out]}}, varies: [{varies}]}}}}"
         )
     };
-    for (varies, code, expected) in
-        [("'out/*.log'", 0, "have the same results"), ("out/other", 1, "file out/run.log")]
-    {
+    for (varies, code, expected) in [
+        ("'out/*.log'", 0, "have the same results"),
+        ("out/other", 1, "file out/run.log"),
+    ] {
         let project = TestProject::with(&pipeline(varies));
-        assert_exit(project.dagmar(&["run", "--isolated", "--run-id", "r"]), 0, &[]);
+        assert_exit(
+            project.dagmar(&["run", "--isolated", "--run-id", "r"]),
+            0,
+            &[],
+        );
         let output = project.dagmar(&["reproduce", "r"]);
-        assert!(output.code == Some(code) && output.out.contains(expected), "{output:?}");
+        assert!(
+            output.code == Some(code) && output.out.contains(expected),
+            "{output:?}"
+        );
         assert!(!output.out.contains("out/same"), "{output:?}");
     }
 }

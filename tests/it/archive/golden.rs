@@ -22,7 +22,11 @@ fn a_compiled_graph_keeps_its_bytes_and_runs() {
     let project = TestProject::with(PIPELINE);
     output(&project, &["compile", "--to", "graph", "-o", "new.graph"]);
     let compiled = fs::read(project.path("new.graph")).unwrap();
-    fs::write(project.path("old.graph"), dagmar_golden::frozen("graph-v1.bin", &compiled)).unwrap();
+    fs::write(
+        project.path("old.graph"),
+        dagmar_golden::frozen("graph-v1.bin", &compiled),
+    )
+    .unwrap();
     output(&project, &["run", "old.graph", "--run-id", "r"]);
     assert_eq!(output(&project, &["logs", "r/read"]), "stored\n");
 }

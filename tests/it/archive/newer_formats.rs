@@ -41,10 +41,16 @@ fn check(project: &TestProject, file: &str, kind: EnvelopeKind, commands: &[&[&s
         let context = format!("{arguments:?} with a newer {file}: {output:?}");
         assert_eq!(output.code, Some(1), "{context}");
         assert!(output.err.contains("E0903"), "{context}");
-        assert!(output.err.contains("a newer one"), "what to type: {context}");
+        assert!(
+            output.err.contains("a newer one"),
+            "what to type: {context}"
+        );
         assert!(output.err.contains("version 900"), "{context}");
         assert!(output.err.contains(".dagmar/"), "which file: {context}");
-        assert!(fs::read(&path).is_ok_and(|current| current == newer), "it is touched: {context}");
+        assert!(
+            fs::read(&path).is_ok_and(|current| current == newer),
+            "it is touched: {context}"
+        );
     }
     let ls = project.dagmar(&["ls"]);
     assert!(ls.code == Some(0) && ls.out.contains("other  "), "{ls:?}");
@@ -61,11 +67,26 @@ fn a_newer_archive_is_reported_and_unchanged() {
     let expected = project.dagmar(&["show", "r", "-o", "json"]).out;
     let dir = ".dagmar/runs/r/0";
     let show: &[&str] = &["show", "r", "-o", "json"];
-    check(&project, &format!("{dir}/manifest"), EnvelopeKind::Manifest, &[show, &["logs", "r"]]);
-    check(&project, &format!("{dir}/graph"), EnvelopeKind::Graph, &[show]);
+    check(
+        &project,
+        &format!("{dir}/manifest"),
+        EnvelopeKind::Manifest,
+        &[show, &["logs", "r"]],
+    );
+    check(
+        &project,
+        &format!("{dir}/graph"),
+        EnvelopeKind::Graph,
+        &[show],
+    );
     // Segments are named by their digest, so a newer segment needs a newer manifest.
     for log in project.list(&format!("{dir}/logs")) {
-        check(&project, &format!("{dir}/logs/{log}"), EnvelopeKind::LogChunk, &[&["logs", "r"]]);
+        check(
+            &project,
+            &format!("{dir}/logs/{log}"),
+            EnvelopeKind::LogChunk,
+            &[&["logs", "r"]],
+        );
     }
     assert_eq!(project.dagmar(show).out, expected);
 }
@@ -75,8 +96,18 @@ fn a_newer_interrupted_run_is_reported_and_unchanged() {
     let project = TestProject::interrupted(TWO_STEPS);
     let dir = ".dagmar/live/r";
     let commands: &[&[&str]] = &[&["resume", "r"], &["show", "r"], &["logs", "r"]];
-    check(&project, &format!("{dir}/records"), EnvelopeKind::WorkerRecord, commands);
-    check(&project, &format!("{dir}/log/highest_durable"), EnvelopeKind::Watermark, commands);
+    check(
+        &project,
+        &format!("{dir}/records"),
+        EnvelopeKind::WorkerRecord,
+        commands,
+    );
+    check(
+        &project,
+        &format!("{dir}/log/highest_durable"),
+        EnvelopeKind::Watermark,
+        commands,
+    );
     let resumed = project.dagmar(&["resume", "r"]);
     assert_eq!(resumed.code, Some(0), "{}", resumed.err);
 }

@@ -13,9 +13,14 @@ const ONE_STEP: &str = "steps: {one: {command: echo one}}";
 
 fn contents(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     if let Ok(entries) = fs::read_dir(path) {
-        return entries.flat_map(|entry| contents(&entry.unwrap().path())).collect();
+        return entries
+            .flat_map(|entry| contents(&entry.unwrap().path()))
+            .collect();
     }
-    fs::read(path).into_iter().map(|bytes| (path.to_owned(), bytes)).collect()
+    fs::read(path)
+        .into_iter()
+        .map(|bytes| (path.to_owned(), bytes))
+        .collect()
 }
 
 /// Gives the envelopes below `path` the old magic, and checks that each command refuses them.
@@ -37,7 +42,10 @@ fn check(project: &TestProject, path: &str, commands: &[&[&str]]) {
     for arguments in commands {
         let output = project.dagmar(arguments);
         assert_ne!(output.code, Some(0), "{arguments:?}: {output:?}");
-        assert!(output.err.contains("pre-release build"), "{arguments:?}: {output:?}");
+        assert!(
+            output.err.contains("pre-release build"),
+            "{arguments:?}: {output:?}"
+        );
         assert!(contents(&path) == before, "{arguments:?} changed the data");
     }
 }
@@ -45,7 +53,11 @@ fn check(project: &TestProject, path: &str, commands: &[&[&str]]) {
 #[test]
 fn an_interrupted_run_is_refused() {
     let project = TestProject::interrupted(TWO_STEPS);
-    check(&project, ".dagmar", &[&["resume", "r"], &["cancel", "r"], &["ls"], &["run"]]);
+    check(
+        &project,
+        ".dagmar",
+        &[&["resume", "r"], &["cancel", "r"], &["ls"], &["run"]],
+    );
 }
 
 #[test]
@@ -61,7 +73,11 @@ fn archives_bundles_and_compiled_graphs_are_refused() {
     }
     check(&other, &bundle, &[&["import", &bundle]]);
     check(&project, "one.graph", &[&["run", "one.graph"]]);
-    check(&project, ".dagmar", &[&["ls"], &["show", "r"], &["rm", "r"], &["run"]]);
+    check(
+        &project,
+        ".dagmar",
+        &[&["ls"], &["show", "r"], &["rm", "r"], &["run"]],
+    );
     fs::rename(project.path(".dagmar"), project.path(".dagmar.old")).unwrap();
     assert_eq!(project.dagmar(&["run"]).code, Some(0));
 }
@@ -74,8 +90,19 @@ fn data_directories_of_daemons_are_refused() {
     Cluster::kill(&mut cluster.coordinator);
     let project = &cluster.project;
     let serve = ["coordinator", "--data", "c", "--listen", "127.0.0.1:0"];
-    check(project, "c", &[&serve, &["coordinator", "--data", "c", "recover", "--force"]]);
-    check(project, "w", &[&["worker", "--data", "w", "--join", &cluster.address]]);
+    check(
+        project,
+        "c",
+        &[
+            &serve,
+            &["coordinator", "--data", "c", "recover", "--force"],
+        ],
+    );
+    check(
+        project,
+        "w",
+        &[&["worker", "--data", "w", "--join", &cluster.address]],
+    );
 }
 
 #[test]
@@ -85,8 +112,23 @@ fn backups_and_their_store_are_refused() {
     let backup = "store/backups/00000000000000000001-1-1";
     fs::write(project.path(backup), MAGIC).unwrap();
     let url = format!("file://{}", project.path("store").display());
-    assert_eq!(project.dagmar(&["coordinator", "--data", "c", "init"]).code, Some(0));
+    assert_eq!(
+        project.dagmar(&["coordinator", "--data", "c", "init"]).code,
+        Some(0)
+    );
     let restore = |from| ["coordinator", "--data", "c", "restore", from];
-    let serve = ["coordinator", "--data", "c", "--listen", "127.0.0.1:0", "--store", &url];
-    check(&project, "store/backups", &[&restore(backup), &restore(&url), &serve]);
+    let serve = [
+        "coordinator",
+        "--data",
+        "c",
+        "--listen",
+        "127.0.0.1:0",
+        "--store",
+        &url,
+    ];
+    check(
+        &project,
+        "store/backups",
+        &[&restore(backup), &restore(&url), &serve],
+    );
 }

@@ -36,17 +36,34 @@ fn removing_a_run_deletes_its_data_and_keeps_shared_files() {
         let output = project.dagmar(&["run", "--run-id", run, "-p", &format!("text={text}")]);
         assert_eq!(output.code, Some(0), "{output:?}");
     }
-    assert_eq!(project.dagmar(&["rm", "--keep", "1", "--dry-run"]).out, "one\n");
+    assert_eq!(
+        project.dagmar(&["rm", "--keep", "1", "--dry-run"]).out,
+        "one\n"
+    );
     let removed = project.dagmar(&["rm", "one"]);
-    assert_eq!((removed.code, removed.out.as_str()), (Some(0), "removed 1 run and 1 file\n"));
+    assert_eq!(
+        (removed.code, removed.out.as_str()),
+        (Some(0), "removed 1 run and 1 file\n")
+    );
     assert_not_stored(&project.path(".dagmar"), &["first canary"]);
     assert_eq!(project.dagmar(&["ls", "-q"]).out, "two\n");
-    assert_eq!(project.list(".dagmar/catalog").len(), 4, "the files of the other run stay");
+    assert_eq!(
+        project.list(".dagmar/catalog").len(),
+        4,
+        "the files of the other run stay"
+    );
     let removed = project.dagmar(&["rm", "--pipeline", "pipeline"]);
-    assert_eq!(removed.out, "removed 1 run and 4 files\n", "{}", removed.err);
+    assert_eq!(
+        removed.out, "removed 1 run and 4 files\n",
+        "{}",
+        removed.err
+    );
     assert_eq!(project.list(".dagmar/catalog"), Vec::<String>::new());
     let refused = project.dagmar(&["rm"]);
-    assert!(refused.code == Some(2) && refused.err.contains("--before 30d"), "{refused:?}");
+    assert!(
+        refused.code == Some(2) && refused.err.contains("--before 30d"),
+        "{refused:?}"
+    );
 }
 
 /// The first step stores an artifact and a large value with a person's name. Its first attempt
@@ -78,10 +95,18 @@ fn a_removed_run_leaves_nothing_of_any_of_its_generations() {
     let other = project.dagmar(&["run", "--run-id", "two"]);
     assert_eq!(other.code, Some(0), "{other:?}");
     let removed = project.dagmar(&["rm", "one"]);
-    assert_eq!((removed.code, removed.err.as_str()), (Some(0), ""), "{removed:?}");
+    assert_eq!(
+        (removed.code, removed.err.as_str()),
+        (Some(0), ""),
+        "{removed:?}"
+    );
     assert_not_stored(&project.path(".dagmar"), &["PERSON", "ANNA", "BERTA"]);
     let reproduced = project.dagmar(&["reproduce", "two"]);
-    assert_eq!(reproduced.code, Some(0), "the other run has all that it needs: {reproduced:?}");
+    assert_eq!(
+        reproduced.code,
+        Some(0),
+        "the other run has all that it needs: {reproduced:?}"
+    );
 }
 
 #[test]
@@ -93,8 +118,14 @@ fn the_newest_runs_that_fit_in_a_size_are_kept() {
         }
         assert_eq!(dagmar(&["rm", "--keep-size", "1MB", "--dry-run"]).out, "");
         let refused = dagmar(&["rm", "--keep-size", "50kB"]);
-        assert!(refused.code == Some(2) && refused.err.contains("--keep 1"), "{refused:?}");
-        assert_eq!(dagmar(&["rm", "--keep-size", "250kB"]).out, "removed 1 run and 1 file\n");
+        assert!(
+            refused.code == Some(2) && refused.err.contains("--keep 1"),
+            "{refused:?}"
+        );
+        assert_eq!(
+            dagmar(&["rm", "--keep-size", "250kB"]).out,
+            "removed 1 run and 1 file\n"
+        );
         assert_eq!(dagmar(&["ls", "-q"]).out, "three\ntwo\n");
     };
     let project = unrecorded_project(steps);
@@ -110,14 +141,28 @@ fn unreferenced_files_are_deleted_after_a_grace_period() {
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     let orphan = project.path(".dagmar/catalog").join("a".repeat(64));
     fs::write(&orphan, "of an import that was killed").expect("the directory is writable");
-    let gc = |arguments: &[&str]| project.dagmar(&[&["catalog", "gc"], arguments].concat()).out;
+    let gc = |arguments: &[&str]| {
+        project
+            .dagmar(&[&["catalog", "gc"], arguments].concat())
+            .out
+    };
     assert_eq!(gc(&[]), "removed 0 files, 0 bytes\n");
     let days = project.dagmar(&["catalog", "gc", "--older-than", "8"]);
-    assert!(days.code == Some(2) && days.err.contains("2h or 8d"), "{days:?}");
-    assert_eq!(gc(&["--older-than", "0s", "--dry-run"]), "would remove 1 file, 28 bytes\n");
+    assert!(
+        days.code == Some(2) && days.err.contains("2h or 8d"),
+        "{days:?}"
+    );
+    assert_eq!(
+        gc(&["--older-than", "0s", "--dry-run"]),
+        "would remove 1 file, 28 bytes\n"
+    );
     make_old(&orphan);
     assert_eq!(gc(&[]), "removed 1 file, 28 bytes\n");
-    assert_eq!(project.list(".dagmar/catalog").len(), 4, "the run names them");
+    assert_eq!(
+        project.list(".dagmar/catalog").len(),
+        4,
+        "the run names them"
+    );
 }
 
 #[test]
@@ -129,12 +174,19 @@ steps:
 ",
     );
     for run in ["r", "other"] {
-        assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", run]).code, Some(1));
+        assert_eq!(
+            project.dagmar(&["run", "--isolated", "--run-id", run]).code,
+            Some(1)
+        );
     }
     assert_eq!(project.dagmar(&["rm", "other"]).code, Some(0));
     let output = project.dagmar(&["catalog", "gc", "--older-than", "0s"]);
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0), "the folder is there");
+    assert_eq!(
+        project.dagmar(&["retry", "r"]).code,
+        Some(0),
+        "the folder is there"
+    );
 }
 
 #[test]
@@ -152,10 +204,15 @@ steps:
     project.remove("go");
     project.remove("ran");
     let owner = project.start(&["run", "--run-id", "live"]);
-    wait_until("the second step runs", || project.path("ran").exists().then_some(()));
+    wait_until("the second step runs", || {
+        project.path("ran").exists().then_some(())
+    });
     let refused = project.dagmar(&["rm", "live"]);
     assert!(refused.err.contains("dagmar cancel live"), "{refused:?}");
-    assert_eq!(project.dagmar(&["rm", "done"]).out, "removed 1 run and 0 files\n");
+    assert_eq!(
+        project.dagmar(&["rm", "done"]).out,
+        "removed 1 run and 0 files\n"
+    );
     project.write("go", "");
     assert_eq!(owner.wait().code, Some(0));
 }
@@ -172,7 +229,10 @@ fn a_run_removed_from_a_cluster_leaves_nothing_on_its_hosts() {
         );
     }
     let removed = cluster.dagmar(&["rm", "one"]);
-    assert_eq!((removed.code, removed.out.as_str()), (Some(0), "removed 1 run and 1 file\n"));
+    assert_eq!(
+        (removed.code, removed.out.as_str()),
+        (Some(0), "removed 1 run and 1 file\n")
+    );
     assert_eq!(cluster.dagmar(&["ls", "-q"]).out, "two\n");
     wait_until("its entries have left the log", || {
         let log =
@@ -182,11 +242,19 @@ fn a_run_removed_from_a_cluster_leaves_nothing_on_its_hosts() {
     });
     assert_not_stored(&cluster.project.path("c"), &["first canary"]);
     let worker_has = |text: &str| contains_text(&cluster.project.path("w"), text.as_bytes());
-    assert!(worker_has("second canary"), "output and files of the other run");
-    wait_until("the worker has deleted it", || (!worker_has("first canary")).then_some(()));
+    assert!(
+        worker_has("second canary"),
+        "output and files of the other run"
+    );
+    wait_until("the worker has deleted it", || {
+        (!worker_has("first canary")).then_some(())
+    });
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
-    assert_eq!(cluster.dagmar(&["logs", "two/write"]).out, "said second canary\n");
+    assert_eq!(
+        cluster.dagmar(&["logs", "two/write"]).out,
+        "said second canary\n"
+    );
     let output = cluster.dagmar(&["rm", "one"]);
     assert_eq!(output.code, Some(7), "{output:?}");
     Cluster::kill(&mut cluster.worker);
@@ -216,9 +284,15 @@ steps:
     let (on, _) = cluster.coordinator("coordinator-2");
     let output = cluster.dagmar(&["run", "--run-id", "one", "-p", "who=PERSON-ANNA"], &on);
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert_eq!(cluster.dagmar(&["logs", "one/a"], &on).out, "said PERSON-ANNA\n");
+    assert_eq!(
+        cluster.dagmar(&["logs", "one/a"], &on).out,
+        "said PERSON-ANNA\n"
+    );
     wait_until("the store has the output", || {
-        cluster.project.contains("d/store/history", "said PERSON-ANNA").then_some(())
+        cluster
+            .project
+            .contains("d/store/history", "said PERSON-ANNA")
+            .then_some(())
     });
     let orphan_dir = cluster.project.path("d/store/blobs/aa");
     fs::create_dir_all(&orphan_dir).expect("the directory is writable");
@@ -226,12 +300,22 @@ steps:
     upload
         .set_modified(SystemTime::now() - Duration::from_secs(7200))
         .expect("the file is writable");
-    let gc = |grace| cluster.dagmar(&["catalog", "gc", "--older-than", grace], &on).out;
-    assert_eq!(gc("1h"), "removed 0 files, 0 bytes\n", "a client may just have asked for it");
+    let gc = |grace| {
+        cluster
+            .dagmar(&["catalog", "gc", "--older-than", grace], &on)
+            .out
+    };
+    assert_eq!(
+        gc("1h"),
+        "removed 0 files, 0 bytes\n",
+        "a client may just have asked for it"
+    );
     assert_eq!(gc("0s"), "removed 1 file, 0 bytes\n");
     // A real backup has this short run only by chance.
     fs::create_dir_all(cluster.project.path("d/store/backups")).expect("the directory is writable");
-    cluster.project.write("d/store/backups/00000000000000000001-1-1", "PERSON-ANNA");
+    cluster
+        .project
+        .write("d/store/backups/00000000000000000001-1-1", "PERSON-ANNA");
     let removed = cluster.dagmar(&["rm", "one"], &on);
     assert_eq!(removed.code, Some(0), "{removed:?}");
     let all = cluster.project.path("d");
@@ -255,7 +339,9 @@ steps: {a: {command: 'mkdir -p ckpt; echo kept by $DAGMAR_RUN > ckpt/n; exit 1',
     let removed = cluster.dagmar(&["rm", "one"]);
     assert_eq!(removed.code, Some(0), "{removed:?}");
     assert!(!has("c/blobs", "kept by one") && has("c/blobs", "kept by two"));
-    wait_until("the worker has deleted it", || (!has("w", "kept by one")).then_some(()));
+    wait_until("the worker has deleted it", || {
+        (!has("w", "kept by one")).then_some(())
+    });
 }
 
 #[test]
@@ -279,9 +365,15 @@ fn neither_a_later_use_nor_a_pack_leaves_files_behind() {
         "steps: {a: {command: 'seq -f PERSON%g $n | split -l 1 - x', catalog: {put: ['x*']}}}",
     );
     for (run, files) in [("one", "n=1"), ("two", "n=1"), ("many", "n=700")] {
-        assert_eq!(cluster.dagmar(&["run", "--run-id", run, "-p", files]).code, Some(0));
+        assert_eq!(
+            cluster.dagmar(&["run", "--run-id", run, "-p", files]).code,
+            Some(0)
+        );
     }
-    assert!(contains_text(&cluster.project.path("c/blobs"), b"PERSON700"));
+    assert!(contains_text(
+        &cluster.project.path("c/blobs"),
+        b"PERSON700"
+    ));
     for run in ["many", "two", "one"] {
         assert_eq!(cluster.dagmar(&["rm", run]).code, Some(0));
     }
@@ -295,28 +387,55 @@ fn a_coordinator_removes_old_unreferenced_files() {
     Cluster::kill(&mut cluster.coordinator);
     let blobs = cluster.project.path("c/blobs");
     let before = cluster.project.list("c/blobs");
-    assert!(before.len() >= 2, "files and project of the run: {before:?}");
+    assert!(
+        before.len() >= 2,
+        "files and project of the run: {before:?}"
+    );
     let [old, recent] = ["a", "b"].map(|digit| blobs.join(digit.repeat(64)));
     for path in [&old, &recent] {
         fs::write(path, "of a run that never began").expect("the directory is writable");
     }
-    for path in before.iter().map(|name| blobs.join(name)).chain([old.clone()]) {
+    for path in before
+        .iter()
+        .map(|name| blobs.join(name))
+        .chain([old.clone()])
+    {
         make_old(&path);
     }
     cluster.start_coordinator();
     wait_until("the old file is gone", || (!old.exists()).then_some(()));
     assert!(recent.exists() && before.iter().all(|name| blobs.join(name).exists()));
-    let gc = |arguments: &[&str]| cluster.dagmar(&[&["catalog", "gc"], arguments].concat()).out;
+    let gc = |arguments: &[&str]| {
+        cluster
+            .dagmar(&[&["catalog", "gc"], arguments].concat())
+            .out
+    };
     assert_eq!(gc(&["--older-than", "1h"]), "removed 0 files, 0 bytes\n");
-    assert_eq!(gc(&["--older-than", "0s", "--dry-run"]), "would remove 1 file, 25 bytes\n");
+    assert_eq!(
+        gc(&["--older-than", "0s", "--dry-run"]),
+        "would remove 1 file, 25 bytes\n"
+    );
     assert_eq!(gc(&["--older-than", "0s"]), "removed 1 file, 25 bytes\n");
     assert_eq!(cluster.project.list("c/blobs"), before);
 
-    cluster.project.write("pipeline.yaml", "steps: {a: {command: 'sleep 600'}}");
-    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "live"]).code, Some(0));
+    cluster
+        .project
+        .write("pipeline.yaml", "steps: {a: {command: 'sleep 600'}}");
+    assert_eq!(
+        cluster
+            .dagmar(&["run", "--detach", "--run-id", "live"])
+            .code,
+        Some(0)
+    );
     let upload = File::create(&recent).expect("the directory is writable");
-    upload.set_modified(SystemTime::now()).expect("the file is writable");
-    assert_eq!(gc(&["--older-than", "0s"]), "removed 0 files, 0 bytes\n", "a step may name it");
+    upload
+        .set_modified(SystemTime::now())
+        .expect("the file is writable");
+    assert_eq!(
+        gc(&["--older-than", "0s"]),
+        "removed 0 files, 0 bytes\n",
+        "a step may name it"
+    );
     assert_eq!(cluster.dagmar(&["cancel", "live"]).code, Some(0));
 }
 
@@ -333,13 +452,18 @@ fn output_of_expired_runs_is_deleted_from_workers() {
     make_old(&cluster.project.path("w/logs").join(&segments[0]));
     cluster.settings.keep_runs = Some("0s".to_owned());
     cluster.start_coordinator();
-    wait_until("the output is gone", || cluster.project.list("w/logs").is_empty().then_some(()));
+    wait_until("the output is gone", || {
+        cluster.project.list("w/logs").is_empty().then_some(())
+    });
     assert_eq!(cluster.dagmar(&["ls", "-q"]).out, "");
 }
 
 fn make_old(path: &Path) {
     let long_ago = SystemTime::now() - Duration::from_secs(20 * 24 * 3600);
-    let file = File::options().write(true).open(path).expect("the directory is writable");
+    let file = File::options()
+        .write(true)
+        .open(path)
+        .expect("the directory is writable");
     file.set_modified(long_ago).expect("the file is writable");
 }
 

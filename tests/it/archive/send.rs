@@ -27,7 +27,10 @@ steps:
 
 #[test]
 fn a_failed_local_run_continues_on_a_cluster() {
-    let (project, cluster) = (TestProject::with(STEPS), Cluster::in_project(TestProject::new()));
+    let (project, cluster) = (
+        TestProject::with(STEPS),
+        Cluster::in_project(TestProject::new()),
+    );
     let on = &*cluster.address;
     // No file of the project has what the first step wrote.
     project.write(".gitignore", "out.txt\n");
@@ -36,13 +39,27 @@ fn a_failed_local_run_continues_on_a_cluster() {
     project.write("Bergen", "");
     let sent = project.dagmar(&["send", "r", on]);
     assert_eq!(sent.code, Some(1), "{sent:?}");
-    assert!(sent.err.contains(&format!("r  continues on {on}: 2 steps keep their results")));
-    assert!(sent.err.contains("remain in this directory: dagmar logs r"), "{}", sent.err);
+    assert!(
+        sent.err
+            .contains(&format!("r  continues on {on}: 2 steps keep their results"))
+    );
+    assert!(
+        sent.err.contains("remain in this directory: dagmar logs r"),
+        "{}",
+        sent.err
+    );
     let logs = |step: &str| cluster.dagmar(&["logs", step]).out;
-    assert_eq!(logs("r/each"), "each[1].ask:2 | Bergen\n", "the other item keeps its result");
+    assert_eq!(
+        logs("r/each"),
+        "each[1].ask:2 | Bergen\n",
+        "the other item keeps its result"
+    );
     assert_eq!(logs("r/tell"), "raw 7 20000\n");
     let shown = cluster.dagmar(&["show", "r/each[1].ask"]).out;
-    assert!(shown.contains("exit 1"), "the local attempt is shown too: {shown}");
+    assert!(
+        shown.contains("exit 1"),
+        "the local attempt is shown too: {shown}"
+    );
 
     let rerun = project.dagmar(&["send", "r", on]);
     assert_eq!(rerun.code, Some(1));
@@ -57,14 +74,27 @@ fn a_failed_local_run_continues_on_a_cluster() {
         );
     }
     assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\n");
-    assert_eq!(project.dagmar(&["logs", "r/each[0].ask"]).out, "Oslo\n", "from before it was sent");
+    assert_eq!(
+        project.dagmar(&["logs", "r/each[0].ask"]).out,
+        "Oslo\n",
+        "from before it was sent"
+    );
     project.write("done", "");
     let ended = project.dagmar(&["retry", "r", "--keep-successful"]);
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    assert!(ended.err.contains("3 steps keep their results"), "{ended:?}");
-    assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\nraw 7 20000\n");
+    assert!(
+        ended.err.contains("3 steps keep their results"),
+        "{ended:?}"
+    );
+    assert_eq!(
+        project.dagmar(&["logs", "r/tell"]).out,
+        "raw 7 20000\nraw 7 20000\n"
+    );
     let older = cluster.dagmar(&["show", "r"]).out;
-    assert!(older.contains("✗ r failed") || older.contains("✗ failed"), "{older}");
+    assert!(
+        older.contains("✗ r failed") || older.contains("✗ failed"),
+        "{older}"
+    );
 }
 
 #[test]
@@ -77,9 +107,16 @@ fn a_cluster_run_is_inspected_and_continued_elsewhere() {
     let file = cluster.dagmar(&["export", "r"]);
     assert_eq!((file.code, &*file.out), (Some(0), "r.tar\n"), "{file:?}");
     let file = cluster.project.path("r.tar").display().to_string();
-    assert_eq!(project.dagmar(&["import", &file]).out, "r\n", "the same run");
+    assert_eq!(
+        project.dagmar(&["import", &file]).out,
+        "r\n",
+        "the same run"
+    );
     drop(cluster);
-    assert_eq!(project.dagmar(&["logs", "r/each[0]"]).out, "each[0].ask | Oslo\n");
+    assert_eq!(
+        project.dagmar(&["logs", "r/each[0]"]).out,
+        "each[0].ask | Oslo\n"
+    );
     for file in ["Oslo", "Bergen", "done"] {
         project.write(file, "");
     }
@@ -90,16 +127,34 @@ fn a_cluster_run_is_inspected_and_continued_elsewhere() {
 #[test]
 fn a_result_is_not_reused_if_its_input_was_edited_before_send() {
     let steps = "trace: true\nsteps: {a: {command: cat a.txt}, b: {command: cat b.txt}, c: {command: cat c.txt}}";
-    let (project, cluster) = (TestProject::with(steps), Cluster::in_project(TestProject::new()));
+    let (project, cluster) = (
+        TestProject::with(steps),
+        Cluster::in_project(TestProject::new()),
+    );
     project.write("a.txt", "old");
     project.write("b.txt", "same");
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     project.write("a.txt", "new");
     project.write("c.txt", "there");
-    assert_eq!(project.dagmar(&["send", "r", &cluster.address]).code, Some(0));
-    let plan =
-        project.dagmar(&["run", "--dry-run", "--use-cached", "r", "--on", &cluster.address]).out;
-    for verdict in ["a  runs: a.txt changed", "b  keeps its result", "c  keeps its result"] {
+    assert_eq!(
+        project.dagmar(&["send", "r", &cluster.address]).code,
+        Some(0)
+    );
+    let plan = project
+        .dagmar(&[
+            "run",
+            "--dry-run",
+            "--use-cached",
+            "r",
+            "--on",
+            &cluster.address,
+        ])
+        .out;
+    for verdict in [
+        "a  runs: a.txt changed",
+        "b  keeps its result",
+        "c  keeps its result",
+    ] {
         assert!(plan.contains(verdict), "{plan}");
     }
 }
@@ -108,14 +163,21 @@ fn a_result_is_not_reused_if_its_input_was_edited_before_send() {
 fn checkpoints_are_sent_with_their_run() {
     let steps =
         "steps: {t: {keep: [ck/], command: 'mkdir -p ck; echo >>ck/n; wc -l <ck/n; false'}}";
-    let (project, cluster) = (TestProject::with(steps), Cluster::in_project(TestProject::new()));
+    let (project, cluster) = (
+        TestProject::with(steps),
+        Cluster::in_project(TestProject::new()),
+    );
     project.write(".gitignore", "ck\n");
     for (run, flags) in [("copied", &["--isolated"][..]), ("in-place", &[])] {
         let failed = project.dagmar(&[&["run", "--run-id", run], flags].concat());
         assert!(!failed.err.contains("not stored"), "{failed:?}");
         let sent = project.dagmar(&["send", run, &cluster.address]);
         project.dagmar(&["retry", run, "--on", &cluster.address]);
-        assert_eq!(cluster.dagmar(&["logs", &format!("{run}/t")]).out, "2\n3\n", "{sent:?}");
+        assert_eq!(
+            cluster.dagmar(&["logs", &format!("{run}/t")]).out,
+            "2\n3\n",
+            "{sent:?}"
+        );
     }
 }
 
@@ -138,7 +200,12 @@ fn each_step_of_a_fixed_run_keeps_its_code_snapshot_across_transfers() {
 
     let project = TestProject::with(steps);
     project.write("w.sh", fixed);
-    assert_eq!(project.dagmar(&["import", "r", "--on", &cluster.address]).code, Some(0));
+    assert_eq!(
+        project
+            .dagmar(&["import", "r", "--on", &cluster.address])
+            .code,
+        Some(0)
+    );
     let plan = project.dagmar(&["run", "--dry-run", "--use-cached", "r"]);
     assert!(plan.out.contains("changed: w.sh"), "{plan:?}");
     let rerun = project.dagmar(&["reproduce", "r"]);

@@ -24,7 +24,10 @@ fn in_shell(project: &TestProject, step: &str, script: &str) -> CommandOutput {
 
 fn attempts(project: &TestProject, step: &str) -> Vec<Json> {
     let log = project.run_log("r").expect("the run exists");
-    log["steps"][step]["attempts"].as_array().expect("it is a list").clone()
+    log["steps"][step]["attempts"]
+        .as_array()
+        .expect("it is a list")
+        .clone()
 }
 
 fn bundle_has(project: &TestProject, content: impl AsRef<[u8]>) -> bool {
@@ -58,7 +61,11 @@ fn resume_records_the_files_that_are_there_now() {
     project.write("added", "before the resume");
     assert_success(project.dagmar(&["resume", "r"]));
     project.remove("added");
-    assert!(in_shell(&project, "r/two", "cat added").out.contains("before the resume"));
+    assert!(
+        in_shell(&project, "r/two", "cat added")
+            .out
+            .contains("before the resume")
+    );
     let earlier = in_shell(&project, "r/one", "test -e added || echo absent");
     assert!(earlier.out.contains("absent"), "{earlier:?}");
 }
@@ -68,7 +75,11 @@ fn an_oversized_project_runs_with_one_warning() {
     let project = TestProject::with("steps: {a: {command: cat data}}");
     project.write("data", "");
     let output = run_with(&project, "DAGMAR_SNAPSHOT_MAX_FILES", "1");
-    assert_eq!(output.err.matches("DAGMAR_SNAPSHOT_MAX_FILES").count(), 1, "{output:?}");
+    assert_eq!(
+        output.err.matches("DAGMAR_SNAPSHOT_MAX_FILES").count(),
+        1,
+        "{output:?}"
+    );
     assert_success(output);
     assert!(attempts(&project, "a")[0]["code_snapshot"].is_null());
     let refused = project.dagmar(&["shell", "r/a"]);
@@ -77,7 +88,10 @@ fn an_oversized_project_runs_with_one_warning() {
 
 #[test]
 fn a_bundle_has_large_files_while_they_are_unchanged() {
-    let (project, other) = (TestProject::with("steps: {a: {command: echo}}"), TestProject::new());
+    let (project, other) = (
+        TestProject::with("steps: {a: {command: echo}}"),
+        TestProject::new(),
+    );
     let (kept, edited) = ("kept ".repeat(500), "edited ".repeat(500));
     project.write("kept", &kept);
     project.write("edited", &edited);
@@ -86,14 +100,25 @@ fn a_bundle_has_large_files_while_they_are_unchanged() {
     project.write("edited", &edited.to_uppercase());
 
     let small = project.dagmar(&["export", "r", "--max-input-size", "1kB"]);
-    assert_exit(small, 0, &["over the size limit: edited, kept", "--max-input-size"]);
-    assert_exit(project.dagmar(&["export", "r"]), 0, &["changed since the run: edited"]);
+    assert_exit(
+        small,
+        0,
+        &["over the size limit: edited, kept", "--max-input-size"],
+    );
+    assert_exit(
+        project.dagmar(&["export", "r"]),
+        0,
+        &["changed since the run: edited"],
+    );
     assert!(!bundle_has(&project, "EDITED"));
 
     assert_success(other.dagmar(&["import", &project.sibling_path("r.tar")]));
     assert_success(other.dagmar(&["catalog", "gc", "--older-than", "0s"]));
     let shell = in_shell(&other, "r/a", "cat kept");
-    assert!(shell.out.contains(&kept) && shell.err.contains("not found: edited"), "{shell:?}");
+    assert!(
+        shell.out.contains(&kept) && shell.err.contains("not found: edited"),
+        "{shell:?}"
+    );
     assert_success(other.dagmar(&["rm", "r"]));
     let blob = Digest::of(kept.as_bytes()).to_string();
     assert!(!other.list(".dagmar/catalog").contains(&blob));
@@ -113,7 +138,11 @@ fn a_bundle_has_traced_inputs_but_external_ones_only_on_request() {
     project.write(".env", "TOKEN=canary");
     assert_success(project.dagmar(&["run", "--run-id", "r"]));
 
-    assert_exit(project.dagmar(&["export", "r"]), 0, &["outside the project", "--external"]);
+    assert_exit(
+        project.dagmar(&["export", "r"]),
+        0,
+        &["outside the project", "--external"],
+    );
     assert!(bundle_has(&project, "ignored-content") && !bundle_has(&project, "external-content"));
     assert_success(project.dagmar(&["export", "r", "--external", &table]));
     assert!(bundle_has(&project, "external-content") && !bundle_has(&project, "canary"));
@@ -144,7 +173,11 @@ fn a_bundle_lacks_the_salt_even_if_a_step_has_read_it() {
     for run in ["first", "r"] {
         assert_success(project.dagmar(&["run", "--run-id", run]));
     }
-    assert_exit(project.dagmar(&["export", "r"]), 0, &["may contain credentials"]);
+    assert_exit(
+        project.dagmar(&["export", "r"]),
+        0,
+        &["may contain credentials"],
+    );
     let salt = fs::read(project.path(".dagmar/results/salt")).expect("a step was traced");
     assert!(!bundle_has(&project, salt));
 }
@@ -183,7 +216,11 @@ fn ignored_inputs_are_listed_and_limited_and_their_passwords_are_not_stored() {
     assert_not_stored(&project.path(".dagmar"), &["canary"]);
 
     let private = "may contain credentials: local/db.yaml, local/token.json";
-    assert_exit(project.dagmar(&["export", "r"]), 0, &["the project: local/raw", private]);
+    assert_exit(
+        project.dagmar(&["export", "r"]),
+        0,
+        &["the project: local/raw", private],
+    );
     assert!(bundle_has(&project, "ignored-content") && !bundle_has(&project, "canary"));
     let limited = project.dagmar(&["export", "r", "--max-input-size", "0"]);
     assert_exit(limited, 0, &["over the size limit: local/raw"]);
@@ -197,5 +234,9 @@ fn a_snapshot_lacks_a_file_into_which_an_earlier_run_wrote_a_secret() {
     project.write("cfg.txt", "t=canary\n");
     assert_success(run_with(&project, "TOKEN", "canary"));
     assert_not_stored(&project.path(".dagmar"), &["canary"]);
-    assert_exit(project.dagmar(&["export", "r"]), 0, &["cfg.txt (credentials)"]);
+    assert_exit(
+        project.dagmar(&["export", "r"]),
+        0,
+        &["cfg.txt (credentials)"],
+    );
 }

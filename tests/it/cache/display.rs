@@ -21,7 +21,10 @@ steps:
   each: {type: map, iterate_on: items, iterate_as: x, branch: {steps: {fit: {command: echo $x}}}}
 ";
     let cluster = Cluster::with("");
-    for project in [EditedProject::new(pipeline), EditedProject::new(pipeline).on(&cluster)] {
+    for project in [
+        EditedProject::new(pipeline),
+        EditedProject::new(pipeline).on(&cluster),
+    ] {
         project.edit("echo a > in");
         assert_contains(&project.run().stderr, "  cache  0 cached, 3 ran\n");
         assert_contains(
@@ -36,8 +39,14 @@ steps:
         );
 
         let logs = project.dagmar(&["logs", "r2/s"]);
-        assert_eq!((&*logs.out, &*logs.err), ("a\n", "note: s: cached output of r1/s\n"));
-        assert_contains(&project.dagmar(&["logs", "r2"]).out, "s ! cached output of r1/s\ns | a\n");
+        assert_eq!(
+            (&*logs.out, &*logs.err),
+            ("a\n", "note: s: cached output of r1/s\n")
+        );
+        assert_contains(
+            &project.dagmar(&["logs", "r2"]).out,
+            "s ! cached output of r1/s\ns | a\n",
+        );
         assert_eq!(project.dagmar(&["logs", "r1/s"]).err, "");
     }
 }
@@ -47,13 +56,22 @@ fn why_explains_misses_also_after_a_retry() {
     let project = EditedProject::new(&cached_script("cat in"));
     let why = |step: &str| project.dagmar(&["why", "--cache", step]).out;
     project.check(&[("echo a > in", "s", "a"), ("echo b > in", "s", "b")]);
-    assert_eq!(why("r1/s"), "r1/s  cache miss: no earlier run has a result for this step\n");
-    assert_eq!(why("r2/s"), "r2/s  cache miss: cannot reuse the result of r1/s\n  in changed\n");
+    assert_eq!(
+        why("r1/s"),
+        "r1/s  cache miss: no earlier run has a result for this step\n"
+    );
+    assert_eq!(
+        why("r2/s"),
+        "r2/s  cache miss: cannot reuse the result of r1/s\n  in changed\n"
+    );
 
     assert_contains(&project.run().stderr, " cached=true");
     assert_success(project.dagmar(&["retry", "r3", "--step", "s"]));
     let retried = why("r3/s");
-    assert!(retried.contains("cache miss") && retried.contains("retry"), "{retried}");
+    assert!(
+        retried.contains("cache miss") && retried.contains("retry"),
+        "{retried}"
+    );
 }
 
 #[test]
@@ -72,8 +90,14 @@ steps:
     project.edit("echo 0 > total");
     let stderr = project.run().stderr;
     assert_eq!(stderr.matches(" was not cached: ").count(), 1, "{stderr}");
-    assert_contains(&stderr, "each[*].count was not cached: the step changed total");
-    assert_contains(&project.dagmar(&["why", "--cache", "r1/each[1].count"]).out, "  not stored: ");
+    assert_contains(
+        &stderr,
+        "each[*].count was not cached: the step changed total",
+    );
+    assert_contains(
+        &project.dagmar(&["why", "--cache", "r1/each[1].count"]).out,
+        "  not stored: ",
+    );
 }
 
 #[test]
@@ -84,23 +108,45 @@ steps:
   opted_out: {trace: false, command: 'true'}
 ";
     let cluster = Cluster::with("");
-    for project in [EditedProject::new(pipeline), EditedProject::new(pipeline).on(&cluster)] {
+    for project in [
+        EditedProject::new(pipeline),
+        EditedProject::new(pipeline).on(&cluster),
+    ] {
         project.edit("echo a > in; echo b > other; echo --trace > $OUT/flags");
         let run = project.run();
         assert!(run.log["steps"]["s"]["trace"].is_string(), "{}", run.log);
         assert_eq!(run.log["steps"]["s"]["outputs"], serde_json::json!({}));
         let trace = project.dagmar(&["show", "r1/s", "--trace"]).out;
-        for line in ["read     in\n", "absent   missing\n", "written  out\n", "\noutside  "] {
+        for line in [
+            "read     in\n",
+            "absent   missing\n",
+            "written  out\n",
+            "\noutside  ",
+        ] {
             assert_contains(&trace, line);
         }
-        assert_exit(project.dagmar(&["show", "r1/opted_out", "--trace"]), 7, &["has no trace"]);
+        assert_exit(
+            project.dagmar(&["show", "r1/opted_out", "--trace"]),
+            7,
+            &["has no trace"],
+        );
 
         project.edit("sed -i 's/cat in/cat other/' pipeline.yaml");
         assert_success(project.dagmar(&["retry", "r1"]));
-        let trace = project.dagmar(&["show", "r1/s", "--trace", "-o", "json"]).out;
+        let trace = project
+            .dagmar(&["show", "r1/s", "--trace", "-o", "json"])
+            .out;
         let trace: Json = serde_json::from_str(&trace).expect("stdout is JSON");
         let files = trace["files"].as_array().expect("it is a list");
-        assert!(files.iter().any(|it| it["path"] == "other" && it["access"] == "read"), "{trace}");
-        assert!(files.iter().any(|it| it["is_in_project"] == false), "{trace}");
+        assert!(
+            files
+                .iter()
+                .any(|it| it["path"] == "other" && it["access"] == "read"),
+            "{trace}"
+        );
+        assert!(
+            files.iter().any(|it| it["is_in_project"] == false),
+            "{trace}"
+        );
     }
 }

@@ -18,7 +18,12 @@ pub fn executes(project: &TestProject) -> impl FnMut(&[&str]) -> bool {
         let run = project.dagmar(&[&["run", "--run-id", &name][..], flags].concat());
         assert_eq!(run.code, Some(0), "{}", run.err);
         let record = project.run_log(&name).expect("the run has a log");
-        tokens.insert(record["parameters"]["token"].as_str().expect("it has a token").to_owned())
+        tokens.insert(
+            record["parameters"]["token"]
+                .as_str()
+                .expect("it has a token")
+                .to_owned(),
+        )
     }
 }
 
@@ -39,20 +44,33 @@ steps:
 #[test]
 fn a_step_runs_again_only_after_a_change() {
     let project = TestProject::with(&steps());
-    let (mut executes, plan) = (executes(&project), || project.dagmar(&["run", "--dry-run"]).out);
+    let (mut executes, plan) = (executes(&project), || {
+        project.dagmar(&["run", "--dry-run"]).out
+    });
     project.write("raw.txt", "b\na\nb\n");
-    assert_eq!(plan(), "clean  runs: no earlier run has a result for this step\nshow   runs\n");
+    assert_eq!(
+        plan(),
+        "clean  runs: no earlier run has a result for this step\nshow   runs\n"
+    );
     assert!(executes(&[]));
     project.remove("clean.txt");
     assert_eq!(plan(), "clean  keeps its result\nshow   runs\n");
     assert!(!executes(&[]));
-    assert!(project.dagmar(&["logs", "r2/clean"]).out.contains("cleaned\n"));
+    assert!(
+        project
+            .dagmar(&["logs", "r2/clean"])
+            .out
+            .contains("cleaned\n")
+    );
 
     project.write("raw.txt", "c\n");
     assert_eq!(plan(), "clean  runs: raw.txt changed\nshow   runs\n");
     assert!(executes(&[]) && executes(&["-p", "n=2"]));
     let why = project.dagmar(&["why", "--cache", "r4/clean"]).out;
-    assert!(why.contains("r3/clean") && why.contains("parameter n changed"), "{why}");
+    assert!(
+        why.contains("r3/clean") && why.contains("parameter n changed"),
+        "{why}"
+    );
 }
 
 #[test]
@@ -78,13 +96,20 @@ fn a_plan_follows_cache_hits_down_the_graph() {
     }
     let plan = || project.dagmar(&["run", "--dry-run"]).out;
     project.write("raw.txt", "a\n");
-    assert_eq!(plan(), "clean  keeps its result\nshow   keeps its result\n", "those of the first");
+    assert_eq!(
+        plan(),
+        "clean  keeps its result\nshow   keeps its result\n",
+        "those of the first"
+    );
     project.write("raw.txt", "new\n");
     assert!(plan().contains("show   unknown: "), "{}", plan());
     project.write("raw.txt", "b\nc\n");
     project.remove("clean.txt");
     project.write("pipeline.yaml", &steps.replace("cat clean", "sort clean"));
-    assert_eq!(plan(), "clean  keeps its result\nshow   runs: the step's `command` changed\n");
+    assert_eq!(
+        plan(),
+        "clean  keeps its result\nshow   runs: the step's `command` changed\n"
+    );
 }
 
 #[test]
@@ -108,7 +133,10 @@ steps:
     };
     let (first, longer) = (tokens("r1", &[]), r#"all=["c", "a", "b"]"#);
     let plan = project.dagmar(&["run", "--dry-run"]).out;
-    assert!(plan.contains("keeps its 2 results") && plan.contains("keeps its result"), "{plan}");
+    assert!(
+        plan.contains("keeps its 2 results") && plan.contains("keeps its result"),
+        "{plan}"
+    );
     let plan = project.dagmar(&["run", "--dry-run", "-p", longer]).out;
     assert!(
         plan.contains("keeps 2 results, runs for 1 item") && plan.contains("unknown"),
@@ -142,12 +170,18 @@ steps:
     assert_eq!(project.dagmar(&["run"]).code, Some(0));
     assert_eq!(plan().matches("keeps its").count(), 3, "{}", plan());
     project.write("data/c", "3");
-    assert!(plan().contains("keeps 2 results, runs for 1 item"), "{}", plan());
+    assert!(
+        plan().contains("keeps 2 results, runs for 1 item"),
+        "{}",
+        plan()
+    );
 }
 
 #[test]
 fn a_retry_bypasses_the_cache() {
-    let project = TestProject::with(&format!("steps: {{s: {{cache: true, command: '{TOKEN}'}}}}"));
+    let project = TestProject::with(&format!(
+        "steps: {{s: {{cache: true, command: '{TOKEN}'}}}}"
+    ));
     let token = || project.run_log("r").expect("the run has a log")["parameters"]["token"].clone();
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     let first = token();
@@ -158,8 +192,9 @@ fn a_retry_bypasses_the_cache() {
 #[test]
 fn a_path_in_the_scratch_directory_is_not_cached() {
     let command = format!("{TOKEN}; echo at=$DAGMAR_SCRATCH/x >> $DAGMAR_OUTPUT");
-    let project =
-        TestProject::with(&format!("steps: {{s: {{cache: true, command: '{command}'}}}}"));
+    let project = TestProject::with(&format!(
+        "steps: {{s: {{cache: true, command: '{command}'}}}}"
+    ));
     let mut executes = executes(&project);
     assert!(executes(&[]) && executes(&[]));
 }
@@ -168,12 +203,19 @@ fn a_path_in_the_scratch_directory_is_not_cached() {
 fn a_cluster_caches_results_and_detects_changes_on_workers() {
     let project = TestProject::new();
     let store = Some(format!("file://{}", project.path("").display()));
-    for settings in
-        [ClusterSettings::default(), ClusterSettings { store, ..ClusterSettings::default() }]
-    {
+    for settings in [
+        ClusterSettings::default(),
+        ClusterSettings {
+            store,
+            ..ClusterSettings::default()
+        },
+    ] {
         check_cluster(settings);
     }
-    assert!(project.list("results").len() > 1, "other coordinators find them, too");
+    assert!(
+        project.list("results").len() > 1,
+        "other coordinators find them, too"
+    );
 }
 
 fn check_cluster(settings: ClusterSettings) {
@@ -187,15 +229,24 @@ fn check_cluster(settings: ClusterSettings) {
     let first = run(&cluster, "r1", "b\na\n");
     assert!(first.starts_with("a\nb\nt") && run(&cluster, "r2", "c\n").starts_with("c\nt"));
     assert_eq!(run(&cluster, "r3", "b\na\n"), first);
-    assert!(cluster.dagmar(&["logs", "r3/clean"]).out.contains("cleaned\n"));
+    assert!(
+        cluster
+            .dagmar(&["logs", "r3/clean"])
+            .out
+            .contains("cleaned\n")
+    );
     let plan = cluster.dagmar(&["run", "--dry-run"]);
     assert!(
-        plan.out.starts_with("clean  unknown: only a worker can look up the cache"),
+        plan.out
+            .starts_with("clean  unknown: only a worker can look up the cache"),
         "{plan:?}"
     );
 
     Cluster::kill(&mut cluster.worker);
-    cluster.settings.variables.push(("TZ".to_owned(), "CET".to_owned()));
+    cluster
+        .settings
+        .variables
+        .push(("TZ".to_owned(), "CET".to_owned()));
     cluster.start_worker();
     assert_ne!(run(&cluster, "r4", "b\na\n"), first);
     let why = cluster.dagmar(&["why", "--cache", "r4/clean"]).out;
@@ -208,7 +259,10 @@ fn a_new_secret_is_a_change_and_a_file_with_it_is_never_stored() {
         "steps: {{s: {{cache: true, secrets: [KEY], command: '{TOKEN}; echo $KEY > out'}}}}"
     ));
     let run = |name: &str, secret: &str| {
-        let run = project.command(&["run", "--run-id", name]).env("KEY", secret).output();
+        let run = project
+            .command(&["run", "--run-id", name])
+            .env("KEY", secret)
+            .output();
         assert!(run.as_ref().is_ok_and(|it| it.status.success()), "{run:?}");
         project.run_log(name).expect("the run has a log")["parameters"]["token"].clone()
     };
@@ -219,7 +273,10 @@ fn a_new_secret_is_a_change_and_a_file_with_it_is_never_stored() {
     assert_ne!(run("r3", "canary-two"), first);
     for blob in project.list(".dagmar/catalog") {
         let bytes = project.read_bytes(".dagmar/catalog", &blob);
-        assert!(!String::from_utf8_lossy(&bytes).contains("canary-two"), "{blob}");
+        assert!(
+            !String::from_utf8_lossy(&bytes).contains("canary-two"),
+            "{blob}"
+        );
     }
 }
 

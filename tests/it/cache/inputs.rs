@@ -24,12 +24,22 @@ fn an_edited_input_is_a_miss_and_stays() {
         let mut executes = executes(&project);
         assert!(executes(&[]) && !executes(&[]), "{catalog}");
         let raw = project.path("data/raw.csv");
-        let modified = fs::metadata(&raw).and_then(|it| it.modified()).expect("it has a time");
+        let modified = fs::metadata(&raw)
+            .and_then(|it| it.modified())
+            .expect("it has a time");
         project.write("data/raw.csv", "d\nc\n");
-        File::open(&raw).and_then(|it| it.set_modified(modified)).expect("it is ours");
-        assert_eq!(project.dagmar(&["run", "--dry-run"]).out, "s  runs: data/raw.csv changed\n");
+        File::open(&raw)
+            .and_then(|it| it.set_modified(modified))
+            .expect("it is ours");
+        assert_eq!(
+            project.dagmar(&["run", "--dry-run"]).out,
+            "s  runs: data/raw.csv changed\n"
+        );
         assert!(executes(&[]), "{catalog}");
-        assert_eq!(project.read("data/raw.csv") + &project.read("data/clean.csv"), "d\nc\nc\nd\n");
+        assert_eq!(
+            project.read("data/raw.csv") + &project.read("data/clean.csv"),
+            "d\nc\nc\nd\n"
+        );
     }
 }
 
@@ -42,7 +52,10 @@ fn the_earlier_content_of_an_input_finds_the_earlier_result() {
     assert!(executes(&[]));
     project.write("data/raw.csv", "b\na\n");
     assert!(!executes(&[]));
-    assert_eq!(project.read("data/raw.csv") + &project.read("data/clean.csv"), "b\na\na\nb\n");
+    assert_eq!(
+        project.read("data/raw.csv") + &project.read("data/clean.csv"),
+        "b\na\na\nb\n"
+    );
 }
 
 #[test]
@@ -63,7 +76,9 @@ fn an_input_that_is_edited_while_the_step_runs_is_a_miss() {
     let project = cached_project(&format!("{SORT}; sh wait"), PATTERN);
     project.write("wait", "touch sorted; until [ -e go ]; do sleep 0.01; done");
     let first = project.start(&["run"]);
-    wait_until("the step has read its input", || project.path("sorted").exists().then_some(()));
+    wait_until("the step has read its input", || {
+        project.path("sorted").exists().then_some(())
+    });
     project.write("data/raw.csv", "d\nc\n");
     project.write("go", "");
     assert_eq!(first.wait().code, Some(0));
@@ -85,7 +100,10 @@ fn an_edited_output_makes_the_step_run() {
     assert!(plan.starts_with("s  unknown: "), "{plan}");
     assert!(executes(&[]));
     let why = project.dagmar(&["why", "--cache", "r3/s"]).out;
-    assert!(why.contains("restoring data/z.csv would lose content"), "{why}");
+    assert!(
+        why.contains("restoring data/z.csv would lose content"),
+        "{why}"
+    );
 }
 
 #[test]
@@ -101,7 +119,11 @@ fn an_output_without_a_copy_is_not_restored() {
 fn a_step_that_rewrites_its_input_never_gets_the_result_of_another_content() {
     let project = cached_project("sort -o data/raw.csv data/raw.csv", PATTERN);
     let mut executes = executes(&project);
-    for (edit, sorted) in [("b\na\n", "a\nb\n"), ("d\nc\n", "c\nd\n"), ("b\na\n", "a\nb\n")] {
+    for (edit, sorted) in [
+        ("b\na\n", "a\nb\n"),
+        ("d\nc\n", "c\nd\n"),
+        ("b\na\n", "a\nb\n"),
+    ] {
         project.write("data/raw.csv", edit);
         assert!(executes(&[]), "{edit}");
         assert_eq!(project.read("data/raw.csv"), sorted);

@@ -17,9 +17,21 @@ fn check_everywhere(pipeline: &str, edits: &[Edit<'_>]) {
 #[test]
 fn a_computed_path_counts_by_its_content() {
     let edits = [
-        ("mkdir data; echo a > choice; echo one > data/a.txt; echo two > data/b.txt", "s", "one"),
-        ("touch data/a.txt; echo ten > data/b.txt; echo > scratch.py", "", "one"),
-        ("cp -p data/a.txt old; echo six > data/a.txt; touch -r old data/a.txt", "s", "six"),
+        (
+            "mkdir data; echo a > choice; echo one > data/a.txt; echo two > data/b.txt",
+            "s",
+            "one",
+        ),
+        (
+            "touch data/a.txt; echo ten > data/b.txt; echo > scratch.py",
+            "",
+            "one",
+        ),
+        (
+            "cp -p data/a.txt old; echo six > data/a.txt; touch -r old data/a.txt",
+            "s",
+            "six",
+        ),
         ("echo b > choice", "s", "ten"),
         ("echo a > choice; mv old data/a.txt", "", "one"),
     ];
@@ -29,7 +41,11 @@ fn a_computed_path_counts_by_its_content() {
 #[test]
 fn listings_absent_files_and_links_count() {
     let edits = [
-        ("mkdir data; echo one > data/a; echo two > data/b; ln -s data/a link", "s", "a b one"),
+        (
+            "mkdir data; echo one > data/a; echo two > data/b; ln -s data/a link",
+            "s",
+            "a b one",
+        ),
         ("echo ten > data/b", "", "a b one"),
         ("echo > data/c", "s", "a b c one"),
         ("ln -sf data/b link", "s", "a b c ten"),
@@ -124,7 +140,11 @@ fn a_database_that_is_only_queried_is_an_input() {
     let project = EditedProject::new(&cached_script("python3 sql.py 'select x from t'"));
     project.project.write("sql.py", SQL);
     project.check(&[
-        ("python3 sql.py 'create table t(x)' 'insert into t values (1)'", "s", "1"),
+        (
+            "python3 sql.py 'create table t(x)' 'insert into t values (1)'",
+            "s",
+            "1",
+        ),
         ("python3 sql.py 'select x from t'", "", "1"),
         ("python3 sql.py 'update t set x = 2'", "s", "2"),
     ]);
@@ -134,7 +154,10 @@ fn a_database_that_is_only_queried_is_an_input() {
 fn a_read_only_query_of_a_write_ahead_log_is_cached() {
     let project = EditedProject::new(&cached_script("python3 query.py 'select x from t'"));
     project.project.write("sql.py", SQL);
-    project.project.write("query.py", &SQL.replace("'db'", "'file:db?mode=ro', uri=True"));
+    project.project.write(
+        "query.py",
+        &SQL.replace("'db'", "'file:db?mode=ro', uri=True"),
+    );
     let create = "python3 sql.py 'pragma journal_mode=wal' 'create table t as select 1 as x'";
     project.check(&[
         (create, "s", "1"),
@@ -158,10 +181,21 @@ fn a_flag_that_the_step_deletes_is_an_input() {
 fn only_the_installed_packages_that_a_step_uses_count() {
     let in_site = |script: &str| format!("cd venv/lib/*/site-packages; {script}");
     let install = in_site("echo V=1 > lib.py");
-    EditedProject::new(&cached_script("venv/bin/python -c 'import lib; print(lib.V)'")).check(&[
-        (&format!("python3 -m venv --without-pip venv; {install}"), "s", "1"),
+    EditedProject::new(&cached_script(
+        "venv/bin/python -c 'import lib; print(lib.V)'",
+    ))
+    .check(&[
+        (
+            &format!("python3 -m venv --without-pip venv; {install}"),
+            "s",
+            "1",
+        ),
         (&in_site("touch other.py; mkdir other-1.dist-info"), "", "1"),
-        (&in_site("echo 'import lib; lib.V = 2' > patch.pth"), "s", "2"),
+        (
+            &in_site("echo 'import lib; lib.V = 2' > patch.pth"),
+            "s",
+            "2",
+        ),
     ]);
 }
 
@@ -207,8 +241,11 @@ def function(b): print(b)
 fn a_function_counts_only_the_modules_that_it_imports() {
     let pipeline = "steps: {s: {cache: true, command_type: python, command: steps.main}}";
     let create = "printf 'import lib\\ndef main(): print(lib.V)' > steps.py; echo V=1 > lib.py";
-    let edits =
-        [(create, "s", "1"), ("echo V=1 > unused.py", "", "1"), ("echo V=2 > lib.py", "s", "2")];
+    let edits = [
+        (create, "s", "1"),
+        ("echo V=1 > unused.py", "", "1"),
+        ("echo V=2 > lib.py", "s", "2"),
+    ];
     check_everywhere(pipeline, &edits);
 }
 
@@ -227,7 +264,11 @@ steps:
 ";
     let edits = [
         ("", "each[0].square each[1].square s", "[1, 4]"),
-        ("sed -i 's/1, 2/3, 2, 1/' pipeline.yaml", "each[0].square s", "[9, 4, 1]"),
+        (
+            "sed -i 's/1, 2/3, 2, 1/' pipeline.yaml",
+            "each[0].square s",
+            "[9, 4, 1]",
+        ),
     ];
     check_everywhere(pipeline, &edits);
 }
@@ -246,7 +287,11 @@ steps:
   s: {needs: [each], command: echo $y}
 ";
     let edits = [
-        ("mkdir data; echo 2 > data/b; echo 3 > data/c", "each[0].read each[1].read s", "[2, 3]"),
+        (
+            "mkdir data; echo 2 > data/b; echo 3 > data/c",
+            "each[0].read each[1].read s",
+            "[2, 3]",
+        ),
         ("echo 1 > data/a", "each[0].read s", "[1, 2, 3]"),
         ("echo 4 > data/c", "each[2].read s", "[1, 2, 4]"),
     ];

@@ -10,8 +10,16 @@ fn variables_count_unless_they_are_ignored_or_belong_to_the_session() {
         "steps: {s: {cache: {ignore_env: [BUILD_*]}, command: echo $FLAVOR $BUILD_NUMBER}}";
     EditedProject::new(pipeline).check(&[
         ("echo FLAVOR=a BUILD_NUMBER=1 > $OUT/variables", "s", "a 1"),
-        ("echo FLAVOR=a BUILD_NUMBER=2 SSH_TTY=/dev/pts/77 SHLVL=77 > $OUT/variables", "", "a 1"),
-        ("echo FLAVOR=a JPY_PARENT_PID=77 > $OUT/variables", "", "a 1"),
+        (
+            "echo FLAVOR=a BUILD_NUMBER=2 SSH_TTY=/dev/pts/77 SHLVL=77 > $OUT/variables",
+            "",
+            "a 1",
+        ),
+        (
+            "echo FLAVOR=a JPY_PARENT_PID=77 > $OUT/variables",
+            "",
+            "a 1",
+        ),
         ("echo FLAVOR=b BUILD_NUMBER=2 > $OUT/variables", "s", "b 2"),
     ]);
 }
@@ -32,7 +40,12 @@ steps:
     );
     let project = EditedProject::new(&pipeline);
     let first = project.run();
-    assert_eq!(first.stderr.matches(" was not cached: ").count(), 1, "{}", first.stderr);
+    assert_eq!(
+        first.stderr.matches(" was not cached: ").count(),
+        1,
+        "{}",
+        first.stderr
+    );
     for expected in ["default was not cached: ", "cache: {network: ignore}"] {
         assert!(first.stderr.contains(expected), "{}", first.stderr);
     }

@@ -44,17 +44,24 @@ fn editing_one_task_reruns_one_task() {
             serde_json::from_str::<Json>(&log).unwrap()["parameters"].clone()
         };
         let first = run("r1", FLOW);
-        let formatted = FLOW.replace('\'', "\"").replace("load(), fit()", "fit()  # Only this");
+        let formatted = FLOW
+            .replace('\'', "\"")
+            .replace("load(), fit()", "fit()  # Only this");
         assert_eq!(run("r2", &formatted), first);
 
         let edited = run("r3", &FLOW.replace("'fit'", "'fitted'"));
-        assert_eq!([edited["a"] == first["a"], edited["b"] == first["b"]], [true, false]);
+        assert_eq!(
+            [edited["a"] == first["a"], edited["b"] == first["b"]],
+            [true, false]
+        );
         let why = target.dagmar(&["why", "--cache", "r3/fit"]).out;
         assert!(why.contains("source of fit in flow.py changed"), "{why}");
 
         assert_ne!(run("r4", &FLOW.replace("(8)", "(9)"))["a"], first["a"]);
 
-        target.project.write("pipeline.yaml", &PIPELINE.replace("[a]", "[z]"));
+        target
+            .project
+            .write("pipeline.yaml", &PIPELINE.replace("[a]", "[z]"));
         let renamed = run("r5", FLOW);
         assert_eq!([&renamed["z"], &renamed["a"]], [&first["a"], &Json::Null]);
     });

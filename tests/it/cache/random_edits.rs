@@ -65,7 +65,9 @@ impl Random {
     fn pipeline(&mut self) -> String {
         let first = self.below(STEPS.len());
         let chosen = (0..STEPS.len()).filter(|index| *index == first || self.below(3) > 0);
-        let steps: String = chosen.map(|index| format!("  {}\n", STEPS[index])).collect();
+        let steps: String = chosen
+            .map(|index| format!("  {}\n", STEPS[index]))
+            .collect();
         format!("parameters: {{n: 1, data: {{type: dir, default: ./data}}}}\nsteps:\n{steps}")
     }
 
@@ -73,8 +75,13 @@ impl Random {
     fn edit(&mut self) -> String {
         let name = self.pick(&["a", "b", "nested/c"]);
         let (text, number) = (self.pick(&["one", "two", "six"]), 1 + self.below(2));
-        let output =
-            self.pick(&["computed.out", "glob.out", "script.out", "build/a.txt", "site/a.txt"]);
+        let output = self.pick(&[
+            "computed.out",
+            "glob.out",
+            "script.out",
+            "build/a.txt",
+            "site/a.txt",
+        ]);
         let keeping_mtime = |file: &str, text: &str| {
             format!("touch -r {file} $OUT/time; echo {text} > {file}; touch -r $OUT/time {file}")
         };
@@ -117,8 +124,11 @@ impl Outcome {
                 .iter()
                 .all(|name| entry.file_name() != *name)
         };
-        let files =
-            WalkDir::new(&root).min_depth(1).into_iter().filter_entry(is_compared).map(|entry| {
+        let files = WalkDir::new(&root)
+            .min_depth(1)
+            .into_iter()
+            .filter_entry(is_compared)
+            .map(|entry| {
                 let entry = entry.expect("the project is readable");
                 let mode = entry.metadata().expect("it exists").permissions().mode();
                 let content = match fs::read_link(entry.path()) {
@@ -128,26 +138,39 @@ impl Outcome {
                 let path = entry.path().strip_prefix(&root).expect("it is inside");
                 (path.display().to_string(), format!("{mode:o} {content}"))
             });
-        let outputs =
-            run.tasks().into_iter().map(|it| (it["path"].to_string(), it["outputs"].clone()));
+        let outputs = run
+            .tasks()
+            .into_iter()
+            .map(|it| (it["path"].to_string(), it["outputs"].clone()));
         let logs = project.dagmar(&["logs", &run.id]).out;
-        let mut log_lines =
-            Vec::from_iter(logs.lines().filter(|it| it.contains(" | ")).map(str::to_owned));
+        let mut log_lines = Vec::from_iter(
+            logs.lines()
+                .filter(|it| it.contains(" | "))
+                .map(str::to_owned),
+        );
         log_lines.sort();
-        Outcome { files: files.collect(), outputs: outputs.collect(), log_lines }
+        Outcome {
+            files: files.collect(),
+            outputs: outputs.collect(),
+            log_lines,
+        }
     }
 }
 
 /// A copy of the project with its flags and variables, without any cache.
 fn uncached_copy(project: &EditedProject<'_>, pipeline: &str) -> EditedProject<'static> {
-    let (copy, transfer) =
-        (EditedProject::new(pipeline), tempfile::tempdir().expect("a directory"));
+    let (copy, transfer) = (
+        EditedProject::new(pipeline),
+        tempfile::tempdir().expect("a directory"),
+    );
     let transfer = transfer.path().display();
     project.edit(&format!(
         "tar -cf {transfer}/files --exclude .dagmar --exclude __pycache__ --exclude pipeline.yaml .
         cp $OUT/flags $OUT/variables {transfer}"
     ));
-    copy.edit(&format!("tar -xpf {transfer}/files; cp {transfer}/flags {transfer}/variables $OUT"));
+    copy.edit(&format!(
+        "tar -xpf {transfer}/files; cp {transfer}/flags {transfer}/variables $OUT"
+    ));
     copy
 }
 
@@ -175,10 +198,17 @@ fn a_cached_run_equals_a_fresh_one() {
             let copy = uncached_copy(&project, &pipeline);
             let (cached, fresh) = (project.run(), copy.run());
             history += &format!("# {} ran {:?}\n", cached.id, cached.executed());
-            assert_eq!(Outcome::of(&project, &cached), Outcome::of(&copy, &fresh), "{history}");
+            assert_eq!(
+                Outcome::of(&project, &cached),
+                Outcome::of(&copy, &fresh),
+                "{history}"
+            );
             lookups += cached.tasks().len();
             hits += cached.tasks().len() - cached.executed().len();
         }
     }
-    assert!(hits * 4 > lookups, "only {hits} of {lookups} steps were cache hits");
+    assert!(
+        hits * 4 > lookups,
+        "only {hits} of {lookups} steps were cache hits"
+    );
 }

@@ -43,15 +43,31 @@ fn only_changed_steps_run_again() {
     project.remove("sorted.txt");
     let second = project.dagmar(&["run", "--run-id", "r2", "--use-cached", "r1"]);
     assert_eq!(second.code, Some(0), "{}", second.err);
-    assert!(second.err.contains("r2  reusing 3 results from r1"), "{}", second.err);
+    assert!(
+        second.err.contains("r2  reusing 3 results from r1"),
+        "{}",
+        second.err
+    );
     assert_eq!(project.read("sorted.txt"), "a\nb\n", "its file is restored");
-    assert_eq!(project.dagmar(&["logs", "r2"]).out, "each[1].ask | Bergen\n");
+    assert_eq!(
+        project.dagmar(&["logs", "r2"]).out,
+        "each[1].ask | Bergen\n"
+    );
     let why = project.dagmar(&["why", "--cache", "r2/load"]).out;
     assert_eq!(why, "r2/load  cache hit: reused the result of r1/load\n");
-    assert_eq!(project.run_log("r2").expect("a run log")["original_run_id"], "r1");
-    assert_eq!(project.run_log("r2").expect("a run log")["use_cached"], true);
+    assert_eq!(
+        project.run_log("r2").expect("a run log")["original_run_id"],
+        "r1"
+    );
+    assert_eq!(
+        project.run_log("r2").expect("a run log")["use_cached"],
+        true
+    );
 
-    project.write("pipeline.yaml", &STEPS.replace("echo $lines", "echo there are $lines"));
+    project.write(
+        "pipeline.yaml",
+        &STEPS.replace("echo $lines", "echo there are $lines"),
+    );
     assert!(plan(&project, &[]).ends_with("tell: runs: command changed"));
     let third = project.dagmar(&["run", "--run-id", "r3", "--use-cached", "r2"]);
     assert_eq!(third.code, Some(0), "{}", third.err);
@@ -60,8 +76,17 @@ fn only_changed_steps_run_again() {
     project.remove("sorted.txt");
     let detached = ["run", "--run-id", "r4", "--use-cached", "r3", "--detach"];
     let fourth = project.dagmar(&detached);
-    assert_eq!((fourth.code, &*fourth.out), (Some(0), "r4\n"), "{}", fourth.err);
-    assert!(fourth.err.contains("r4  reusing 4 results from r3"), "{}", fourth.err);
+    assert_eq!(
+        (fourth.code, &*fourth.out),
+        (Some(0), "r4\n"),
+        "{}",
+        fourth.err
+    );
+    assert!(
+        fourth.err.contains("r4  reusing 4 results from r3"),
+        "{}",
+        fourth.err
+    );
     assert_eq!(project.dagmar(&["wait", "r4"]).code, Some(0));
     assert_eq!(project.dagmar(&["logs", "r4"]).out, "");
     assert_eq!(project.read("sorted.txt"), "a\nb\n", "its file is restored");
@@ -72,7 +97,10 @@ fn only_changed_steps_run_again() {
         output.starts_with("load: runs: parameter cities changed, raw.txt changed; "),
         "{output}"
     );
-    assert!(output.contains("tell: runs: command changed, parameter cities"), "{output}");
+    assert!(
+        output.contains("tell: runs: command changed, parameter cities"),
+        "{output}"
+    );
 }
 
 #[test]
@@ -126,7 +154,9 @@ fn every_input_of_a_step_invalidates_its_result() {
     assert_eq!(run.code, Some(0), "{}", run.err);
     let rerun_steps = || {
         let plan = plan(&project, &[]);
-        let steps = plan.split("; ").filter(|step| !step.ends_with("keeps its result"));
+        let steps = plan
+            .split("; ")
+            .filter(|step| !step.ends_with("keeps its result"));
         steps.map(str::to_owned).collect::<Vec<_>>()
     };
     assert_eq!(rerun_steps(), [""; 0]);
@@ -134,8 +164,19 @@ fn every_input_of_a_step_invalidates_its_result() {
     assert_eq!(rerun_steps(), ["script: runs: lib.sh changed"]);
     project.write("lib.sh", "echo 1");
     project.write("a.csv", "2");
-    let readers = ["map[*].one", "glob", "braces", "composed", "python", "variable", "absolute"];
-    assert_eq!(rerun_steps(), readers.map(|step| format!("{step}: runs: a.csv changed")));
+    let readers = [
+        "map[*].one",
+        "glob",
+        "braces",
+        "composed",
+        "python",
+        "variable",
+        "absolute",
+    ];
+    assert_eq!(
+        rerun_steps(),
+        readers.map(|step| format!("{step}: runs: a.csv changed"))
+    );
 }
 
 #[test]
@@ -160,10 +201,19 @@ fn a_file_to_which_all_runs_append_changes_no_step() {
     for run in ["r", "other"] {
         assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(1));
     }
-    project.write("pipeline.yaml", &project.read("pipeline.yaml").replace("ehco", "cat log; echo"));
+    project.write(
+        "pipeline.yaml",
+        &project
+            .read("pipeline.yaml")
+            .replace("ehco", "cat log; echo"),
+    );
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
-    assert!(retried.err.contains("1 step keeps its result"), "{}", retried.err);
+    assert!(
+        retried.err.contains("1 step keeps its result"),
+        "{}",
+        retried.err
+    );
     assert_eq!(project.read("ran"), "load\ntell\nload\ntell\ntell\n");
 }
 
@@ -178,46 +228,92 @@ steps:
     );
     project.write("s.txt", "1");
     project.write("f.sh", "false");
-    assert_eq!(project.dagmar(&["run", "--run-id", "r", "--isolated"]).code, Some(1));
+    assert_eq!(
+        project.dagmar(&["run", "--run-id", "r", "--isolated"]).code,
+        Some(1)
+    );
     project.write("s.txt", "2");
     project.write("f.sh", "true");
-    assert_eq!(project.dagmar(&["retry", "r", "--keep-successful"]).code, Some(0));
+    assert_eq!(
+        project.dagmar(&["retry", "r", "--keep-successful"]).code,
+        Some(0)
+    );
     // The retry has reused a result that was computed from the first file.
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
-    assert!(retried.err.contains("a  runs: s.txt changed"), "{}", retried.err);
-    assert_eq!(project.run_log("r").expect("it exists")["parameters"]["x"], 2);
+    assert!(
+        retried.err.contains("a  runs: s.txt changed"),
+        "{}",
+        retried.err
+    );
+    assert_eq!(
+        project.run_log("r").expect("it exists")["parameters"]["x"],
+        2
+    );
 }
 
 #[test]
 fn fixing_a_pipeline_error_reruns_one_step() {
     let project = TestProject::with(TYPO);
-    assert_eq!(project.dagmar(&["run", "--run-id", "r", "-p", "region=us"]).code, Some(1));
+    assert_eq!(
+        project
+            .dagmar(&["run", "--run-id", "r", "-p", "region=us"])
+            .code,
+        Some(1)
+    );
     project.write("pipeline.yaml", &TYPO.replace("ehco", "echo"));
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
-    assert!(retried.err.contains("r  retry 1: 1 step keeps its result"), "{}", retried.err);
-    assert!(retried.err.contains("tell  runs: command changed"), "{}", retried.err);
+    assert!(
+        retried.err.contains("r  retry 1: 1 step keeps its result"),
+        "{}",
+        retried.err
+    );
+    assert!(
+        retried.err.contains("tell  runs: command changed"),
+        "{}",
+        retried.err
+    );
     assert_eq!(project.read("ran"), "load\ntell\ntell\n");
     assert_eq!(project.dagmar(&["logs", "r/tell:2"]).out, "us-3\n");
     let record = project.run_log("r").expect("a run log");
-    assert_eq!(record["steps"]["tell"]["attempts"].as_array().map(Vec::len), Some(2));
+    assert_eq!(
+        record["steps"]["tell"]["attempts"].as_array().map(Vec::len),
+        Some(2)
+    );
 
     let refused = project.dagmar(&["retry", "r"]);
-    assert!(refused.err.contains("nothing has changed since"), "{}", refused.err);
+    assert!(
+        refused.err.contains("nothing has changed since"),
+        "{}",
+        refused.err
+    );
     // A changed default, and a value that was passed explicitly to the first run.
-    project.write("pipeline.yaml", &TYPO.replace("ehco", "echo").replace("rows: 3", "rows: 4"));
+    project.write(
+        "pipeline.yaml",
+        &TYPO.replace("ehco", "echo").replace("rows: 3", "rows: 4"),
+    );
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
     assert_eq!(project.dagmar(&["logs", "r/tell:3"]).out, "us-4\n");
-    assert_eq!(project.list(".dagmar/runs/r"), ["0", "1", "2"], "each generation has an archive");
+    assert_eq!(
+        project.list(".dagmar/runs/r"),
+        ["0", "1", "2"],
+        "each generation has an archive"
+    );
     // A deleted step does not appear in the result.
     let alone = TYPO.replace("rows: 3", "rows: 4");
-    project.write("pipeline.yaml", alone.split("  tell:").next().expect("it has a beginning"));
+    project.write(
+        "pipeline.yaml",
+        alone.split("  tell:").next().expect("it has a beginning"),
+    );
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
     let steps = project.run_log("r").expect("a run log")["steps"].clone();
-    assert!(steps["load"].is_object() && steps["tell"].is_null(), "{steps}");
+    assert!(
+        steps["load"].is_object() && steps["tell"].is_null(),
+        "{steps}"
+    );
 }
 
 #[test]
@@ -227,12 +323,18 @@ parameters: {n: 1}
 steps: {one: {command: 'echo n=$n; false'}}
 ";
     let project = TestProject::with(steps);
-    assert_eq!(project.dagmar(&["run", "--run-id", "r", "-p", "n=1"]).code, Some(1));
+    assert_eq!(
+        project.dagmar(&["run", "--run-id", "r", "-p", "n=1"]).code,
+        Some(1)
+    );
     let fixed = steps.replace("n: 1", "n: 9");
     for (attempt, steps) in [(2, fixed.clone()), (3, fixed.replace("false", "true"))] {
         project.write("pipeline.yaml", &steps);
         project.dagmar(&["retry", "r"]);
-        assert_eq!(project.dagmar(&["logs", &format!("r/one:{attempt}")]).out, "n=1\n");
+        assert_eq!(
+            project.dagmar(&["logs", &format!("r/one:{attempt}")]).out,
+            "n=1\n"
+        );
     }
 }
 
@@ -242,7 +344,11 @@ fn the_environment_of_the_caller_counts_for_a_new_run_but_not_for_a_retry() {
         "steps: {ask: {cache: true, command: 'echo $STAGE'}, last: {command: 'false'}}",
     );
     let dagmar = |stage: &str, arguments: &[&str]| {
-        let output = project.command(arguments).env("STAGE", stage).output().expect("it runs");
+        let output = project
+            .command(arguments)
+            .env("STAGE", stage)
+            .output()
+            .expect("it runs");
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     dagmar("test", &["run", "--run-id", "r"]);
@@ -250,7 +356,11 @@ fn the_environment_of_the_caller_counts_for_a_new_run_but_not_for_a_retry() {
     for (stage, arguments, expected) in [
         ("test", &use_cached[..], "ask   keeps its result"),
         ("prod", &use_cached, "ask   runs: variable STAGE changed"),
-        ("prod", &["retry", "r", "--dry-run"], "ask   keeps its result"),
+        (
+            "prod",
+            &["retry", "r", "--dry-run"],
+            "ask   keeps its result",
+        ),
     ] {
         let plan = dagmar(stage, arguments);
         assert!(plan.contains(expected), "{stage} {arguments:?}: {plan}");
@@ -260,7 +370,11 @@ fn the_environment_of_the_caller_counts_for_a_new_run_but_not_for_a_retry() {
 /// The lines of a plan without the workers, whose names differ from host to host.
 fn verdicts(plan: &CommandOutput) -> Vec<&str> {
     let verdict = |line| str::split_once(line, "  (on ").map_or(line, |(verdict, _)| verdict);
-    plan.out.lines().filter(|line| line.contains("  ")).map(verdict).collect()
+    plan.out
+        .lines()
+        .filter(|line| line.contains("  "))
+        .map(verdict)
+        .collect()
 }
 
 #[test]
@@ -275,7 +389,12 @@ steps:
     let project = &cluster.project;
     project.write("load.sh", "echo one > out.txt");
     let dir_param = format!("dir={}", project.path("").display());
-    assert_eq!(cluster.dagmar(&["run", "-p", &dir_param, "--run-id", "r"]).code, Some(1));
+    assert_eq!(
+        cluster
+            .dagmar(&["run", "-p", &dir_param, "--run-id", "r"])
+            .code,
+        Some(1)
+    );
     let steps = steps.replace("; false", "");
     project.write("pipeline.yaml", &steps);
     let plan = cluster.dagmar(&["run", "--dry-run", "-p", &dir_param, "--use-cached", "r"]);
@@ -286,24 +405,56 @@ steps:
     );
     let retried = cluster.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{retried:?}");
-    assert!(retried.err.contains("1 step keeps its result"), "{retried:?}");
+    assert!(
+        retried.err.contains("1 step keeps its result"),
+        "{retried:?}"
+    );
     assert_eq!(cluster.dagmar(&["logs", "r/tell:2"]).out, "one\n");
     let refused = cluster.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("r has succeeded"), "{refused:?}");
 
     project.write("pipeline.yaml", &steps.replace("cat out", "cat -n out"));
-    let run = ["run", "-p", &dir_param, "--run-id", "s", "--use-cached", "r"];
+    let run = [
+        "run",
+        "-p",
+        &dir_param,
+        "--run-id",
+        "s",
+        "--use-cached",
+        "r",
+    ];
     let next = cluster.dagmar(&run);
     assert_eq!(next.code, Some(0), "{next:?}");
     assert!(next.err.contains("s  reusing 1 result from r"), "{next:?}");
-    let detached = ["run", "-p", &dir_param, "--run-id", "t", "--use-cached", "s", "--detach"];
+    let detached = [
+        "run",
+        "-p",
+        &dir_param,
+        "--run-id",
+        "t",
+        "--use-cached",
+        "s",
+        "--detach",
+    ];
     assert_eq!(cluster.dagmar(&detached).out, "t\n");
     assert_eq!(cluster.dagmar(&["wait", "t"]).code, Some(0));
     assert_eq!(project.read("ran"), "load\n");
-    project.remove(&format!("c/blobs/{}", dagmar_common::ids::Digest::of(b"one\n")));
+    project.remove(&format!(
+        "c/blobs/{}",
+        dagmar_common::ids::Digest::of(b"one\n")
+    ));
     let rerun = cluster.dagmar(&["run", "-p", &dir_param, "--use-cached", "s"]);
-    assert!(rerun.err.contains("runs: result out.txt is missing from the catalog"), "{rerun:?}");
-    assert_eq!((rerun.code, &*project.read("ran")), (Some(0), "load\nload\n"), "{rerun:?}");
+    assert!(
+        rerun
+            .err
+            .contains("runs: result out.txt is missing from the catalog"),
+        "{rerun:?}"
+    );
+    assert_eq!(
+        (rerun.code, &*project.read("ran")),
+        (Some(0), "load\nload\n"),
+        "{rerun:?}"
+    );
     project.write("load.sh", "echo two > out.txt");
     let plan = cluster.dagmar(&["run", "--dry-run", "-p", &dir_param, "--use-cached", "s"]);
     assert!(plan.out.starts_with("changed: load.sh\n"), "{plan:?}");
@@ -314,5 +465,9 @@ fn on_a_cluster_the_worker_validates_a_cached_step() {
     let cluster = Cluster::with("steps: {a: {cache: true, command: 'echo hello'}}");
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     let plan = cluster.dagmar(&["run", "--dry-run", "--use-cached", "r"]);
-    assert_eq!(verdicts(&plan), ["a  runs: unless there is a cache hit"], "{plan:?}");
+    assert_eq!(
+        verdicts(&plan),
+        ["a  runs: unless there is a cache hit"],
+        "{plan:?}"
+    );
 }

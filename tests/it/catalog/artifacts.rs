@@ -18,9 +18,16 @@ fn artifacts_pass_between_steps_in_place() {
 fn artifacts_pass_between_steps_on_a_cluster() {
     let cluster = Cluster::with(PIPELINE);
     check_artifact_flow(&|arguments| cluster.dagmar(arguments));
-    assert!(!cluster.project.path("data").exists(), "steps write into workspaces alone");
+    assert!(
+        !cluster.project.path("data").exists(),
+        "steps write into workspaces alone"
+    );
     wait_until("no workspace is left", || {
-        cluster.project.list("w/workspaces").is_empty().then_some(())
+        cluster
+            .project
+            .list("w/workspaces")
+            .is_empty()
+            .then_some(())
     });
 }
 
@@ -31,7 +38,10 @@ fn artifacts_pass_between_isolated_steps() {
         ["run", rest @ ..] => project.dagmar(&[&["run", "--isolated"], rest].concat()),
         other => project.dagmar(other),
     });
-    assert!(!project.path("data").exists(), "steps write into workspaces alone");
+    assert!(
+        !project.path("data").exists(),
+        "steps write into workspaces alone"
+    );
 }
 
 #[test]
@@ -42,7 +52,10 @@ fn a_project_is_sent_while_one_of_its_files_grows() {
     let is_done = AtomicBool::new(false);
     let output = std::thread::scope(|scope| {
         scope.spawn(|| {
-            let mut log = File::options().append(true).open(log).expect("it was written");
+            let mut log = File::options()
+                .append(true)
+                .open(log)
+                .expect("it was written");
             while !is_done.load(Ordering::Relaxed) {
                 log.write_all(b"more\n").expect("the file is writable");
             }
@@ -70,10 +83,18 @@ steps:
         cluster.dagmar(&["run", "--run-id", "r"]),
     ] {
         assert_eq!(output.code, Some(0), "{output:?}");
-        assert!(output.err.contains("not stored: make wrote gone (12 bytes)\n"), "{output:?}");
+        assert!(
+            output
+                .err
+                .contains("not stored: make wrote gone (12 bytes)\n"),
+            "{output:?}"
+        );
     }
     let shown = project.dagmar(&["show", "r"]);
-    assert!(shown.out.contains("make  kept (6 bytes)  gone (12 bytes)"), "{shown:?}");
+    assert!(
+        shown.out.contains("make  kept (6 bytes)  gone (12 bytes)"),
+        "{shown:?}"
+    );
 }
 
 #[test]
@@ -191,7 +212,10 @@ fail_fast: true
 #[test]
 fn a_daemon_that_outlives_its_step_cannot_write_to_another_workspace() {
     let project = TestProject::new();
-    project.write("pipeline.yaml", &DAEMON.replace("DIR", &project.path("").to_string_lossy()));
+    project.write(
+        "pipeline.yaml",
+        &DAEMON.replace("DIR", &project.path("").to_string_lossy()),
+    );
     let run = project.dagmar(&["run", "--isolated", "--jobs", "4"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
 }

@@ -10,10 +10,17 @@ fn run_everywhere(pipeline: &str) -> [(CommandOutput, String); 3] {
     let (run, logs) = (["run", "--run-id", "r"], ["logs", "r/check"]);
     let [in_place, isolated] = [&[][..], &["--isolated"]].map(|options| {
         let project = TestProject::with(pipeline);
-        (project.dagmar(&[&run[..], options].concat()), project.dagmar(&logs).out)
+        (
+            project.dagmar(&[&run[..], options].concat()),
+            project.dagmar(&logs).out,
+        )
     });
     let cluster = Cluster::with(pipeline);
-    [in_place, isolated, (cluster.dagmar(&run), cluster.dagmar(&logs).out)]
+    [
+        in_place,
+        isolated,
+        (cluster.dagmar(&run), cluster.dagmar(&logs).out),
+    ]
 }
 
 #[track_caller]
@@ -79,7 +86,10 @@ fn a_link_cannot_bring_a_file_from_outside_into_a_tree() {
     let pipeline =
         "steps: {check: {command: 'mkdir out; ln -s /etc/passwd out/l', catalog: {put: [out]}}}";
     for (run, _) in run_everywhere(pipeline) {
-        assert!(run.code == Some(1) && run.err.contains("`out/l` is outside"), "{run:?}");
+        assert!(
+            run.code == Some(1) && run.err.contains("`out/l` is outside"),
+            "{run:?}"
+        );
     }
 }
 
@@ -106,15 +116,25 @@ fn blobs(project: &TestProject) -> Vec<(u64, String)> {
 #[test]
 fn thousands_of_files_make_few_blobs_and_a_change_stores_only_that_file() {
     let project = TestProject::with(MANY_FILES);
-    assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "first"]).code, Some(0));
+    assert_eq!(
+        project
+            .dagmar(&["run", "--isolated", "--run-id", "first"])
+            .code,
+        Some(0)
+    );
     assert_eq!(project.dagmar(&["logs", "first/check"]).out, "300000\n");
     let first = blobs(&project);
     assert!(first.len() < 20, "{first:?}");
     let edited = project.dagmar(&["run", "--isolated", "-p", "edit=echo > xabcd"]);
     assert_eq!(edited.code, Some(0), "{edited:?}");
     assert_eq!(project.dagmar(&["logs", "@latest/check"]).out, "299901\n");
-    let added = blobs(&project).into_iter().filter(|blob| !first.contains(blob));
-    assert!(added.map(|(size, _)| size).sum::<u64>() < 200_000, "the file and part of the listing");
+    let added = blobs(&project)
+        .into_iter()
+        .filter(|blob| !first.contains(blob));
+    assert!(
+        added.map(|(size, _)| size).sum::<u64>() < 200_000,
+        "the file and part of the listing"
+    );
 }
 
 #[test]
@@ -152,14 +172,18 @@ steps:
     );
     let pipeline = "steps: {check: {command: 'mkdir o; ln -s ../none o/l', catalog: {put: [o]}}}";
     for (run, _) in run_everywhere(pipeline) {
-        assert!(run.code == Some(1) && run.err.contains("`o/l` is a link to a file"), "{run:?}");
+        assert!(
+            run.code == Some(1) && run.err.contains("`o/l` is a link to a file"),
+            "{run:?}"
+        );
     }
 }
 
 /// A project whose parameter `data` is a directory with a large file and two small ones.
 fn project_with_data(steps: &str) -> TestProject {
-    let project =
-        TestProject::with(&format!("parameters: {{data: {{type: dir, default: raw}}}}\n{steps}"));
+    let project = TestProject::with(&format!(
+        "parameters: {{data: {{type: dir, default: raw}}}}\n{steps}"
+    ));
     fs::create_dir_all(project.path("raw/old")).expect("it can be created");
     fs::write(project.path("raw/large"), vec![7; 2 << 20]).expect("it can be written");
     project.write("raw/small", "first\n");
@@ -186,7 +210,9 @@ fn the_next_local_run_updates_only_the_changed_files_of_an_input() {
     assert_eq!(inode(&second), inode(&first));
     assert_eq!(
         after_stamp(&second),
-        after_stamp(&first).replace("first", "second").replace("old\n", "")
+        after_stamp(&first)
+            .replace("first", "second")
+            .replace("old\n", "")
     );
     // A spare that was modified is not used.
     let spare = &project.list(".dagmar/spare-inputs")[0];
@@ -206,7 +232,11 @@ fn removing_a_run_does_not_break_a_submission_that_shares_its_data() {
         let run = project.start(&["run", "--run-id", &format!("r{number}")]);
         let removed = project.dagmar(&["rm", &format!("r{}", number - 1)]);
         let output = run.wait();
-        assert_eq!((output.code, removed.code), (Some(0), Some(0)), "{output:?} {removed:?}");
+        assert_eq!(
+            (output.code, removed.code),
+            (Some(0), Some(0)),
+            "{output:?} {removed:?}"
+        );
     }
 }
 
@@ -222,13 +252,17 @@ fn a_step_that_fails_learns_that_its_input_was_modified() {
 
 #[test]
 fn a_step_cannot_return_the_directories_of_the_worker_or_a_swapped_scratch_directory() {
-    for command in
-        ["m=$data/../..", "rmdir $DAGMAR_SCRATCH; ln -s /etc $DAGMAR_SCRATCH; m=$DAGMAR_SCRATCH"]
-    {
+    for command in [
+        "m=$data/../..",
+        "rmdir $DAGMAR_SCRATCH; ln -s /etc $DAGMAR_SCRATCH; m=$DAGMAR_SCRATCH",
+    ] {
         let steps =
             format!("steps: {{a: {{command: '{command}', returns: [{{name: m, type: dir}}]}}}}");
         let output = project_with_data(&steps).dagmar(&["run"]);
-        assert!(output.code == Some(1) && output.err.contains("outside"), "{output:?}");
+        assert!(
+            output.code == Some(1) && output.err.contains("outside"),
+            "{output:?}"
+        );
     }
 }
 
@@ -246,5 +280,8 @@ steps:
     );
     (0..1_500).for_each(|number| project.write(&format!("raw/{number}"), ""));
     let output = project.dagmar(&["run"]);
-    assert!(output.code == Some(1) && output.err.contains("too long for a"), "{output:?}");
+    assert!(
+        output.code == Some(1) && output.err.contains("too long for a"),
+        "{output:?}"
+    );
 }

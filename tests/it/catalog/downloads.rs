@@ -57,20 +57,30 @@ fn artifacts_are_listed_and_printed() {
         };
         assert_eq!(list(&["r"]), ["out 20", "report.txt 3"]);
         assert_eq!(list(&["r/patch", "-r"]), ["out/sub/b.txt 3"]);
-        assert_eq!(list(&["r", "out/**/*.txt"]), ["out/a.txt 10", "out/sub/b.txt 3"]);
+        assert_eq!(
+            list(&["r", "out/**/*.txt"]),
+            ["out/a.txt 10", "out/sub/b.txt 3"]
+        );
         assert!(catalog(target, &["ls", "r", "out"]).contains("out/caf\\xe9\n"));
 
         assert_eq!(catalog(target, &["cat", "r", "out/sub/b.txt"]), "new");
         assert_eq!(catalog(target, &["cat", "r/make", "out/sub/b.txt"]), "old");
         assert_eq!(catalog(target, &["cat", "r", "out/sub/link"]), "0123456789");
         let misspelt = target.dagmar(&["catalog", "cat", "r", "out/a.tx"]);
-        assert!(misspelt.err.contains("did you mean `out/a.txt`?"), "{misspelt:?}");
+        assert!(
+            misspelt.err.contains("did you mean `out/a.txt`?"),
+            "{misspelt:?}"
+        );
 
-        for (argument, content) in
-            [("r/make:out/sub/b.txt", "old"), (&Digest::of(b"odd").to_string(), "odd")]
-        {
+        for (argument, content) in [
+            ("r/make:out/sub/b.txt", "old"),
+            (&Digest::of(b"odd").to_string(), "odd"),
+        ] {
             let path = catalog(target, &["path", argument]);
-            assert_eq!(fs::read_to_string(path.trim_end()).expect("the blob exists"), content);
+            assert_eq!(
+                fs::read_to_string(path.trim_end()).expect("the blob exists"),
+                content
+            );
         }
     });
 }
@@ -85,16 +95,30 @@ fn a_download_restores_a_directory_and_keeps_local_changes() {
         let out = project.path("copy/out");
         assert_eq!(project.list("copy"), ["out"]);
         assert_eq!(project.read("copy/out/sub/b.txt"), "new");
-        assert_eq!(fs::read(out.join(OsStr::from_bytes(b"caf\xe9"))).expect("it exists"), b"odd");
-        assert_eq!(fs::read_link(out.join("sub/link")).expect("a link"), Path::new("../a.txt"));
+        assert_eq!(
+            fs::read(out.join(OsStr::from_bytes(b"caf\xe9"))).expect("it exists"),
+            b"odd"
+        );
+        assert_eq!(
+            fs::read_link(out.join("sub/link")).expect("a link"),
+            Path::new("../a.txt")
+        );
         assert!(out.join("empty").is_dir());
-        let mode = fs::metadata(out.join("run.sh")).expect("it exists").permissions().mode();
+        let mode = fs::metadata(out.join("run.sh"))
+            .expect("it exists")
+            .permissions()
+            .mode();
         assert_ne!(mode & 0o100, 0);
 
         project.write("copy/out/sub/b.txt", "mine");
         project.remove("copy/out/a.txt");
         let refused = target.dagmar(&[&["catalog"], &get[..]].concat());
-        assert!(refused.err.contains("out/sub/b.txt: the existing file differs"), "{refused:?}");
+        assert!(
+            refused
+                .err
+                .contains("out/sub/b.txt: the existing file differs"),
+            "{refused:?}"
+        );
         assert_eq!(project.read("copy/out/sub/b.txt"), "mine");
         assert!(!out.join("a.txt").exists());
         let forced = catalog(target, &[&get[..], &["--force"]].concat());
@@ -112,7 +136,9 @@ fn lineage_looks_into_directories() {
         run(target);
         let steps = |arguments: &[&str]| {
             let output = catalog(target, &[&["lineage"], arguments].concat());
-            let headings = output.lines().filter_map(|line| line.strip_suffix("  (not traced)"));
+            let headings = output
+                .lines()
+                .filter_map(|line| line.strip_suffix("  (not traced)"));
             headings.map(str::to_owned).collect::<Vec<_>>()
         };
         assert_eq!(steps(&["r:out/a.txt"]), ["r/make"]);
@@ -150,13 +176,25 @@ steps:
         assert_eq!(output.code, Some(0), "{output:?}");
         assert_eq!(catalog(target, &["cat", "r", "data/a"]), "first");
         assert_eq!(catalog(target, &["cat", "r", "model/1/w.bin"]), "second+");
-        assert_eq!(catalog(target, &["cat", "r/each[0].fit", "model/w.bin"]), "first+");
+        assert_eq!(
+            catalog(target, &["cat", "r/each[0].fit", "model/w.bin"]),
+            "first+"
+        );
         let lineage = catalog(target, &["lineage", "raw/b"]);
-        assert!(lineage.contains("\ninput of r\n  given  data data/b  "), "{lineage}");
+        assert!(
+            lineage.contains("\ninput of r\n  given  data data/b  "),
+            "{lineage}"
+        );
         let used = catalog(target, &["lineage", "--forward", "raw/b"]);
-        assert!(used.contains("\nr/each[1].fit  ") && !used.contains("each[0]"), "{used}");
+        assert!(
+            used.contains("\nr/each[1].fit  ") && !used.contains("each[0]"),
+            "{used}"
+        );
         let model = catalog(target, &["lineage", "r:model/0/w.bin"]);
-        assert!(model.contains("  read   data data/a  ") && !model.contains("data/b"), "{model}");
+        assert!(
+            model.contains("  read   data data/a  ") && !model.contains("data/b"),
+            "{model}"
+        );
     });
 }
 
@@ -164,28 +202,66 @@ steps:
 fn a_file_is_downloaded_over_http() {
     let cluster = Cluster::with(PIPELINE);
     let (project, on) = (&cluster.project, ["--on", &cluster.address]);
-    assert_eq!(project.dagmar(&["run", "--run-id", "r", on[0], on[1]]).code, Some(1));
+    assert_eq!(
+        project.dagmar(&["run", "--run-id", "r", on[0], on[1]]).code,
+        Some(1)
+    );
     let check = |address: &str, token: &str| {
         let send = |request: &str, header: &str, token: &str| {
             let mut stream = TcpStream::connect(address).expect("the server listens");
             let head = format!("host: {address}\r\nconnection: close\r\n{header}");
-            write!(stream, "{request} HTTP/1.1\r\n{head}authorization: Bearer {token}\r\n\r\n")
-                .expect("the server reads");
+            write!(
+                stream,
+                "{request} HTTP/1.1\r\n{head}authorization: Bearer {token}\r\n\r\n"
+            )
+            .expect("the server reads");
             std::io::read_to_string(stream).expect("a response")
         };
         let expect = |request: &str, header: &str, parts: &[&str], body: &str| {
             let response = send(request, header, token);
-            assert!(parts.iter().all(|part| response.contains(part)), "{response}");
+            assert!(
+                parts.iter().all(|part| response.contains(part)),
+                "{response}"
+            );
             assert!(response.ends_with(&format!("\r\n\r\n{body}")), "{response}");
         };
-        let (get, tag) = ("GET /artifacts/r/out/a.txt", Digest::of(b"0123456789").to_string());
-        let safe = ["1.1 200", "attachment; filename=\"a.txt\"", "nosniff", "sandbox", &tag];
+        let (get, tag) = (
+            "GET /artifacts/r/out/a.txt",
+            Digest::of(b"0123456789").to_string(),
+        );
+        let safe = [
+            "1.1 200",
+            "attachment; filename=\"a.txt\"",
+            "nosniff",
+            "sandbox",
+            &tag,
+        ];
         expect(get, "", &safe, "0123456789");
-        expect("HEAD /artifacts/r/out/a.txt", "", &["1.1 200", "content-length: 10"], "");
-        expect(get, "range: bytes=-3\r\n", &["1.1 206", "bytes 7-9/10"], "789");
+        expect(
+            "HEAD /artifacts/r/out/a.txt",
+            "",
+            &["1.1 200", "content-length: 10"],
+            "",
+        );
+        expect(
+            get,
+            "range: bytes=-3\r\n",
+            &["1.1 206", "bytes 7-9/10"],
+            "789",
+        );
         expect(get, "range: bytes=10-\r\n", &["1.1 416", "bytes */10"], "");
-        expect(get, &format!("if-none-match: \"{tag}\"\r\n"), &["1.1 304"], "");
-        expect("GET /artifacts/r/out/sub/b.txt?step=make", "", &["1.1 200"], "old");
+        expect(
+            get,
+            &format!("if-none-match: \"{tag}\"\r\n"),
+            &["1.1 304"],
+            "",
+        );
+        expect(
+            "GET /artifacts/r/out/sub/b.txt?step=make",
+            "",
+            &["1.1 200"],
+            "old",
+        );
         expect("GET /artifacts/r/out/caf%E9", "", &["1.1 200"], "odd");
         assert!(send("GET /artifacts/r/nothing", "", token).starts_with("HTTP/1.1 404"));
         assert!(send("GET /artifacts/r/../x", "", token).starts_with("HTTP/1.1 400"));

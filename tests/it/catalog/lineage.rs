@@ -22,7 +22,11 @@ steps:
 ";
 
 fn run(target: &Target<'_>, run: &str, raw: &str) {
-    for (name, text) in [("raw.csv", raw), ("title.txt", "rows"), ("notes.txt", "unrelated")] {
+    for (name, text) in [
+        ("raw.csv", raw),
+        ("title.txt", "rows"),
+        ("notes.txt", "unrelated"),
+    ] {
         target.project.write(name, text);
     }
     let output = target.dagmar(&["run", "--run-id", run]);
@@ -36,12 +40,16 @@ fn lineage(target: &Target<'_>, arguments: &[&str]) -> Json {
 
 fn steps(lineage: &Json) -> Vec<String> {
     let steps = lineage["steps"].as_array().expect("a list of steps").iter();
-    steps.map(|step| format!("{}/{}", step["run_id"], step["step"]).replace('"', "")).collect()
+    steps
+        .map(|step| format!("{}/{}", step["run_id"], step["step"]).replace('"', ""))
+        .collect()
 }
 
 fn input<'a>(step: &'a Json, name: &str) -> &'a Json {
     let mut inputs = step["inputs"].as_array().expect("a list of inputs").iter();
-    inputs.find(|input| input["name"] == name).unwrap_or_else(|| panic!("no {name} in {step}"))
+    inputs
+        .find(|input| input["name"] == name)
+        .unwrap_or_else(|| panic!("no {name} in {step}"))
 }
 
 fn hash(text: &str) -> String {
@@ -64,7 +72,10 @@ fn an_undeclared_file_is_followed_back_to_raw_inputs_and_code() {
         assert_eq!(clean["cached_from"], "one/clean");
         assert!(clean["snapshot"].is_string(), "{clean}");
         assert!(!found.to_string().contains("libc"), "{found}");
-        assert_eq!(target.dagmar(&["catalog", "lineage", "pipeline.yaml"]).code, Some(7));
+        assert_eq!(
+            target.dagmar(&["catalog", "lineage", "pipeline.yaml"]).code,
+            Some(7)
+        );
     });
 }
 
@@ -76,12 +87,22 @@ fn a_file_is_followed_forward_to_every_result_in_all_runs() {
         let found = lineage(target, &["--forward", "raw.csv"]);
         assert_eq!(steps(&found), ["one/clean", "one/count", "one/report"]);
         let old = json!([{ "run_id": "old", "step": "clean", "sha256": hash("z\ny\nx\n") }]);
-        assert_eq!((&found["other_versions"], &found["truncated"]), (&old, &json!(false)));
-        assert_eq!(steps(&lineage(target, &["--forward", &hash("z\ny\nx\n")[..8]])).len(), 3);
+        assert_eq!(
+            (&found["other_versions"], &found["truncated"]),
+            (&old, &json!(false))
+        );
+        assert_eq!(
+            steps(&lineage(target, &["--forward", &hash("z\ny\nx\n")[..8]])).len(),
+            3
+        );
 
         target.project.remove("raw.csv");
         let deleted = lineage(target, &["--forward", "raw.csv"]);
-        assert_eq!(deleted["other_versions"].as_array().map(Vec::len), Some(2), "{deleted}");
+        assert_eq!(
+            deleted["other_versions"].as_array().map(Vec::len),
+            Some(2),
+            "{deleted}"
+        );
     });
 }
 
@@ -93,7 +114,10 @@ fn content_connects_runs_under_any_name() {
         let pipeline = "steps: {use: {trace: true, command: 'tr ab xy < input.csv > out.txt'}}";
         target.project.write("pipeline.yaml", pipeline);
         assert_eq!(target.dagmar(&["run", "--run-id", "two"]).code, Some(0));
-        assert_eq!(steps(&lineage(target, &[&hash("x\ny\n")])), ["two/use", "one/clean"]);
+        assert_eq!(
+            steps(&lineage(target, &[&hash("x\ny\n")])),
+            ["two/use", "one/clean"]
+        );
         let forward = steps(&lineage(target, &["--forward", "raw.csv"]));
         assert_eq!(forward, ["one/clean", "one/count", "one/report", "two/use"]);
     });

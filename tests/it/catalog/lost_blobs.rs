@@ -17,18 +17,31 @@ steps:
 fn a_damaged_file_is_removed_from_a_shared_store_and_recreated() {
     let shared = TestProject::new();
     let store = Some(format!("file://{}", shared.path("").display()));
-    let settings = ClusterSettings { store, ..ClusterSettings::default() };
+    let settings = ClusterSettings {
+        store,
+        ..ClusterSettings::default()
+    };
     let cluster = Cluster::with_settings(TestProject::with(PIPELINE), settings);
-    assert_exit(cluster.dagmar(&["run", "--run-id", "r", "-p", "code=1"]), 1, &[]);
+    assert_exit(
+        cluster.dagmar(&["run", "--run-id", "r", "-p", "code=1"]),
+        1,
+        &[],
+    );
     let blob = Digest::of(b"plain\n").to_string();
     let object = format!("blobs/{}/{blob}", &blob[..2]);
     shared.write(&object, "plaiN\n");
     for message in ["the corrupt object was deleted", "not found in file:"] {
         let output = cluster.dagmar(&["export", "r"]);
-        assert!(output.err.contains(message) && output.err.contains("result own"), "{output:?}");
+        assert!(
+            output.err.contains(message) && output.err.contains("result own"),
+            "{output:?}"
+        );
     }
     let refused = cluster.dagmar(&["retry", "r"]);
-    assert!(refused.err.contains("dagmar retry r --step a"), "{refused:?}");
+    assert!(
+        refused.err.contains("dagmar retry r --step a"),
+        "{refused:?}"
+    );
     assert_exit(cluster.dagmar(&["retry", "r", "--step", "a"]), 1, &[]);
     assert_eq!(shared.read(&object), "plain\n");
 }
@@ -36,7 +49,15 @@ fn a_damaged_file_is_removed_from_a_shared_store_and_recreated() {
 #[test]
 fn an_export_names_the_files_that_are_lost() {
     let project = TestProject::with(PIPELINE);
-    assert_exit(project.dagmar(&["run", "--isolated", "--run-id", "r"]), 0, &[]);
+    assert_exit(
+        project.dagmar(&["run", "--isolated", "--run-id", "r"]),
+        0,
+        &[],
+    );
     project.remove(&format!(".dagmar/catalog/{}", Digest::of(b"plain\n")));
-    assert_exit(project.dagmar(&["export", "r"]), 0, &["is missing 1 file", "step a: result own"]);
+    assert_exit(
+        project.dagmar(&["export", "r"]),
+        0,
+        &["is missing 1 file", "step a: result own"],
+    );
 }

@@ -72,7 +72,10 @@ fn check_flow(project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput) 
     let run = dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{run:?}");
     assert_eq!(dagmar(&["logs", "r/read"]).out, "model 0.5 0.5\n");
-    assert_eq!(dagmar(&["logs", "r/use"]).out, "['1', '2'] part.txt str\n0 noted\n");
+    assert_eq!(
+        dagmar(&["logs", "r/use"]).out,
+        "['1', '2'] part.txt str\n0 noted\n"
+    );
 }
 
 #[test]
@@ -87,7 +90,10 @@ fn data_passes_between_steps_on_a_cluster() {
     check_flow(&cluster.project, &|arguments| cluster.dagmar(arguments));
     wait_until("no scratch directory is left", || {
         let names = cluster.project.list("w/scratch");
-        names.iter().all(|name| name.parse::<u64>().is_err()).then_some(())
+        names
+            .iter()
+            .all(|name| name.parse::<u64>().is_err())
+            .then_some(())
     });
 }
 
@@ -118,8 +124,9 @@ fn a_path_that_cannot_be_returned_is_named() {
         (".", "is a directory"),
     ] {
         let returns = "returns: [{name: data, type: file}]";
-        let project =
-            TestProject::with(&format!("steps: {{a: {{command: data={path}, {returns}}}}}"));
+        let project = TestProject::with(&format!(
+            "steps: {{a: {{command: data={path}, {returns}}}}}"
+        ));
         let run = project.dagmar(&["run", "--run-id", "r"]);
         assert_eq!(run.code, Some(1), "{run:?}");
         let log = project.run_log("r").expect("the run exists").to_string();

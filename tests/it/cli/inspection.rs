@@ -15,9 +15,16 @@ steps:
   evaluate: {needs: [fit], command: 'echo third; sleep 1000'}
 ",
     );
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code,
+        Some(0)
+    );
     wait_until("the last step has written", || {
-        cluster.dagmar(&["logs", "r"]).out.contains("third").then_some(())
+        cluster
+            .dagmar(&["logs", "r"])
+            .out
+            .contains("third")
+            .then_some(())
     });
     let logs = cluster.dagmar(&["logs", "r"]).out;
     assert_eq!(logs, "prepare | first\nfit | second\nevaluate | third\n");
@@ -35,9 +42,20 @@ steps:
     Cluster::kill(&mut cluster.worker);
     cluster.worker = Some(cluster.spawn_worker(&["--data", "w", "--cpus", "2"]));
     let dir = format!("dir={}", cluster.project.path("").display());
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir]).code, Some(0));
+    assert_eq!(
+        cluster
+            .dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir])
+            .code,
+        Some(0)
+    );
     for (line, next) in [("| 1", "2"), ("| 2", "3"), ("| 3", "end")] {
-        wait_until(line, || cluster.dagmar(&["logs", "r"]).out.contains(line).then_some(()));
+        wait_until(line, || {
+            cluster
+                .dagmar(&["logs", "r"])
+                .out
+                .contains(line)
+                .then_some(())
+        });
         cluster.project.write(next, "");
     }
     assert_eq!(cluster.dagmar(&["logs", "r"]).out, "z | 1\na | 2\nz | 3\n");
@@ -63,10 +81,20 @@ steps:
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let shown = project.dagmar(&["show", "r"]).out;
     assert!(shown.lines().count() < 40, "{shown}");
-    for row in ["\neach[9].work ", "\neach[*].work (289 more) ", "\neach[250].work ", "\nreport "] {
+    for row in [
+        "\neach[9].work ",
+        "\neach[*].work (289 more) ",
+        "\neach[250].work ",
+        "\nreport ",
+    ] {
         assert!(shown.contains(row), "no {row:?} in {shown}");
     }
-    assert!(project.dagmar(&["show", "r/each"]).out.contains("\neach[150].work "));
+    assert!(
+        project
+            .dagmar(&["show", "r/each"])
+            .out
+            .contains("\neach[150].work ")
+    );
 }
 
 #[test]
@@ -74,26 +102,40 @@ fn live_runs_are_listed_however_many_runs_have_finished_since() {
     let project = TestProject::with(TWO_STEPS);
     project.write("quick.yaml", "steps:\n  a: {type: stub}\n");
     let _owner = project.start_run("long");
-    wait_until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
+    wait_until("the second step runs", || {
+        (project.read("ran") == "two\n").then_some(())
+    });
     for _ in 0..21 {
         assert_eq!(project.dagmar(&["run", "quick.yaml"]).code, Some(0));
     }
     let listed = project.dagmar(&["ls", "-q"]);
     assert_eq!(listed.out.lines().count(), 20, "{listed:?}");
     assert_eq!(listed.out.lines().last(), Some("long"), "{listed:?}");
-    assert!(listed.err.contains("older runs: dagmar ls --all"), "{listed:?}");
+    assert!(
+        listed.err.contains("older runs: dagmar ls --all"),
+        "{listed:?}"
+    );
     assert!(project.dagmar(&["top", "--once"]).out.contains("\nlong "));
 }
 
 #[test]
 fn failure_summaries_have_no_colour_codes() {
     let project = TestProject::with("steps:\n  a: {command: sh fail.sh}\n");
-    project.write("fail.sh", "printf '\\033[32mINFO\\033[0m no rows\\n'; exit 1");
+    project.write(
+        "fail.sh",
+        "printf '\\033[32mINFO\\033[0m no rows\\n'; exit 1",
+    );
     let result = project.dagmar(&["run", "--run-id", "r"]);
     for summary in [result.err, project.dagmar(&["show", "r"]).out] {
-        assert!(summary.contains("| INFO no rows\n") && !summary.contains("1b}"), "{summary}");
+        assert!(
+            summary.contains("| INFO no rows\n") && !summary.contains("1b}"),
+            "{summary}"
+        );
     }
-    assert_eq!(project.dagmar(&["logs", "r/a"]).out, "\x1b[32mINFO\x1b[0m no rows\n");
+    assert_eq!(
+        project.dagmar(&["logs", "r/a"]).out,
+        "\x1b[32mINFO\x1b[0m no rows\n"
+    );
 }
 
 #[test]
@@ -107,7 +149,10 @@ fn bench_measures_the_cluster_that_it_is_given() {
         let report: Json =
             serde_json::from_str(&result.out).unwrap_or_else(|_| panic!("{result:?}"));
         assert_eq!(report["cluster"]["workers"], 1, "{report}");
-        assert!(report["hop_p50_ms"].is_number() && report["commit_p50_ms"].is_null(), "{report}");
+        assert!(
+            report["hop_p50_ms"].is_number() && report["commit_p50_ms"].is_null(),
+            "{report}"
+        );
         let run = report["cluster"]["run_id"].as_str().unwrap();
         assert!(cluster.dagmar(&["show", run]).out.contains("20 done"));
     }

@@ -40,13 +40,21 @@ fn two_runs_in_one_directory_are_shown_and_cancelled_independently() {
 
     let follower = project.start(&["logs", "-f", "one/talk"]);
     let cancelled = project.dagmar(&["cancel", "other"]);
-    assert_eq!((cancelled.code, other.wait().code), (Some(0), Some(3)), "{}", cancelled.err);
+    assert_eq!(
+        (cancelled.code, other.wait().code),
+        (Some(0), Some(3)),
+        "{}",
+        cancelled.err
+    );
     let show = project.dagmar(&["show", "other"]);
     assert!(show.out.contains("cancelled"), "{}", show.out);
 
     project.write("go", "");
     let (followed, output) = (follower.wait(), one.wait());
-    assert_eq!((followed.code, followed.out.as_str()), (Some(0), "first line\nlast line\n"));
+    assert_eq!(
+        (followed.code, followed.out.as_str()),
+        (Some(0), "first line\nlast line\n")
+    );
     assert_eq!(output.code, Some(0), "{}", output.err);
     project.wait_until_idle();
     assert_eq!(project.live_runs(), [""; 0]);
@@ -56,30 +64,57 @@ fn two_runs_in_one_directory_are_shown_and_cancelled_independently() {
 fn a_detached_run_continues_and_its_host_ends_with_it() {
     let project = TestProject::with(PIPELINE);
     let started = project.dagmar(&["run", "--detach", "--run-id", "d"]);
-    assert_eq!((started.code, started.out.as_str()), (Some(0), "d\n"), "{}", started.err);
+    assert_eq!(
+        (started.code, started.out.as_str()),
+        (Some(0), "d\n"),
+        "{}",
+        started.err
+    );
     assert_eq!(project.processes_of("__detached").len(), 1);
     let follower = project.start(&["logs", "-f", "d"]);
 
-    for arguments in [&["run", "--run-id", "d"][..], &["run", "--detach", "--run-id", "d"]] {
+    for arguments in [
+        &["run", "--run-id", "d"][..],
+        &["run", "--detach", "--run-id", "d"],
+    ] {
         let rerun = project.dagmar(arguments);
-        assert_eq!((rerun.code, rerun.out.as_str()), (Some(1), ""), "{}", rerun.err);
+        assert_eq!(
+            (rerun.code, rerun.out.as_str()),
+            (Some(1), ""),
+            "{}",
+            rerun.err
+        );
         assert_eq!(rerun.err.matches("error[").count(), 1, "{}", rerun.err);
         assert!(rerun.err.contains("E0301"), "{}", rerun.err);
     }
     project.write("go", "");
     let followed = follower.wait();
     assert_eq!(followed.code, Some(0), "{}", followed.err);
-    assert_eq!(followed.out, "talk | first line\ntalk | last line\nafter | done\n");
+    assert_eq!(
+        followed.out,
+        "talk | first line\ntalk | last line\nafter | done\n"
+    );
     project.wait_until_idle();
-    assert_eq!(project.run_log("d").map(|record| record["status"].clone()), Some("SUCCESS".into()));
+    assert_eq!(
+        project.run_log("d").map(|record| record["status"].clone()),
+        Some("SUCCESS".into())
+    );
     let rerun = project.dagmar(&["run", "--run-id", "d"]);
-    assert_eq!(rerun.code, Some(1), "an archive keeps its name: {}", rerun.err);
+    assert_eq!(
+        rerun.code,
+        Some(1),
+        "an archive keeps its name: {}",
+        rerun.err
+    );
 }
 
 #[test]
 fn a_run_whose_host_was_killed_can_be_resumed() {
     let project = TestProject::with(PIPELINE);
-    assert_eq!(project.dagmar(&["run", "--detach", "--run-id", "d"]).code, Some(0));
+    assert_eq!(
+        project.dagmar(&["run", "--detach", "--run-id", "d"]).code,
+        Some(0)
+    );
     let host = project.processes_of("__detached");
     assert_eq!(host.len(), 1);
     crate::support::project::signal(host[0], Signal::KILL);
@@ -110,7 +145,11 @@ fn errors_have_a_code_and_stdout_stays_empty() {
             "{arguments:?}: {}",
             output.err
         );
-        assert!(output.err.contains("nothing"), "{arguments:?}: {}", output.err);
+        assert!(
+            output.err.contains("nothing"),
+            "{arguments:?}: {}",
+            output.err
+        );
     }
     let usage = project.dagmar(&["run", "--run-id", "a/b"]);
     assert_eq!(usage.code, Some(2), "{}", usage.err);
@@ -133,7 +172,9 @@ fn an_interrupted_run_is_reported_with_a_resume_hint() {
     let owner = RunningCommand::start(command);
     wait_until("the step has printed", || {
         let log = project.path(".dagmar/live/i/logs/00000001.log");
-        std::fs::metadata(log).is_ok_and(|found| found.len() > 0).then_some(())
+        std::fs::metadata(log)
+            .is_ok_and(|found| found.len() > 0)
+            .then_some(())
     });
     // A closed terminal sends SIGHUP.
     owner.signal(Signal::HUP);
@@ -147,18 +188,42 @@ fn an_interrupted_run_is_reported_with_a_resume_hint() {
             assert!(all.contains(part), "{arguments:?}: no {part:?} in {all}");
         }
     };
-    check(&["ls"], 0, &["i    ⏸ interrupted  -  ", "pipeline.yaml", "dagmar resume i"]);
-    check(&["ls", "-o", "json"], 0, &["\"counts\": null", "\"INTERRUPTED\""]);
+    check(
+        &["ls"],
+        0,
+        &[
+            "i    ⏸ interrupted  -  ",
+            "pipeline.yaml",
+            "dagmar resume i",
+        ],
+    );
+    check(
+        &["ls", "-o", "json"],
+        0,
+        &["\"counts\": null", "\"INTERRUPTED\""],
+    );
     check(
         &["show", "i"],
         0,
-        &["1 interrupted, 1 waiting", "talk   ⏸ interrupted", "dagmar resume i"],
+        &[
+            "1 interrupted, 1 waiting",
+            "talk   ⏸ interrupted",
+            "dagmar resume i",
+        ],
     );
     check(&["logs", "i"], 0, &["talk | first line\n"]);
     check(&["logs", "i/talk"], 0, &["first line\n"]);
-    check(&["why", "i"], 0, &["attempt 1 was interrupted", "dagmar resume i"]);
+    check(
+        &["why", "i"],
+        0,
+        &["attempt 1 was interrupted", "dagmar resume i"],
+    );
     check(&["why", "i/after"], 0, &["waiting for talk (interrupted)"]);
-    check(&["logs", "i/nobody"], 7, &["i has no step nobody", "try: dagmar show i"]);
+    check(
+        &["logs", "i/nobody"],
+        7,
+        &["i has no step nobody", "try: dagmar show i"],
+    );
     check(&["why", "i/nobody"], 7, &["i has no step nobody"]);
     check(&["show", "i/talk:7"], 7, &["i/talk has no attempt 7"]);
     check(&["logs", "i/talk:7"], 7, &["i/talk has no attempt 7"]);
@@ -180,9 +245,22 @@ fn a_log_without_a_run_is_reported_and_removed() {
         let log = project.path(".dagmar/live/r/log");
         dagmar_coordinator::raft::store::time_commits(&log, 0, 0).expect("a log can be written");
         let output = project.dagmar(&[verb, "r"]);
-        assert_eq!((output.code, output.out.as_str()), (Some(7), ""), "{verb}: {}", output.err);
-        for part in ["E0702", "r was never accepted", "try: dagmar run FILE --run-id r"] {
-            assert!(output.err.contains(part), "{verb}: no {part:?} in {}", output.err);
+        assert_eq!(
+            (output.code, output.out.as_str()),
+            (Some(7), ""),
+            "{verb}: {}",
+            output.err
+        );
+        for part in [
+            "E0702",
+            "r was never accepted",
+            "try: dagmar run FILE --run-id r",
+        ] {
+            assert!(
+                output.err.contains(part),
+                "{verb}: no {part:?} in {}",
+                output.err
+            );
         }
         assert_eq!(project.live_runs(), [""; 0], "{verb}");
         project.wait_until_idle();
@@ -196,14 +274,25 @@ fn a_suspended_owner_blocks_no_other_command() {
     let project = TestProject::with(PIPELINE);
     let owner = project.start_run("s");
     wait_until("the owner file exists", || {
-        project.path(".dagmar/live/s/owner.json").exists().then_some(())
+        project
+            .path(".dagmar/live/s/owner.json")
+            .exists()
+            .then_some(())
     });
     owner.signal(Signal::STOP);
     let ls = project.dagmar(&["ls"]);
     assert_eq!(ls.code, Some(0), "{}", ls.err);
-    assert!(ls.out.contains("s    ● running") && ls.err.contains("suspended"), "{ls:?}");
+    assert!(
+        ls.out.contains("s    ● running") && ls.err.contains("suspended"),
+        "{ls:?}"
+    );
     let show = project.dagmar(&["show", "s"]);
-    assert_eq!((show.code, show.out.as_str()), (Some(5), ""), "{}", show.err);
+    assert_eq!(
+        (show.code, show.out.as_str()),
+        (Some(5), ""),
+        "{}",
+        show.err
+    );
     assert!(show.err.contains("kill -CONT"), "{}", show.err);
     owner.signal(Signal::CONT);
     project.write("go", "");
@@ -217,7 +306,10 @@ fn an_interrupted_run_is_cancelled_and_none_of_its_steps_runs_again() {
     let cancelled = project.dagmar(&["cancel", "r", "--reason", "wrong data"]);
     assert_eq!(cancelled.code, Some(0), "{}", cancelled.err);
     assert!(cancelled.out.contains("r cancelled"), "{}", cancelled.out);
-    assert_eq!((project.read("ran").as_str(), project.live_runs()), ("two\n", Vec::new()));
+    assert_eq!(
+        (project.read("ran").as_str(), project.live_runs()),
+        ("two\n", Vec::new())
+    );
     let record = project.run_log("r").expect("it is archived");
     assert_eq!(record["status"], "CANCELLED");
     assert!(record.to_string().contains("wrong data"), "{record:#}");
@@ -227,10 +319,16 @@ fn an_interrupted_run_is_cancelled_and_none_of_its_steps_runs_again() {
 fn a_run_is_not_detached_from_a_step_that_would_kill_it() {
     let project = TestProject::with("steps:\n  one: {command: 'true'}\n");
     let mut command = project.command(&["run", "--detach"]);
-    let output = command.env("DAGMAR_TRIAL", "outer/step:1").output().expect("the program starts");
+    let output = command
+        .env("DAGMAR_TRIAL", "outer/step:1")
+        .output()
+        .expect("the program starts");
     let error = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{error}");
-    assert!(error.contains("outer/step:1") && error.contains("are killed"), "{error}");
+    assert!(
+        error.contains("outer/step:1") && error.contains("are killed"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -266,11 +364,21 @@ fn a_deleted_socket_is_recreated() {
         TestProject::with("steps: {a: {command: 'until [ -e go ]; do sleep 0.1; done'}}\n");
     let run = project.start_run("r");
     let socket = ".dagmar/live/r/socket";
-    wait_until("the run can be reached", || project.path(socket).exists().then_some(()));
+    wait_until("the run can be reached", || {
+        project.path(socket).exists().then_some(())
+    });
     project.remove(socket);
-    wait_until("its socket is back", || project.path(socket).exists().then_some(()));
+    wait_until("its socket is back", || {
+        project.path(socket).exists().then_some(())
+    });
     // The socket file appears shortly before it accepts connections.
-    wait_until("it answers", || project.dagmar(&["why", "r"]).out.contains("r/a").then_some(()));
+    wait_until("it answers", || {
+        project
+            .dagmar(&["why", "r"])
+            .out
+            .contains("r/a")
+            .then_some(())
+    });
     project.write("go", "");
     assert_eq!(run.wait().code, Some(0));
 }

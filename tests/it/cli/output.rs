@@ -25,7 +25,10 @@ struct Follower {
 impl Follower {
     fn start(project: &TestProject, arguments: &[&str]) -> Follower {
         let mut command = project.command(arguments);
-        let mut child = command.stdout(Stdio::piped()).spawn().expect("the program starts");
+        let mut child = command
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("the program starts");
         let out = child.stdout.take().expect("its stdout is ours");
         let lines = Arc::new(Mutex::new(Vec::new()));
         let seen = lines.clone();
@@ -43,7 +46,9 @@ impl Follower {
 
     #[track_caller]
     fn wait_for(&self, line: &str) {
-        wait_until(line, || self.lines().iter().any(|seen| seen == line).then_some(()));
+        wait_until(line, || {
+            self.lines().iter().any(|seen| seen == line).then_some(())
+        });
     }
 
     fn wait(mut self) -> Vec<String> {
@@ -67,13 +72,20 @@ fn parallel_steps_are_followed_in_parallel() {
         // Either step may have written first.
         let mut lines: Vec<&str> = logs.out.split_inclusive('\n').collect();
         lines.sort_unstable();
-        assert_eq!((lines.concat().as_str(), logs.code), (expected, Some(0)), "so far");
+        assert_eq!(
+            (lines.concat().as_str(), logs.code),
+            (expected, Some(0)),
+            "so far"
+        );
     }
     project.write("go", "");
     assert_eq!(owner.wait().code, Some(0));
     let mut lines = follower.wait();
     lines.sort();
-    assert_eq!(lines, ["a | a begins", "a | a ends", "b | b begins", "b | b ends"]);
+    assert_eq!(
+        lines,
+        ["a | a begins", "a | a ends", "b | b begins", "b | b ends"]
+    );
 }
 
 /// Keeps printing until it is allowed to end, in every attempt.
@@ -91,11 +103,15 @@ fn output_of_a_lost_attempt_and_the_next_one_comes_in_order_and_once() {
     let owner = project.start_run("r");
     let follower = Follower::start(&project, &["logs", "-f", "r"]);
     let wait_for_lines = |at_least| {
-        wait_until("the step prints", || (follower.lines().len() >= at_least).then_some(()));
+        wait_until("the step prints", || {
+            (follower.lines().len() >= at_least).then_some(())
+        });
     };
     wait_for_lines(10);
     let supervisors = project.processes_of("__supervisor");
-    supervisors.into_iter().for_each(|pid| signal(pid, Signal::KILL));
+    supervisors
+        .into_iter()
+        .for_each(|pid| signal(pid, Signal::KILL));
     wait_until("the loss is reported", || {
         follower
             .lines()
@@ -108,7 +124,12 @@ fn output_of_a_lost_attempt_and_the_next_one_comes_in_order_and_once() {
     assert_eq!(owner.wait().code, Some(0));
     assert_complete_and_ordered(&follower.wait());
     assert_complete_and_ordered(
-        &project.dagmar(&["logs", "r"]).out.lines().map(str::to_owned).collect::<Vec<_>>(),
+        &project
+            .dagmar(&["logs", "r"])
+            .out
+            .lines()
+            .map(str::to_owned)
+            .collect::<Vec<_>>(),
     );
 }
 
@@ -122,7 +143,9 @@ fn assert_complete_and_ordered(lines: &[String]) {
             continue;
         }
         let words: Vec<&str> = line.split(' ').collect();
-        let ["talks", "|", fence, "says", number] = words[..] else { panic!("{line:?}") };
+        let ["talks", "|", fence, "says", number] = words[..] else {
+            panic!("{line:?}")
+        };
         if fences.last() != Some(&fence) {
             fences.push(fence);
             next = 1;
@@ -142,9 +165,11 @@ fn output_saved_by_a_killed_owner_is_shown_before_and_after_resume() {
     // The segments are saved once a second.
     let segments = || project.list(".dagmar/live/r/logs");
     let is_saved = || {
-        segments()
-            .iter()
-            .any(|segment| !project.read_bytes(".dagmar/live/r/logs", segment).is_empty())
+        segments().iter().any(|segment| {
+            !project
+                .read_bytes(".dagmar/live/r/logs", segment)
+                .is_empty()
+        })
     };
     wait_until("its output is saved", || is_saved().then_some(()));
     owner.signal(Signal::KILL);
@@ -152,9 +177,15 @@ fn output_saved_by_a_killed_owner_is_shown_before_and_after_resume() {
     project.wait_until_idle();
     let logs = project.dagmar(&["logs", "r/a"]);
     assert_eq!((logs.out.as_str(), logs.code), ("a begins\n", Some(0)));
-    assert!(logs.err.contains("warning: a: log may be truncated"), "{}", logs.err);
+    assert!(
+        logs.err.contains("warning: a: log may be truncated"),
+        "{}",
+        logs.err
+    );
     let length = |record: &serde_json::Value| {
-        record["steps"]["a"]["attempts"][0]["log"]["length"].as_u64().unwrap_or(0)
+        record["steps"]["a"]["attempts"][0]["log"]["length"]
+            .as_u64()
+            .unwrap_or(0)
     };
     let partial = project.run_log("r").expect("it is interrupted");
     assert!(length(&partial) > 0, "{partial:#}");
@@ -166,11 +197,17 @@ fn output_saved_by_a_killed_owner_is_shown_before_and_after_resume() {
         (&attempts[0]["status"], &attempts[1]["status"]),
         (&"LOST".into(), &"SUCCESS".into())
     );
-    assert!(attempts[0]["log"]["length"].as_u64() > Some(0), "{attempts:#}");
+    assert!(
+        attempts[0]["log"]["length"].as_u64() > Some(0),
+        "{attempts:#}"
+    );
     let logs = project.dagmar(&["logs", "r/a"]);
     assert_eq!(logs.out, "a begins\na begins\na ends\n");
     let named = project.dagmar(&["logs", "r/a:1"]);
-    assert_eq!(named.out, "a begins\na ends\n", "what counts, not what was lost");
+    assert_eq!(
+        named.out, "a begins\na ends\n",
+        "what counts, not what was lost"
+    );
     let shown = project.dagmar(&["show", "r/a:1", "-o", "json"]);
     assert!(!shown.out.contains("LOST"), "{}", shown.out);
 }
@@ -182,7 +219,12 @@ fn a_run_prints_the_output_of_its_steps_or_says_how_to_see_it() {
     let mut lines: Vec<&str> = run.out.lines().collect();
     let last = lines.pop().unwrap_or_default();
     lines.sort_unstable();
-    assert_eq!((lines, run.code), (vec!["one | again", "one | hello"], Some(0)), "{}", run.err);
+    assert_eq!(
+        (lines, run.code),
+        (vec!["one | again", "one | hello"], Some(0)),
+        "{}",
+        run.err
+    );
     assert!(last.contains("r done in"), "{last}");
     let run = project.dagmar(&["run", "--run-id", "s"]);
     assert!(run.err.ends_with("  logs   dagmar logs s\n"), "{}", run.err);
@@ -195,25 +237,44 @@ fn lines_have_the_times_at_which_they_were_written() {
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     for (target, end) in [("r", " one | hello\n"), ("r/one", " | hello\n")] {
         let logs = project.dagmar(&["logs", "-t", target]);
-        let time = logs.out.strip_suffix(end).unwrap_or_else(|| panic!("{}", logs.out));
-        assert_eq!((time.len(), &time[..2], &time[10..11]), (24, "20", "T"), "{time}");
+        let time = logs
+            .out
+            .strip_suffix(end)
+            .unwrap_or_else(|| panic!("{}", logs.out));
+        assert_eq!(
+            (time.len(), &time[..2], &time[10..11]),
+            (24, "20", "T"),
+            "{time}"
+        );
     }
 }
 
 #[test]
 fn progress_is_written_in_whole_lines() {
     // This kind of socket keeps the boundaries of writes.
-    let (reader, writer) =
-        socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None).unwrap();
+    let (reader, writer) = socketpair(
+        AddressFamily::UNIX,
+        SocketType::SEQPACKET,
+        SocketFlags::CLOEXEC,
+        None,
+    )
+    .unwrap();
     let project = TestProject::with("steps: {one: {command: 'true'}}");
-    let mut run = project.command(&["run"]).stderr(writer).spawn().expect("the program starts");
+    let mut run = project
+        .command(&["run"])
+        .stderr(writer)
+        .spawn()
+        .expect("the program starts");
     let (mut buffer, mut writes) = ([0; 4_096], Vec::new());
     while let Ok(length @ 1..) = rustix::io::read(&reader, &mut buffer) {
         writes.push(String::from_utf8_lossy(&buffer[..length]).into_owned());
     }
     assert!(run.wait().expect("it is our child").success());
     assert!(writes.concat().contains("one:1 SUCCEEDED"), "{writes:?}");
-    assert!(writes.iter().all(|write| write.ends_with('\n')), "{writes:?}");
+    assert!(
+        writes.iter().all(|write| write.ends_with('\n')),
+        "{writes:?}"
+    );
 }
 
 #[test]
@@ -226,7 +287,10 @@ while not os.path.exists('go'): time.sleep(0.01)
     let project = TestProject::with("steps:\n  one: {command: [python3, talk.py]}\n");
     project.write("talk.py", script);
     let mut run = project.command(&["run", "--run-id", "r"]);
-    let run = run.env_remove("PYTHONUNBUFFERED").spawn().expect("the program starts");
+    let run = run
+        .env_remove("PYTHONUNBUFFERED")
+        .spawn()
+        .expect("the program starts");
     wait_until("the run is there", || {
         (project.dagmar(&["show", "r"]).code == Some(0)).then_some(())
     });
@@ -249,10 +313,17 @@ steps:
   sure: {type: approval}
 ",
     );
-    assert_eq!(project.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
+    assert_eq!(
+        project.dagmar(&["run", "--run-id", "r", "--detach"]).code,
+        Some(0)
+    );
     let mut follower = project.start(&["logs", "-f", "r/p"]);
     wait_until("the step runs", || {
-        project.dagmar(&["logs", "r"]).out.contains("one").then_some(())
+        project
+            .dagmar(&["logs", "r"])
+            .out
+            .contains("one")
+            .then_some(())
     });
     assert!(!follower.has_exited());
     project.write("go", "");
@@ -276,15 +347,23 @@ steps:
     branch: {steps: {a: {command: 'echo $file; until [ -e $file ]; do sleep 0.05; done'}}}
 ",
     );
-    assert_eq!(project.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
+    assert_eq!(
+        project.dagmar(&["run", "--run-id", "r", "--detach"]).code,
+        Some(0)
+    );
     let [item, attempt] =
         ["r/each[1]", "r/each[1].a:1"].map(|part| Follower::start(&project, &["logs", "-f", part]));
-    assert_eq!(project.dagmar(&["logs", "-f", "r/each[1].typo"]).code, Some(7));
+    assert_eq!(
+        project.dagmar(&["logs", "-f", "r/each[1].typo"]).code,
+        Some(7)
+    );
     project.write("x", "");
     wait_until("the item prints", || item.lines().pop());
     project.write("y", "");
     assert_eq!(attempt.wait(), ["y"]);
-    wait_until("the follower has ended", || (Arc::strong_count(&item.lines) == 1).then_some(()));
+    wait_until("the follower has ended", || {
+        (Arc::strong_count(&item.lines) == 1).then_some(())
+    });
     assert_eq!(item.wait().len(), 1);
     project.write("z", "");
     project.wait_until_idle();

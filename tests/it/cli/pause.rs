@@ -15,16 +15,24 @@ steps:
 
 /// Pauses the run during its first step, and returns when that has ended.
 fn pause(project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
-    wait_until("the first step runs", || project.path("ran").exists().then_some(()));
+    wait_until("the first step runs", || {
+        project.path("ran").exists().then_some(())
+    });
     let paused = dagmar(&["pause", "r"]);
     assert_eq!(paused.code, Some(0), "{paused:?}");
     project.write("go", "");
     wait_until("the first step has ended", || {
-        dagmar(&["show", "r/one"]).out.contains("✓ done").then_some(())
+        dagmar(&["show", "r/one"])
+            .out
+            .contains("✓ done")
+            .then_some(())
     });
     let why = dagmar(&["why", "r"]).out;
     assert!(why.contains("the run is paused"), "{why}");
-    assert!(why.contains("r/two  ready, waiting for the run to be resumed"), "{why}");
+    assert!(
+        why.contains("r/two  ready, waiting for the run to be resumed"),
+        "{why}"
+    );
     assert!(dagmar(&["ls"]).out.contains("paused"));
     assert_eq!(project.read("ran"), "one\n");
 }
@@ -35,7 +43,11 @@ fn a_paused_run_continues_on_resume() {
     let run = project.start(&["run", "--run-id", "r"]);
     pause(&project, &|arguments| project.dagmar(arguments));
     let resumed = project.dagmar(&["resume", "r"]);
-    assert_eq!((resumed.code, &*resumed.out), (Some(0), "resumed r\n"), "{resumed:?}");
+    assert_eq!(
+        (resumed.code, &*resumed.out),
+        (Some(0), "resumed r\n"),
+        "{resumed:?}"
+    );
     assert_eq!(run.wait().code, Some(0));
     assert_eq!(project.read("ran"), "one\ntwo\n");
     let ended = project.dagmar(&["pause", "r"]);
@@ -59,11 +71,18 @@ fn a_paused_run_continues_with_a_changed_pipeline() {
     let run = project.start(&["run", "--run-id", "r"]);
     pause(&project, &|arguments| project.dagmar(arguments));
     assert_eq!(project.dagmar(&["retry", "r", "none.yaml"]).code, Some(2));
-    assert!(!project.dagmar(&["ls"]).out.contains("cancelled"), "a refusal changes nothing");
+    assert!(
+        !project.dagmar(&["ls"]).out.contains("cancelled"),
+        "a refusal changes nothing"
+    );
     project.write("pipeline.yaml", &STEPS.replace("echo two", "echo changed"));
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{retried:?}");
-    assert_eq!(run.wait().code, Some(3), "its first process reports the cancellation");
+    assert_eq!(
+        run.wait().code,
+        Some(3),
+        "its first process reports the cancellation"
+    );
     assert_eq!(project.read("ran"), "one\nchanged\n");
 }
 
@@ -79,7 +98,10 @@ fn closing_steps_wait_for_the_end_of_the_retried_run() {
         project.write("pipeline.yaml", "steps: {one: {comand: 'true'}}");
         let refused = dagmar(&["retry", "r"]);
         assert_eq!(refused.code, Some(2), "{refused:?}");
-        assert!(dagmar(&["why", "r"]).out.contains("the run is paused"), "{refused:?}");
+        assert!(
+            dagmar(&["why", "r"]).out.contains("the run is paused"),
+            "{refused:?}"
+        );
         project.write("pipeline.yaml", &changed);
         let retried = dagmar(&["retry", "r"]);
         assert_eq!(retried.code, Some(0), "{retried:?}");
@@ -114,14 +136,25 @@ fn a_run_on_a_cluster_is_paused_too() {
 
 #[test]
 fn a_paused_run_that_is_sent_continues_in_only_one_place() {
-    let (project, cluster) = (TestProject::with(STEPS), Cluster::in_project(TestProject::new()));
+    let (project, cluster) = (
+        TestProject::with(STEPS),
+        Cluster::in_project(TestProject::new()),
+    );
     let dir_param = format!("dir={}", project.path("").display());
     let run = project.start(&["run", "--run-id", "r", "-p", &dir_param]);
     pause(&project, &|arguments| project.dagmar(arguments));
-    std::fs::File::create(project.path("large")).unwrap().set_len(1 << 30).unwrap();
+    std::fs::File::create(project.path("large"))
+        .unwrap()
+        .set_len(1 << 30)
+        .unwrap();
     let refused = project.dagmar(&["send", "r", &cluster.address]);
     assert!(refused.err.contains("E0155"), "{refused:?}");
-    assert!(project.dagmar(&["why", "r"]).out.contains("the run is paused"));
+    assert!(
+        project
+            .dagmar(&["why", "r"])
+            .out
+            .contains("the run is paused")
+    );
     project.remove("large");
     let sent = project.dagmar(&["send", "r", &cluster.address]);
     assert_eq!(sent.code, Some(0), "{sent:?}");

@@ -35,9 +35,20 @@ fn start(project: &TestProject, arguments: &[&str]) -> RunningCommand {
     let dagmar = project.command(arguments);
     let output = File::create(project.path("terminal")).expect("the directory is writable");
     let mut command = Command::new("python3");
-    command.args(["-c", ON_A_TERMINAL]).arg(dagmar.get_program()).args(dagmar.get_args());
-    command.envs([("TERM", "xterm"), ("LC_ALL", "C.UTF-8"), ("NO_COLOR", "1"), ("COLUMNS", "80")]);
-    command.current_dir(project.path("")).stdin(Stdio::null()).stdout(output);
+    command
+        .args(["-c", ON_A_TERMINAL])
+        .arg(dagmar.get_program())
+        .args(dagmar.get_args());
+    command.envs([
+        ("TERM", "xterm"),
+        ("LC_ALL", "C.UTF-8"),
+        ("NO_COLOR", "1"),
+        ("COLUMNS", "80"),
+    ]);
+    command
+        .current_dir(project.path(""))
+        .stdin(Stdio::null())
+        .stdout(output);
     RunningCommand::start(command)
 }
 
@@ -47,7 +58,9 @@ fn screen(project: &TestProject) -> Vec<String> {
     for line in project.read("terminal").split_terminator("\r\n") {
         let mut rest = line;
         while let Some(erasure) = rest.strip_prefix("\r\u{1b}[") {
-            let Some((rows, after)) = erasure.split_once("A\u{1b}[J") else { break };
+            let Some((rows, after)) = erasure.split_once("A\u{1b}[J") else {
+                break;
+            };
             lines.truncate(lines.len() - rows.parse::<usize>().expect("a number of rows"));
             rest = after;
         }
@@ -58,8 +71,14 @@ fn screen(project: &TestProject) -> Vec<String> {
 
 fn check_display(project: &TestProject, target: &[&str]) {
     let dir = format!("dir={}", project.path("").display());
-    let run = start(project, &[&["run", "--run-id", "r", "-p", &dir], target].concat());
-    let failures = ["✗ each[1].fit  exit 1  bad item 1", "✗ each[2].fit  exit 1  bad item 2"];
+    let run = start(
+        project,
+        &[&["run", "--run-id", "r", "-p", &dir], target].concat(),
+    );
+    let failures = [
+        "✗ each[1].fit  exit 1  bad item 1",
+        "✗ each[2].fit  exit 1  bad item 2",
+    ];
     let bars = [
         "  ● each          ━━━━━━━━━━━━━━━━━━──────  3/4  2 failed",
         "  ● each[3].test  ━━━━━━━━━━━━────────────  1/2",
@@ -67,7 +86,10 @@ fn check_display(project: &TestProject, target: &[&str]) {
     let has = |lines: &[String], start: &str| lines.iter().any(|line| line.starts_with(start));
     let live = wait_until("the last item is running", || {
         let lines = screen(project);
-        bars.iter().chain(&failures).all(|line| has(&lines, line)).then_some(lines)
+        bars.iter()
+            .chain(&failures)
+            .all(|line| has(&lines, line))
+            .then_some(lines)
     });
     assert!(live[live.len() - 3].starts_with("● r  "), "{live:#?}");
 
@@ -76,16 +98,43 @@ fn check_display(project: &TestProject, target: &[&str]) {
     let end = screen(project);
     let count = |text: &str| end.iter().filter(|line| line.contains(text)).count();
     assert_eq!(failures.map(count), [1, 1], "{end:#?}");
-    assert!(has(&end, "  ✗ each          ━━━━━━━━━━━━━━━━━━━━━━━━  4/4  2 failed"), "{end:#?}");
+    assert!(
+        has(
+            &end,
+            "  ✗ each          ━━━━━━━━━━━━━━━━━━━━━━━━  4/4  2 failed"
+        ),
+        "{end:#?}"
+    );
     // The report details the first item instead of listing both again.
-    assert_eq!(["| bad item 1", "| bad item 2"].map(count), [1, 0], "{end:#?}");
+    assert_eq!(
+        ["| bad item 1", "| bad item 2"].map(count),
+        [1, 0],
+        "{end:#?}"
+    );
 
     // The bar of an archived run.
-    assert_eq!(start(project, &[&["wait", "r"], target].concat()).wait().code, Some(1));
-    assert!(has(&screen(project), "  ✗ each  ━━━━━━━━━━━━━━━━━━━━━━━━  4/4  2 failed"));
+    assert_eq!(
+        start(project, &[&["wait", "r"], target].concat())
+            .wait()
+            .code,
+        Some(1)
+    );
+    assert!(has(
+        &screen(project),
+        "  ✗ each  ━━━━━━━━━━━━━━━━━━━━━━━━  4/4  2 failed"
+    ));
 
-    assert_eq!(start(project, &[&["retry", "r", "-q"], target].concat()).wait().code, Some(1));
-    assert!(!project.read("terminal").contains(['✗', '━']), "{:#?}", screen(project));
+    assert_eq!(
+        start(project, &[&["retry", "r", "-q"], target].concat())
+            .wait()
+            .code,
+        Some(1)
+    );
+    assert!(
+        !project.read("terminal").contains(['✗', '━']),
+        "{:#?}",
+        screen(project)
+    );
 
     let piped = project.dagmar(&[&["retry", "r"], target].concat()).err;
     assert!(piped.contains("each[2].fit:3 FAILED exit=1"), "{piped}");

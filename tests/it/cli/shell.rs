@@ -20,9 +20,15 @@ const EXPECTED_OUTPUT: &str = "Oslo 4 3\nmade\nit is 4\ncode 7\n";
 
 #[track_caller]
 fn check(project: &TestProject, arguments: &[&str], expected: &str) {
-    let output = run_with_input(project.command(&[&["shell"], arguments].concat()), SHELL_INPUT);
+    let output = run_with_input(
+        project.command(&[&["shell"], arguments].concat()),
+        SHELL_INPUT,
+    );
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert!(output.out.starts_with(expected) && !output.out.contains("run_id"), "{output:?}");
+    assert!(
+        output.out.starts_with(expected) && !output.out.contains("run_id"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -33,7 +39,11 @@ fn a_shell_has_the_inputs_of_a_failed_step_and_preserves_user_files() {
     project.write("notes.txt", "my own notes\n");
     check(&project, &["r/last"], EXPECTED_OUTPUT);
     assert_eq!(project.read("notes.txt"), "my own notes\n");
-    check(&project, &["r/last", "--in-place"], &EXPECTED_OUTPUT.replace("made", "my own notes"));
+    check(
+        &project,
+        &["r/last", "--in-place"],
+        &EXPECTED_OUTPUT.replace("made", "my own notes"),
+    );
     assert_eq!(project.read("notes.txt"), "my own notes\n");
 }
 
@@ -41,7 +51,10 @@ fn a_shell_has_the_inputs_of_a_failed_step_and_preserves_user_files() {
 fn a_shell_uses_the_code_snapshot_of_its_run() {
     let project = TestProject::with(FAILS);
     project.write("s.sh", SCRIPT);
-    assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));
+    assert_eq!(
+        project.dagmar(&["run", "--isolated", "--run-id", "r"]).code,
+        Some(1)
+    );
     project.write("s.sh", "echo mended");
     project.remove("pipeline.yaml");
     check(&project, &["r/last"], EXPECTED_OUTPUT);

@@ -16,7 +16,10 @@ fn assert_session(name: &str, project: &TestProject, commands: &[&str]) {
     for command in commands {
         let output = project.dagmar(&command.split(' ').collect::<Vec<_>>());
         session += &format!("$ dagmar {command}\n{}", output.out);
-        output.err.lines().for_each(|line| session += &format!("! {line}\n"));
+        output
+            .err
+            .lines()
+            .for_each(|line| session += &format!("! {line}\n"));
         session += &format!("exit {}\n\n", output.code.unwrap());
     }
     insta::with_settings!({ omit_expression => true, filters => vec![
@@ -28,7 +31,11 @@ fn assert_session(name: &str, project: &TestProject, commands: &[&str]) {
 
 #[test]
 fn help() {
-    assert_session("help", &TestProject::new(), &["--help", "help E0110", "help xyzzy"]);
+    assert_session(
+        "help",
+        &TestProject::new(),
+        &["--help", "help E0110", "help xyzzy"],
+    );
 }
 
 #[test]
@@ -59,7 +66,12 @@ fn retried_run() {
     let project = TestProject::with(ETL);
     assert_eq!(project.dagmar(&["run", "--run-id", "etl-1"]).code, Some(1));
     project.write("pipeline.yaml", &ETL.replace("exit 3", "true"));
-    let commands = ["retry etl-1 --dry-run", "retry etl-1", "logs etl-1/load", "retry etl-1"];
+    let commands = [
+        "retry etl-1 --dry-run",
+        "retry etl-1",
+        "logs etl-1/load",
+        "retry etl-1",
+    ];
     assert_session("retried_run", &project, &commands);
 }
 

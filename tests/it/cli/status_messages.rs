@@ -32,10 +32,18 @@ steps:
 /// The number of active items of `slow`, and of those whose attempt has started.
 fn active_items(record: &Json) -> (usize, usize) {
     let none = serde_json::Map::new();
-    let branches = record["steps"]["slow"]["branches"].as_object().unwrap_or(&none);
-    let steps = branches.iter().map(|(name, branch)| &branch["steps"][format!("{name}.w")]);
-    let running: Vec<&Json> = steps.filter(|step| step["status"] == "PROCESSING").collect();
-    let started = running.iter().filter(|step| !step["attempts"][0]["start_time"].is_null());
+    let branches = record["steps"]["slow"]["branches"]
+        .as_object()
+        .unwrap_or(&none);
+    let steps = branches
+        .iter()
+        .map(|(name, branch)| &branch["steps"][format!("{name}.w")]);
+    let running: Vec<&Json> = steps
+        .filter(|step| step["status"] == "PROCESSING")
+        .collect();
+    let started = running
+        .iter()
+        .filter(|step| !step["attempts"][0]["start_time"].is_null());
     (running.len(), started.count())
 }
 
@@ -49,10 +57,23 @@ fn only_started_steps_are_shown_as_running() {
         (active_items(&record).0 >= cpus).then_some(record)
     });
     assert_eq!(active_items(&record), (cpus, cpus), "{record:#}");
-    assert_eq!(record["counts"]["active"], cpus + 1, "and the map itself: {record:#}");
+    assert_eq!(
+        record["counts"]["active"],
+        cpus + 1,
+        "and the map itself: {record:#}"
+    );
     let show = project.dagmar(&["show", "r"]);
-    assert_eq!(show.out.matches("● running").count(), cpus + 2, "with the run: {}", show.out);
-    assert!(show.out.contains(&format!("{} running", cpus + 1)), "{}", show.out);
+    assert_eq!(
+        show.out.matches("● running").count(),
+        cpus + 2,
+        "with the run: {}",
+        show.out
+    );
+    assert!(
+        show.out.contains(&format!("{} running", cpus + 1)),
+        "{}",
+        show.out
+    );
     project.write("go", "");
     assert_eq!(owner.wait().code, Some(0));
 }
@@ -61,12 +82,18 @@ fn only_started_steps_are_shown_as_running() {
 fn a_step_that_no_worker_can_run_is_reported_at_once() {
     let project = TestProject::with("steps:\n  fit: {command: 'true', resources: {cpus: 4000}}\n");
     let lint = project.dagmar(&["lint"]);
-    assert_eq!((lint.code, lint.err.as_str()), (Some(0), ""), "nothing is wrong with the file");
+    assert_eq!(
+        (lint.code, lint.err.as_str()),
+        (Some(0), ""),
+        "nothing is wrong with the file"
+    );
     let run = project.dagmar(&["run", "--detach", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    for part in
-        ["warning[E0217]: the step requests 4000 CPUs", "pipeline.yaml:2:", "request at most "]
-    {
+    for part in [
+        "warning[E0217]: the step requests 4000 CPUs",
+        "pipeline.yaml:2:",
+        "request at most ",
+    ] {
         assert!(run.err.contains(part), "no {part:?} in {}", run.err);
     }
     let why = project.dagmar(&["why", "r/fit"]);
@@ -82,12 +109,19 @@ fn debug_output_is_printed_on_request() {
     let project = TestProject::with("steps:\n  one: {command: 'true'}\n");
     let run_quietly = |is_debug: bool, run: &str| {
         let mut command = project.command(&["run", "-q", "--run-id", run]);
-        let command = if is_debug { command.env("DAGMAR_LOG", "debug") } else { &mut command };
+        let command = if is_debug {
+            command.env("DAGMAR_LOG", "debug")
+        } else {
+            &mut command
+        };
         let output = command.output().expect("the program starts");
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("it is text");
         (text(output.stdout), text(output.stderr))
     };
-    assert_eq!(run_quietly(false, "quiet"), ("quiet\n".to_owned(), String::new()));
+    assert_eq!(
+        run_quietly(false, "quiet"),
+        ("quiet\n".to_owned(), String::new())
+    );
     let (out, err) = run_quietly(true, "open");
     assert_eq!(out, "open\n");
     assert!(!err.contains('\u{1b}'), "no colours in a pipe: {err}");
@@ -110,10 +144,18 @@ fn debug_output_is_printed_on_request() {
 fn a_closed_stderr_does_not_stop_a_run() {
     let project = TestProject::with("steps:\n  one: {command: 'true'}\n");
     let mut command = project.command(&["run", "--run-id", "r"]);
-    let mut run = command.env("DAGMAR_LOG", "debug").spawn().expect("the program starts");
+    let mut run = command
+        .env("DAGMAR_LOG", "debug")
+        .spawn()
+        .expect("the program starts");
     drop(run.stderr.take());
     let output = run.wait_with_output().expect("it is our child");
-    assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stdout));
+    assert_eq!(
+        output.status.code(),
+        Some(0),
+        "{}",
+        String::from_utf8_lossy(&output.stdout)
+    );
 }
 
 #[test]
@@ -130,9 +172,17 @@ steps:
 ",
     );
     let run = project.dagmar(&["run", "--run-id", "r"]);
-    assert!(run.err.contains("load[1].parse (south.csv)  exit 1"), "{}", run.err);
+    assert!(
+        run.err.contains("load[1].parse (south.csv)  exit 1"),
+        "{}",
+        run.err
+    );
     let show = project.dagmar(&["show", "r"]);
-    assert!(show.out.contains("load[1].parse (south.csv)  ✗ failed"), "{}", show.out);
+    assert!(
+        show.out.contains("load[1].parse (south.csv)  ✗ failed"),
+        "{}",
+        show.out
+    );
     let why = project.dagmar(&["why", "r/load[1].parse"]);
     assert!(why.out.contains("item value: south.csv"), "{}", why.out);
 }
@@ -147,7 +197,13 @@ steps:
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     for command in ["logs", "show"] {
         let output = project.dagmar(&[command, "r/fit"]);
-        assert!(output.err.contains("did you mean `each[0].fit`?"), "{output:?}");
+        assert!(
+            output.err.contains("did you mean `each[0].fit`?"),
+            "{output:?}"
+        );
     }
-    assert!(project.dagmar(&["graph"]).out.contains("each"), "the default is pipeline.yaml");
+    assert!(
+        project.dagmar(&["graph"]).out.contains("each"),
+        "the default is pipeline.yaml"
+    );
 }

@@ -18,7 +18,10 @@ fn a_single_coordinator_is_restored_from_its_store() {
     let (store, project) = (TestProject::new(), TestProject::with(PIPELINE));
     project.write("words", "from the project\n");
     let url = format!("file://{}", store.path("").display());
-    let settings = ClusterSettings { store: Some(url.clone()), ..ClusterSettings::default() };
+    let settings = ClusterSettings {
+        store: Some(url.clone()),
+        ..ClusterSettings::default()
+    };
     let mut cluster = Cluster::with_settings(project, settings);
     let dir_param = format!("dir={}", cluster.project.path("").display());
     for run in ["ended", "live"] {
@@ -28,14 +31,24 @@ fn a_single_coordinator_is_restored_from_its_store() {
     }
     assert_success(cluster.dagmar(&["approve", "ended/ask"]));
     assert_success(cluster.dagmar(&["wait", "ended"]));
-    wait_until("the output is stored", || store.contains("history", "said in ended").then_some(()));
+    wait_until("the output is stored", || {
+        store.contains("history", "said in ended").then_some(())
+    });
     // A name with `#` is an incomplete file.
-    let newest = |dir| store.list(dir).into_iter().filter(|it| !it.contains('#')).max();
+    let newest = |dir| {
+        store
+            .list(dir)
+            .into_iter()
+            .filter(|it| !it.contains('#'))
+            .max()
+    };
     // A backup that is being written may be older than the runs; the one after it is not.
     for change in [&["pause", "live"], &["resume", "live"]] {
         let before = newest("backups");
         assert_success(cluster.dagmar(change));
-        wait_until("there is another backup", || (newest("backups") > before).then_some(()));
+        wait_until("there is another backup", || {
+            (newest("backups") > before).then_some(())
+        });
     }
     Cluster::kill(&mut cluster.worker);
     Cluster::kill(&mut cluster.coordinator);
@@ -44,18 +57,38 @@ fn a_single_coordinator_is_restored_from_its_store() {
     fs::rename(project.path("w"), project.path("lost/w")).expect("it exists");
     copy_authority(project, "lost", "c");
     // A service that starts automatically must not overwrite the backups.
-    let output =
-        project.dagmar(&["coordinator", "--data", "c", "--listen", "127.0.0.1:0", "--store", &url]);
-    assert!(output.err.contains("contains a backup of another cluster"), "{output:?}");
+    let output = project.dagmar(&[
+        "coordinator",
+        "--data",
+        "c",
+        "--listen",
+        "127.0.0.1:0",
+        "--store",
+        &url,
+    ]);
+    assert!(
+        output.err.contains("contains a backup of another cluster"),
+        "{output:?}"
+    );
     let output = project.dagmar(&["coordinator", "restore", &url, "--data", "c"]);
     assert!(output.out.contains("with 1 live run\n"), "{output:?}");
     cluster.start_coordinator();
     cluster.start_worker();
-    assert_eq!(cluster.dagmar(&["logs", "ended/one"]).out, "said in ended\n");
+    assert_eq!(
+        cluster.dagmar(&["logs", "ended/one"]).out,
+        "said in ended\n"
+    );
     // The last backup may be from before the end of the pause.
     cluster.dagmar(&["resume", "live"]);
     assert_success(cluster.dagmar(&["approve", "live/ask"]));
     assert_success(cluster.dagmar(&["wait", "live"]));
-    assert_eq!(cluster.dagmar(&["logs", "live/two"]).out, "from the project\n");
-    assert_eq!(cluster.project.read("ran"), "ended\nlive\n", "no finished step ran again");
+    assert_eq!(
+        cluster.dagmar(&["logs", "live/two"]).out,
+        "from the project\n"
+    );
+    assert_eq!(
+        cluster.project.read("ran"),
+        "ended\nlive\n",
+        "no finished step ran again"
+    );
 }

@@ -29,7 +29,12 @@ steps:
     assert!(output.out.contains("✗ r failed"), "{output:?}");
     assert!(output.err.contains("squares [1, 4, 9]"), "{output:?}");
     assert!(cluster.dagmar(&["ls"]).out.contains("✗ failed"));
-    assert!(cluster.dagmar(&["show", "r"]).out.contains("each[1].square"));
+    assert!(
+        cluster
+            .dagmar(&["show", "r"])
+            .out
+            .contains("each[1].square")
+    );
     // The output outlives its worker, once it has arrived: `logs` waits for that.
     let outputs = |cluster: &Cluster| {
         ["r/each[1].square", "r/sum"].map(|step| cluster.dagmar(&["logs", step]).out)
@@ -55,8 +60,17 @@ fn output_lost_with_a_worker_is_reported_as_missing() {
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
     let output = cluster.dagmar(&["logs", "r/one"]);
-    assert_eq!((output.code, output.out.as_str()), (Some(5), ""), "{output:?}");
-    assert!(output.err.contains("the worker disconnected before uploading them"), "{output:?}");
+    assert_eq!(
+        (output.code, output.out.as_str()),
+        (Some(5), ""),
+        "{output:?}"
+    );
+    assert!(
+        output
+            .err
+            .contains("the worker disconnected before uploading them"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -64,15 +78,25 @@ fn a_run_continues_after_its_coordinator_was_killed() {
     let mut cluster = Cluster::with(WAITING_PIPELINE);
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let output = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
-    assert_eq!((output.code, output.out.as_str()), (Some(0), "r\n"), "{output:?}");
-    wait_until("the second step runs", || (cluster.project.read("ran") == "two\n").then_some(()));
+    assert_eq!(
+        (output.code, output.out.as_str()),
+        (Some(0), "r\n"),
+        "{output:?}"
+    );
+    wait_until("the second step runs", || {
+        (cluster.project.read("ran") == "two\n").then_some(())
+    });
     Cluster::kill(&mut cluster.coordinator);
     cluster.project.write("go", "");
     cluster.start_coordinator();
     let followed = cluster.dagmar(&["logs", "-f", "r"]);
     assert_eq!(followed.code, Some(0), "{followed:?}");
     assert!(cluster.dagmar(&["show", "r"]).out.contains("✓ done"));
-    assert_eq!(cluster.project.read("ran"), "two\n", "the second step ran once");
+    assert_eq!(
+        cluster.project.read("ran"),
+        "two\n",
+        "the second step ran once"
+    );
 }
 
 #[test]
@@ -80,16 +104,25 @@ fn a_client_waits_for_a_killed_coordinator() {
     let mut cluster = Cluster::with(WAITING_PIPELINE);
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let on = cluster.address.clone();
-    let run = ["run", "--run-id", "r", "--logs", "-p", &dir_param, "--on", &on];
+    let run = [
+        "run", "--run-id", "r", "--logs", "-p", &dir_param, "--on", &on,
+    ];
     let client = cluster.project.start(&run);
-    wait_until("the second step runs", || (cluster.project.read("ran") == "two\n").then_some(()));
+    wait_until("the second step runs", || {
+        (cluster.project.read("ran") == "two\n").then_some(())
+    });
     Cluster::kill(&mut cluster.coordinator);
     cluster.project.write("go", "");
     cluster.start_coordinator();
     let output = client.wait();
     assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(output.out.matches("said by one").count(), 1, "{output:?}");
-    assert!(output.err.contains("the coordinator is unreachable; the run continues"), "{output:?}");
+    assert!(
+        output
+            .err
+            .contains("the coordinator is unreachable; the run continues"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -124,7 +157,9 @@ steps:
         (project.read("data/words"), project.path("same").exists()),
         ("first\n".into(), false)
     );
-    wait_until("no workspace is left", || project.list("w/workspaces").is_empty().then_some(()));
+    wait_until("no workspace is left", || {
+        project.list("w/workspaces").is_empty().then_some(())
+    });
     // Only the changed file is new to the coordinator, and the next run has it.
     project.write("data/words", "second\n");
     assert_eq!(cluster.dagmar(&["run", "--run-id", "s"]).code, Some(0));
@@ -139,7 +174,9 @@ fn a_mutex_excludes_steps_of_all_runs_of_a_cluster() {
     for run in ["one", "two"] {
         let output = cluster.dagmar(&["run", "--run-id", run, "--detach", "-p", &dir_param]);
         assert_eq!(output.code, Some(0), "{output:?}");
-        wait_until("the first step runs", || (events() == "one begins\n").then_some(()));
+        wait_until("the first step runs", || {
+            (events() == "one begins\n").then_some(())
+        });
     }
     wait_until("the second step waits", || {
         let why = cluster.dagmar(&["why", "two/load"]);
@@ -158,8 +195,14 @@ fn a_call_without_the_token_is_refused() {
     cluster.project.write("other", "0123456789\n");
     let refused = cluster.dagmar(&["ls", "--token-file", "other"]);
     assert_eq!(refused.code, Some(4), "{refused:?}");
-    assert!(refused.err.contains("the token does not match"), "{refused:?}");
-    assert_eq!(cluster.dagmar(&["ls", "--token-file", "c/token"]).code, Some(0));
+    assert!(
+        refused.err.contains("the token does not match"),
+        "{refused:?}"
+    );
+    assert_eq!(
+        cluster.dagmar(&["ls", "--token-file", "c/token"]).code,
+        Some(0)
+    );
 }
 
 #[test]
@@ -172,7 +215,10 @@ fn dev_cluster_processes_can_be_killed_and_restarted() {
     };
     assert!(dev(&["--workers", "2", "--detach"]).contains("1 coordinator, 2 workers"));
     let environment = dev(&["env"]);
-    let address = environment.lines().next().and_then(|line| line.split_once('='));
+    let address = environment
+        .lines()
+        .next()
+        .and_then(|line| line.split_once('='));
     let (_, address) = address.expect("the first line is the address");
     let on = ["--on", address, "--token-file", "d/coordinator-1/token"];
     assert_success(project.dagmar(&[&["run", "--run-id", "first"], &on[..]].concat()));
@@ -206,8 +252,13 @@ fn a_worker_stops_accepting_steps_and_exits_at_its_max_lifetime() {
     assert_eq!(run.code, Some(0), "{}", run.err);
     wait_until("the old worker offers nothing more", || {
         let workers = cluster.dagmar(&["worker", "ls"]).out;
-        let old = workers.lines().find(|line| line.starts_with("old"))?.to_owned();
-        old.split_whitespace().any(|word| word == "1/0").then_some(())
+        let old = workers
+            .lines()
+            .find(|line| line.starts_with("old"))?
+            .to_owned();
+        old.split_whitespace()
+            .any(|word| word == "1/0")
+            .then_some(())
     });
     cluster.project.write("go", "");
     let ended = old.wait();
@@ -222,8 +273,14 @@ fn a_worker_stops_accepting_steps_and_exits_at_its_max_lifetime() {
     assert_eq!(ended.code, Some(0), "{}", ended.err);
     // It has announced its exit, so monitoring does not miss it.
     let workers = cluster.dagmar(&["worker", "ls"]).out;
-    let young = workers.lines().find(|line| line.starts_with("young")).expect(&workers);
-    assert!(young.split_whitespace().any(|word| word == "0/0"), "{workers}");
+    let young = workers
+        .lines()
+        .find(|line| line.starts_with("young"))
+        .expect(&workers);
+    assert!(
+        young.split_whitespace().any(|word| word == "0/0"),
+        "{workers}"
+    );
 }
 
 /// The first attempt sends SIGTERM to its worker and to `OTHERS`, and exits with 0 if it gets one.
@@ -247,14 +304,25 @@ fn a_step_that_exits_with_0_when_its_job_is_killed_runs_again() {
         Cluster::kill(&mut cluster.worker);
         let old =
             cluster.spawn_worker(&["--data", "old", "--name", "old", "--exit-when-idle", "1h"]);
-        assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
+        assert_eq!(
+            cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
+            Some(0)
+        );
         assert_eq!(old.wait().code, Some(0));
         cluster.worker = Some(cluster.spawn_worker(&["--data", "y", "--name", "young"]));
         assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
-        assert!(cluster.dagmar(&["logs", "r/train"]).out.ends_with("whole\n"), "{others}");
+        assert!(
+            cluster
+                .dagmar(&["logs", "r/train"])
+                .out
+                .ends_with("whole\n"),
+            "{others}"
+        );
         let log = cluster.dagmar(&["show", "r", "-o", "json"]).out;
         let log: serde_json::Value = serde_json::from_str(&log).expect("it is JSON");
-        let attempts = log["steps"]["train"]["attempts"].as_array().expect("it is a list");
+        let attempts = log["steps"]["train"]["attempts"]
+            .as_array()
+            .expect("it is a list");
         assert_eq!(attempts.last().expect("there is one")["worker"], finisher);
     }
 }

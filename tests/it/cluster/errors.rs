@@ -26,8 +26,9 @@ fn fake_server(response: Option<&'static str>) -> String {
         for mut client in listener.incoming().flatten() {
             if let Some(response) = response {
                 // A client that is gone needs no answer.
-                let _ =
-                    client.read(&mut [0; 64]).and_then(|_| client.write_all(response.as_bytes()));
+                let _ = client
+                    .read(&mut [0; 64])
+                    .and_then(|_| client.write_all(response.as_bytes()));
             } else {
                 open.push(client);
             }
@@ -85,9 +86,15 @@ fn a_worker_reports_why_it_cannot_join() {
     let cluster = Cluster::with(ECHO);
     let (project, address) = (&cluster.project, &*cluster.address);
     project.write("other", "0123456789\n");
-    let no_coordinator =
-        ["cannot connect to a coordinator at 127.0.0.1:9", "coordinator --data DIR"];
-    assert_worker_reports(project, &["--join", "127.0.0.1:9", "--data", "x"], no_coordinator);
+    let no_coordinator = [
+        "cannot connect to a coordinator at 127.0.0.1:9",
+        "coordinator --data DIR",
+    ];
+    assert_worker_reports(
+        project,
+        &["--join", "127.0.0.1:9", "--data", "x"],
+        no_coordinator,
+    );
     let token = ["--token-file", "other"];
     let refused = ["the token does not match the server", "--token-file FILE"];
     assert_worker_reports(
@@ -97,7 +104,11 @@ fn a_worker_reports_why_it_cannot_join() {
     );
     project.write("program", "dagmar-program.viewer.1.2.grafana.0\n");
     let with_api_token = ["ls", "--on", address, "--token-file", "program"];
-    assert_fails_with(|| project.dagmar(&with_api_token), "is an API token", "without `--for`");
+    assert_fails_with(
+        || project.dagmar(&with_api_token),
+        "is an API token",
+        "without `--for`",
+    );
 }
 
 #[test]
@@ -111,8 +122,13 @@ fn a_worker_of_another_version_is_rejected_with_the_required_version() {
         ..v1::Hello::default()
     };
     let hello = v1::lease_request::Message::Hello(hello);
-    let request = v1::LeaseRequest { message: Some(hello), ..v1::LeaseRequest::default() };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let request = v1::LeaseRequest {
+        message: Some(hello),
+        ..v1::LeaseRequest::default()
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     let refused = runtime.expect("a runtime").block_on(async {
         let connection = connection::connect(&addresses, &Credentials::Token(token)).await;
         let mut service = WorkerServiceClient::new(connection.expect("it answers"));
@@ -122,11 +138,18 @@ fn a_worker_of_another_version_is_rejected_with_the_required_version() {
             tokio_stream::pending::<v1::LeaseRequest>(),
         );
         let responses = service.lease(requests).await.expect("the stream opens");
-        responses.into_inner().message().await.expect_err("another version")
+        responses
+            .into_inner()
+            .message()
+            .await
+            .expect_err("another version")
     });
     let error = from_status(&refused);
     assert_eq!(error.code, Code::Newer, "{error:?}");
-    assert_eq!(error.message, "a worker of version 0.0.1 is incompatible with this coordinator");
+    assert_eq!(
+        error.message,
+        "a worker of version 0.0.1 is incompatible with this coordinator"
+    );
     assert!(error.help[0].starts_with("install dagmar "), "{error:?}");
 }
 
@@ -135,7 +158,15 @@ fn an_unusable_store_is_reported_at_startup() {
     let project = TestProject::with(ECHO);
     let keys = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name, "x"));
     let start = |store: &str, endpoint: &str| {
-        let arguments = ["coordinator", "--data", "c", "--listen", "127.0.0.1:0", "--store", store];
+        let arguments = [
+            "coordinator",
+            "--data",
+            "c",
+            "--listen",
+            "127.0.0.1:0",
+            "--store",
+            store,
+        ];
         let mut command = project.command(&arguments);
         command.envs(keys).env("AWS_ENDPOINT_URL", endpoint);
         RunningCommand::start(command).wait()
@@ -151,5 +182,9 @@ fn an_unusable_store_is_reported_at_startup() {
         "directory /nowhere",
         "mount the store",
     );
-    assert_fails_with(|| start("ftp://files", nowhere), "unsupported store URL", "s3://BUCKET");
+    assert_fails_with(
+        || start("ftp://files", nowhere),
+        "unsupported store URL",
+        "s3://BUCKET",
+    );
 }

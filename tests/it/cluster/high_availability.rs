@@ -14,7 +14,10 @@ use crate::support::project::{RunningCommand, TestProject, signal, wait_until};
 /// An address on which nothing listens yet.
 fn free_address() -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("there is a port");
-    listener.local_addr().expect("it has an address").to_string()
+    listener
+        .local_addr()
+        .expect("it has an address")
+        .to_string()
 }
 
 #[test]
@@ -22,20 +25,37 @@ fn a_run_and_its_client_survive_the_loss_of_the_leader() {
     let cluster = DevCluster::with(WAITING_PIPELINE);
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let (leader, _) = cluster.coordinator("coordinator-1");
-    let before =
-        cluster.dagmar(&["run", "--run-id", "before", "-p", &dir_param, "--detach"], &leader);
+    let before = cluster.dagmar(
+        &["run", "--run-id", "before", "-p", &dir_param, "--detach"],
+        &leader,
+    );
     assert_eq!(before.code, Some(0), "{before:?}");
     let started_steps = || cluster.project.read("ran").lines().count();
-    wait_until("the second step runs", || (started_steps() == 1).then_some(()));
+    wait_until("the second step runs", || {
+        (started_steps() == 1).then_some(())
+    });
     cluster.project.write("go", "");
     wait_until("the first run has ended", || {
-        cluster.dagmar(&["show", "before"], &leader).out.contains("✓ done").then_some(())
+        cluster
+            .dagmar(&["show", "before"], &leader)
+            .out
+            .contains("✓ done")
+            .then_some(())
     });
     cluster.project.remove("go");
     // The watching client knows only the leader, and discovers the others.
-    let client = cluster.start(&["run", "--run-id", "r", "--logs", "-p", &dir_param], &leader);
-    wait_until("the second step runs", || (started_steps() == 2).then_some(()));
-    assert!(cluster.dev(&["kill", "leader"]).contains("sent KILL to coordinator-1"));
+    let client = cluster.start(
+        &["run", "--run-id", "r", "--logs", "-p", &dir_param],
+        &leader,
+    );
+    wait_until("the second step runs", || {
+        (started_steps() == 2).then_some(())
+    });
+    assert!(
+        cluster
+            .dev(&["kill", "leader"])
+            .contains("sent KILL to coordinator-1")
+    );
     // A call that arrives before the next election waits for it.
     let (other, _) = cluster.coordinator("coordinator-2");
     let listed = cluster.dagmar(&["ls"], &other);
@@ -45,7 +65,10 @@ fn a_run_and_its_client_survive_the_loss_of_the_leader() {
     assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(output.out.matches("said by one").count(), 1, "{output:?}");
     assert_eq!(
-        output.err.matches("a coordinator is unreachable; the run continues").count(),
+        output
+            .err
+            .matches("a coordinator is unreachable; the run continues")
+            .count(),
         1,
         "{output:?}"
     );
@@ -53,7 +76,10 @@ fn a_run_and_its_client_survive_the_loss_of_the_leader() {
     // A run that ended under the old leader is still there, with its output.
     let shown = cluster.dagmar(&["show", "before"], &other);
     assert!(shown.out.contains("✓ done"), "{shown:?}");
-    assert_eq!(cluster.dagmar(&["logs", "before/one"], &other).out, "said by one\n");
+    assert_eq!(
+        cluster.dagmar(&["logs", "before/one"], &other).out,
+        "said by one\n"
+    );
     cluster.dev(&["start", "coordinator-1"]);
     cluster.wait_for_voters(&leader);
 }
@@ -63,7 +89,10 @@ fn a_wiped_coordinator_rejoins_as_a_new_member() {
     let cluster = DevCluster::with("steps: {one: {command: echo said}}");
     let (first, _) = cluster.coordinator("coordinator-1");
     let (third, _) = cluster.coordinator("coordinator-3");
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "a"], &third).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["run", "--run-id", "a"], &third).code,
+        Some(0)
+    );
     cluster.wait_for_voters(&first);
     let id = |address: &str| {
         let output = cluster.dagmar(&["cluster", "members", "-o", "json"], &first);
@@ -76,7 +105,15 @@ fn a_wiped_coordinator_rejoins_as_a_new_member() {
     wait_until("the output is in the store", || is_stored().then_some(()));
     cluster.dev(&["kill", "worker-1"]);
     let user = rustix::process::geteuid().as_raw().to_string();
-    let worker = ["worker", "--join", &first, "--data", "d/w", "--task-user", &user];
+    let worker = [
+        "worker",
+        "--join",
+        &first,
+        "--data",
+        "d/w",
+        "--task-user",
+        &user,
+    ];
     let token = ["--token-file", "d/coordinator-1/token"];
     let worker = || cluster.project.start(&[&worker[..], &token].concat());
     let other = worker();
@@ -91,15 +128,28 @@ fn a_wiped_coordinator_rejoins_as_a_new_member() {
     fs::rename(log_dir, cluster.project.path("deleted-log")).expect("it is ours");
     cluster.wipe("coordinator-3");
     let log = cluster.project.read("d/coordinator-3.log");
-    assert!(log.contains("was deleted while the coordinator was running"), "{log}");
+    assert!(
+        log.contains("was deleted while the coordinator was running"),
+        "{log}"
+    );
     cluster.dev(&["start", "coordinator-3"]);
-    wait_until("a new member has the address", || (id(&third) != old).then_some(()));
+    wait_until("a new member has the address", || {
+        (id(&third) != old).then_some(())
+    });
     cluster.wait_for_voters(&first);
     // With the first one gone, the new disk makes the majority.
-    assert_eq!(cluster.dagmar(&["cluster", "transfer", &third], &first).code, Some(0));
+    assert_eq!(
+        cluster
+            .dagmar(&["cluster", "transfer", &third], &first)
+            .code,
+        Some(0)
+    );
     cluster.dev(&["kill", "coordinator-1"]);
     let other = worker();
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "b"], &third).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["run", "--run-id", "b"], &third).code,
+        Some(0)
+    );
     let listed = cluster.dagmar(&["ls"], &third).out;
     assert!(listed.contains("a ") && listed.contains("b "), "{listed}");
     assert_eq!(cluster.dagmar(&["logs", "a/one"], &third).out, "said\n");
@@ -107,7 +157,10 @@ fn a_wiped_coordinator_rejoins_as_a_new_member() {
     other.wait();
     let join = "run there: dagmar coordinator join 127.0.0.1:";
     wait_until("the first one is replaced", || {
-        cluster.dagmar(&["cluster", "replace", &first], &third).out.find(join)
+        cluster
+            .dagmar(&["cluster", "replace", &first], &third)
+            .out
+            .find(join)
     });
 }
 
@@ -116,13 +169,23 @@ fn a_disk_that_is_lost_while_all_coordinators_restart_is_replaced_too() {
     let cluster = DevCluster::with("steps: {one: {command: echo said}}");
     let (first, _) = cluster.coordinator("coordinator-1");
     cluster.wait_for_voters(&first);
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "a"], &first).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["run", "--run-id", "a"], &first).code,
+        Some(0)
+    );
     let all = ["coordinator-1", "coordinator-2", "coordinator-3"];
-    all.iter().for_each(|name| signal(cluster.coordinator(name).1, Signal::KILL));
+    all.iter()
+        .for_each(|name| signal(cluster.coordinator(name).1, Signal::KILL));
     cluster.wipe("coordinator-3");
-    all.iter().for_each(|name| _ = cluster.dev(&["start", name]));
+    all.iter()
+        .for_each(|name| _ = cluster.dev(&["start", name]));
     cluster.wait_for_voters(&first);
-    assert!(cluster.dagmar(&["show", "a"], &first).out.contains("✓ done"));
+    assert!(
+        cluster
+            .dagmar(&["show", "a"], &first)
+            .out
+            .contains("✓ done")
+    );
 }
 
 #[test]
@@ -133,62 +196,116 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
     cluster.wait_for_voters(&first);
     let is_leader = |on: &str, address: &str| {
         let output = cluster.dagmar(&["cluster", "status"], on);
-        output.out.contains(&format!("{address} is the leader; ")).then_some(())
+        output
+            .out
+            .contains(&format!("{address} is the leader; "))
+            .then_some(())
     };
     let output = cluster.dagmar(&["cluster", "transfer", &second], &third);
-    assert_eq!(output.out, format!("{second} is now the leader\n"), "{output:?}");
+    assert_eq!(
+        output.out,
+        format!("{second} is now the leader\n"),
+        "{output:?}"
+    );
     wait_until("all know the new leader", || {
         is_leader(&first, &second).and(is_leader(&third, &second))
     });
     assert!(
-        cluster.dev(&["kill", "leader", "--signal", "TERM"]).contains("sent TERM to coordinator-2")
+        cluster
+            .dev(&["kill", "leader", "--signal", "TERM"])
+            .contains("sent TERM to coordinator-2")
     );
     let log = || cluster.project.read("d/coordinator-2.log");
-    wait_until("it has handed over", || log().contains("transferring leadership").then_some(()));
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "a"], &first).code, Some(0));
+    wait_until("it has handed over", || {
+        log().contains("transferring leadership").then_some(())
+    });
+    assert_eq!(
+        cluster.dagmar(&["run", "--run-id", "a"], &first).code,
+        Some(0)
+    );
     let fourth = free_address();
     let replace = ["cluster", "replace", &second, "--by", &fourth];
     let members = format!("{first},{third},{fourth}");
     let start = format!("coordinator --members {members}");
-    wait_until("it is missed, and the command says how to start the new one", || {
-        cluster.dagmar(&replace, &first).err.contains(&start).then_some(())
-    });
+    wait_until(
+        "it is missed, and the command says how to start the new one",
+        || {
+            cluster
+                .dagmar(&replace, &first)
+                .err
+                .contains(&start)
+                .then_some(())
+        },
+    );
     cluster.provision("d/new");
     // A separate directory simulates a mount that only this host loses.
     fs::create_dir(cluster.project.path("d/mount")).expect("the directory is writable");
     let store = format!("file://{}", cluster.project.path("d/mount").display());
-    let arguments = ["join", &first, "--data", "d/new", "--listen", &fourth, "--store", &store];
+    let arguments = [
+        "join", &first, "--data", "d/new", "--listen", &fourth, "--store", &store,
+    ];
     // Clients reach it under another name.
     let public = fourth.replace("127.0.0.1", "localhost");
     let advertise = ["--advertise", &public];
-    let _new = cluster.project.start(&[&["coordinator"], &arguments[..], &advertise].concat());
+    let _new = cluster
+        .project
+        .start(&[&["coordinator"], &arguments[..], &advertise].concat());
     let expected = format!("{public} has replaced {second}\n");
     wait_until("it is replaced", || {
         (cluster.dagmar(&replace, &first).out == expected).then_some(())
     });
     let output = cluster.dagmar(&["cluster", "add", &fourth], &first);
-    assert_eq!(output.out, format!("{public} is now one of 3 coordinators\n"), "{output:?}");
-    assert_eq!(cluster.dagmar(&["cluster", "transfer", &public], &first).code, Some(0));
+    assert_eq!(
+        output.out,
+        format!("{public} is now one of 3 coordinators\n"),
+        "{output:?}"
+    );
+    assert_eq!(
+        cluster
+            .dagmar(&["cluster", "transfer", &public], &first)
+            .code,
+        Some(0)
+    );
     cluster.project.remove("d/mount/dagmar-store");
-    wait_until("another one leads", || is_leader(&first, &first).or(is_leader(&first, &third)));
-    let lacks_store = || cluster.dagmar(&["cluster", "members"], &first).out.contains("! no store");
+    wait_until("another one leads", || {
+        is_leader(&first, &first).or(is_leader(&first, &third))
+    });
+    let lacks_store = || {
+        cluster
+            .dagmar(&["cluster", "members"], &first)
+            .out
+            .contains("! no store")
+    };
     wait_until("the others know why", || lacks_store().then_some(()));
     cluster.project.write("d/mount/dagmar-store", "");
     wait_until("the store is back", || (!lacks_store()).then_some(()));
     let output = cluster.dagmar(&["cluster", "add", "10.0.0.9"], &first);
-    assert!(output.err.contains(",10.0.0.9 …    on 10.0.0.9"), "{output:?}");
+    assert!(
+        output.err.contains(",10.0.0.9 …    on 10.0.0.9"),
+        "{output:?}"
+    );
     cluster.dev(&["kill", "coordinator-3"]);
     wait_until("the third one is unreachable", || {
         let output = cluster.dagmar(&["cluster", "members", "-o", "json"], &first);
         let members: Vec<Json> = serde_json::from_str(&output.out).ok()?;
-        members.iter().any(|it| it["reachable"] == false).then_some(())
+        members
+            .iter()
+            .any(|it| it["reachable"] == false)
+            .then_some(())
     });
     let output = cluster.dagmar(&["cluster", "remove", &public], &first);
-    assert!(output.err.contains("would leave only 1 of 2 reachable"), "{output:?}");
+    assert!(
+        output.err.contains("would leave only 1 of 2 reachable"),
+        "{output:?}"
+    );
     cluster.dev(&["start", "coordinator-3"]);
     // A leader hands over before it is removed.
     let output = cluster.dagmar(&["cluster", "transfer", &public], &first);
-    assert_eq!(output.out, format!("{public} is now the leader\n"), "{output:?}");
+    assert_eq!(
+        output.out,
+        format!("{public} is now the leader\n"),
+        "{output:?}"
+    );
     let removed = format!("removed {public}\n");
     wait_until("the third one is reachable again", || {
         (cluster.dagmar(&["cluster", "remove", &public], &first).out == removed).then_some(())
@@ -204,7 +321,13 @@ fn one_coordinator_grows_to_three_and_its_runs_continue() {
     let project = TestProject::with("steps: {one: {command: cat data}}");
     project.write("data", "from the project\n");
     let (address, settings) = ("127.0.0.1:0".to_owned(), ClusterSettings::default());
-    let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
+    let mut cluster = Cluster {
+        project,
+        address,
+        coordinator: None,
+        worker: None,
+        settings,
+    };
     cluster.start_coordinator();
     // Without a worker, the only copies of its files are those of the coordinator.
     let output = cluster.dagmar(&["run", "--run-id", "a", "--detach"]);
@@ -237,12 +360,25 @@ fn one_coordinator_grows_to_three_and_its_runs_continue() {
     let output = cluster.dagmar(&["wait", "a"]);
     assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(cluster.dagmar(&["logs", "a/one"]).out, "from the project\n");
-    assert!(cluster.dagmar(&["cluster", "members"]).out.contains("00000001"));
+    assert!(
+        cluster
+            .dagmar(&["cluster", "members"])
+            .out
+            .contains("00000001")
+    );
     // The worker's token is valid only at the first coordinator.
-    assert_eq!(cluster.dagmar(&["cluster", "transfer", &listen[1]]).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["cluster", "transfer", &listen[1]]).code,
+        Some(0)
+    );
     let pipeline = "steps: {one: {command: cat data}, two: {type: approval}}";
     cluster.project.write("live.yaml", pipeline);
-    assert_eq!(cluster.dagmar(&["run", "live.yaml", "--run-id", "b", "--detach"]).code, Some(0));
+    assert_eq!(
+        cluster
+            .dagmar(&["run", "live.yaml", "--run-id", "b", "--detach"])
+            .code,
+        Some(0)
+    );
     wait_until("the leader has the output", || {
         cluster.dagmar(&["logs", "b/one"]).out.find("project")
     });
@@ -251,10 +387,14 @@ fn one_coordinator_grows_to_three_and_its_runs_continue() {
 /// `DAGMAR_LEVEL` makes a coordinator behave like the next release.
 #[test]
 fn coordinators_support_a_rolling_upgrade() {
-    let cluster = DevCluster { project: TestProject::with("steps: {one: {command: echo said}}") };
+    let cluster = DevCluster {
+        project: TestProject::with("steps: {one: {command: echo said}}"),
+    };
     let new = format!("steps: {{one: {{command: echo said, mutex: {TEST_LEVEL_MUTEX}}}}}");
     cluster.project.write("new.yaml", &new);
-    let started = cluster.project.dagmar(&["dev", "--nodes", "3", "--detach", "--data", "d"]);
+    let started = cluster
+        .project
+        .dagmar(&["dev", "--nodes", "3", "--detach", "--data", "d"]);
     assert_eq!(started.code, Some(0), "{started:?}");
     let names = ["coordinator-1", "coordinator-2", "coordinator-3"];
     let (first, _) = cluster.coordinator(names[0]);
@@ -264,7 +404,9 @@ fn coordinators_support_a_rolling_upgrade() {
         assert!(refused.err.contains("too old to support"), "{refused:?}");
         cluster.dev(&["kill", name, "--signal", "TERM"]);
         wait_until("it starts again", || {
-            let mut start = cluster.project.command(&["dev", "start", name, "--data", "d"]);
+            let mut start = cluster
+                .project
+                .command(&["dev", "start", name, "--data", "d"]);
             start.env("DAGMAR_LEVEL", TEST_LEVEL.to_string());
             (RunningCommand::start(start).wait().code == Some(0)).then_some(())
         });

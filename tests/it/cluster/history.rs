@@ -26,7 +26,10 @@ fn finished_runs_survive_the_loss_of_every_local_copy() {
     assert_success(dagmar(&["rm", "removed"]));
     for text in ["said failed", "said retried"] {
         wait_until("the store has the output", || {
-            cluster.project.contains("d/store/history", text).then_some(())
+            cluster
+                .project
+                .contains("d/store/history", text)
+                .then_some(())
         });
     }
     let names = ["coordinator-1", "coordinator-2", "coordinator-3"];
@@ -35,7 +38,9 @@ fn finished_runs_survive_the_loss_of_every_local_copy() {
     }
     for name in names {
         fs::remove_dir_all(cluster.project.path(&format!("d/{name}/output"))).expect("it exists");
-        cluster.project.write(&format!("d/{name}/index"), "this is not a database");
+        cluster
+            .project
+            .write(&format!("d/{name}/index"), "this is not a database");
         let _ = fs::remove_file(cluster.project.path(&format!("d/{name}/index-wal")));
         cluster.dev(&["start", name]);
     }

@@ -29,32 +29,51 @@ fn metric_names(text: &str) -> impl Iterator<Item = &str> {
 }
 
 fn quoted_after<'a>(text: &'a str, label: &'a str) -> impl Iterator<Item = &'a str> {
-    text.split(label).skip(1).filter_map(|rest| rest.strip_prefix("=\"")?.split('"').next())
+    text.split(label)
+        .skip(1)
+        .filter_map(|rest| rest.strip_prefix("=\"")?.split('"').next())
 }
 
 #[test]
 fn the_docs_the_rules_and_the_dashboard_use_the_metrics_that_exist() {
     let scrapes = scrapes_after_a_run().concat();
-    let types = scrapes.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+    let types = scrapes
+        .lines()
+        .filter_map(|line| line.strip_prefix("# TYPE "));
     let exported: BTreeSet<&str> = types.flat_map(metric_names).collect();
     let page = repository::text("docs/operations/monitoring.md");
-    let first_cells = page.lines().filter_map(|row| row.strip_prefix("| ")?.split(" | ").next());
-    assert_eq!(BTreeSet::from_iter(first_cells.flat_map(metric_names)), exported);
+    let first_cells = page
+        .lines()
+        .filter_map(|row| row.strip_prefix("| ")?.split(" | ").next());
+    assert_eq!(
+        BTreeSet::from_iter(first_cells.flat_map(metric_names)),
+        exported
+    );
 
     let rules = alert_rules();
-    let rules = rules.iter().map(|rule| rule["expr"].as_str().expect("it has one").to_owned());
+    let rules = rules
+        .iter()
+        .map(|rule| rule["expr"].as_str().expect("it has one").to_owned());
     for query in rules.chain(dashboard_queries()) {
         for name in metric_names(&query) {
-            let histogram = name.strip_suffix("_bucket").map(|it| format!("# TYPE {it} histogram"));
+            let histogram = name
+                .strip_suffix("_bucket")
+                .map(|it| format!("# TYPE {it} histogram"));
             let exists = histogram.map_or(exported.contains(name), |line| scrapes.contains(&line));
             assert!(exists, "no daemon exports {name}: {query}");
         }
         for check in quoted_after(&query, "check") {
-            assert!(page.contains(&format!("\n| `{check}` | ")), "no check {check}: {query}");
+            assert!(
+                page.contains(&format!("\n| `{check}` | ")),
+                "no check {check}: {query}"
+            );
         }
     }
     for check in quoted_after(&scrapes, "check") {
-        assert!(page.contains(&format!("\n| `{check}` | ")), "{check} is not documented");
+        assert!(
+            page.contains(&format!("\n| `{check}` | ")),
+            "{check} is not documented"
+        );
     }
 }
 
@@ -63,7 +82,10 @@ fn metrics_reflect_cluster_activity() {
     let cluster = Cluster::with("steps:\n  one: {command: exit 0}\n  two: {command: exit 1}\n");
     let coordinator = Endpoint::of(&cluster);
     coordinator.wait_for("dagmar_ready", 1.0);
-    let anonymous = Endpoint { token: "none".to_owned(), ..Endpoint::of(&cluster) };
+    let anonymous = Endpoint {
+        token: "none".to_owned(),
+        ..Endpoint::of(&cluster)
+    };
     for path in ["/livez", "/healthz", "/readyz"] {
         assert_eq!(anonymous.get(path), (200, "ok\n".to_owned()), "{path}");
     }
@@ -79,13 +101,25 @@ fn metrics_reflect_cluster_activity() {
         ("dagmar_queue_wait_seconds_count", 2.0),
         ("dagmar_archive_backlog_runs", 0.0),
         ("dagmar_raft_is_leader", 1.0),
-        ("dagmar_rpc_requests_total{method=\"RunService/SubmitRun\",code=\"Ok\"}", 1.0),
-        ("dagmar_rpc_duration_seconds_count{method=\"RunService/SubmitRun\"}", 1.0),
+        (
+            "dagmar_rpc_requests_total{method=\"RunService/SubmitRun\",code=\"Ok\"}",
+            1.0,
+        ),
+        (
+            "dagmar_rpc_duration_seconds_count{method=\"RunService/SubmitRun\"}",
+            1.0,
+        ),
     ] {
         coordinator.wait_for(series, value);
     }
-    for histogram in ["dagmar_raft_write_duration_seconds", "dagmar_raft_commit_duration_seconds"] {
-        assert!(coordinator.value(&format!("{histogram}_count")) > Some(0.0), "{histogram}");
+    for histogram in [
+        "dagmar_raft_write_duration_seconds",
+        "dagmar_raft_commit_duration_seconds",
+    ] {
+        assert!(
+            coordinator.value(&format!("{histogram}_count")) > Some(0.0),
+            "{histogram}"
+        );
     }
     assert!(coordinator.scrape().contains("code=\"NotFound\"} "));
 }
@@ -105,9 +139,17 @@ fn a_store_outage_shows_in_readiness_metrics_and_doctor_alike() {
     assert_eq!(coordinator.get("/readyz"), (503, reason.to_owned()));
     assert!(coordinator.value(errors) > Some(0.0));
     let doctor = cluster.dagmar(&["doctor"]).out;
-    let store = doctor.lines().find(|line| line.starts_with("✗ store        file://"));
-    assert!(store.is_some_and(|line| line.contains("/store is not mounted")), "{doctor}");
-    assert!(doctor.contains("✓ leader       passes on 1 coordinator"), "{doctor}");
+    let store = doctor
+        .lines()
+        .find(|line| line.starts_with("✗ store        file://"));
+    assert!(
+        store.is_some_and(|line| line.contains("/store is not mounted")),
+        "{doctor}"
+    );
+    assert!(
+        doctor.contains("✓ leader       passes on 1 coordinator"),
+        "{doctor}"
+    );
     cluster.project.write("store/dagmar-store", &name);
     coordinator.wait_for("dagmar_ready", 1.0);
 }
@@ -117,26 +159,50 @@ fn a_worker_reports_its_own_faults_and_the_leader_names_it() {
     let mut cluster = cluster_with_store(ONE_STEP);
     let coordinator = Endpoint::of(&cluster);
     let (_full, full) = monitored_worker(&cluster, "full", &["--min-free-space", "9000TB"]);
-    coordinator.wait_for("dagmar_worker_unavailable{worker=\"full\",state=\"unhealthy\"}", 1.0);
+    coordinator.wait_for(
+        "dagmar_worker_unavailable{worker=\"full\",state=\"unhealthy\"}",
+        1.0,
+    );
     full.wait_for(&healthy("worker", "coordinator"), 1.0);
-    assert_eq!(full.get("/readyz"), (503, "disk: the disk is full or read-only\n".to_owned()));
-    assert_eq!((full.get("/healthz").0, full.value("dagmar_ready")), (200, Some(0.0)));
+    assert_eq!(
+        full.get("/readyz"),
+        (503, "disk: the disk is full or read-only\n".to_owned())
+    );
+    assert_eq!(
+        (full.get("/healthz").0, full.value("dagmar_ready")),
+        (200, Some(0.0))
+    );
     wait_until("the worker logs it", || {
-        cluster.project.read("full.log").find("health check failed: less than")
+        cluster
+            .project
+            .read("full.log")
+            .find("health check failed: less than")
     });
-    wait_until("doctor names it", || cluster.dagmar(&["doctor"]).out.find("full: less than"));
+    wait_until("doctor names it", || {
+        cluster.dagmar(&["doctor"]).out.find("full: less than")
+    });
 
-    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
+        Some(0)
+    );
     wait_until("the step waits", || {
-        coordinator.value("dagmar_queue_oldest_age_seconds").filter(|age| *age > 0.0)
+        coordinator
+            .value("dagmar_queue_oldest_age_seconds")
+            .filter(|age| *age > 0.0)
     });
     let (killed, fine) = monitored_worker(&cluster, "killed", &[]);
     fine.wait_for("dagmar_ready", 1.0);
     coordinator.wait_for("dagmar_queue_oldest_age_seconds", 0.0);
     Cluster::kill(&mut Some(killed));
-    coordinator
-        .wait_for("dagmar_worker_unavailable{worker=\"killed\",state=\"disconnected\"}", 1.0);
-    assert_eq!(cluster.dagmar(&["worker", "remove", "killed"]).code, Some(0));
+    coordinator.wait_for(
+        "dagmar_worker_unavailable{worker=\"killed\",state=\"disconnected\"}",
+        1.0,
+    );
+    assert_eq!(
+        cluster.dagmar(&["worker", "remove", "killed"]).code,
+        Some(0)
+    );
     assert!(!coordinator.scrape().contains("killed"));
 
     Cluster::kill(&mut cluster.coordinator);
@@ -145,12 +211,17 @@ fn a_worker_reports_its_own_faults_and_the_leader_names_it() {
 
 #[test]
 fn a_secret_provider_that_fails_is_counted() {
-    let cluster =
-        cluster_with_store(&pipeline_with_secret("{type: command, command: 'false'}", "KEY"));
+    let cluster = cluster_with_store(&pipeline_with_secret(
+        "{type: command, command: 'false'}",
+        "KEY",
+    ));
     let (_worker, worker) = monitored_worker(&cluster, "w", &[]);
     let run = cluster.dagmar(&["run"]);
     assert_eq!(run.code, Some(1), "{run:?}");
-    assert!(worker.value("dagmar_worker_secret_failures_total") > Some(0.0), "{run:?}");
+    assert!(
+        worker.value("dagmar_worker_secret_failures_total") > Some(0.0),
+        "{run:?}"
+    );
 }
 
 #[test]
@@ -170,29 +241,53 @@ fn the_survivors_name_a_failed_disk_and_a_damaged_log_and_keep_the_pipeline_resu
     let success = "dagmar_pipeline_last_success_timestamp_seconds{pipeline=\"etl\"}";
     let time = wait_until("the leader has the success", || first.value(success));
     assert_eq!(second.value(success), None);
-    let token = succeed(&["token", "create", "viewer", "--for", "prometheus", "--quiet"]);
+    let token = succeed(&[
+        "token",
+        "create",
+        "viewer",
+        "--for",
+        "prometheus",
+        "--quiet",
+    ]);
 
     // The leader loses its disk.
     let log_dir = cluster.project.path("d/coordinator-1/log");
     fs::rename(log_dir, cluster.project.path("deleted-log")).expect("it is ours");
     let failed = |peer: &Endpoint, cause| {
-        format!("dagmar_raft_peer_failed{{peer=\"{}\",cause=\"{cause}\"}}", peer.address)
+        format!(
+            "dagmar_raft_peer_failed{{peer=\"{}\",cause=\"{cause}\"}}",
+            peer.address
+        )
     };
     second.wait_for(&failed(&first, "disk"), 1.0);
-    second.wait_for(&format!("dagmar_raft_peer_reachable{{peer=\"{}\"}}", first.address), 0.0);
+    second.wait_for(
+        &format!("dagmar_raft_peer_reachable{{peer=\"{}\"}}", first.address),
+        0.0,
+    );
     let inherited = || second.value(success).or(third.value(success));
-    assert_eq!(wait_until("the next leader has the success", inherited), time);
+    assert_eq!(
+        wait_until("the next leader has the success", inherited),
+        time
+    );
     wait_until("the election is counted", || {
-        second.value("dagmar_raft_leader_changes_total").filter(|count| *count > 0.0)
+        second
+            .value("dagmar_raft_leader_changes_total")
+            .filter(|count| *count > 0.0)
     });
     let logs = || [names[1], names[2]].map(|name| cluster.project.read(&format!("d/{name}.log")));
-    for line in ["was elected leader", "following the leader", "health check failed: cannot reach"]
-    {
+    for line in [
+        "was elected leader",
+        "following the leader",
+        "health check failed: cannot reach",
+    ] {
         wait_until(line, || logs().concat().find(line));
     }
     wait_until("doctor has the checks of both", || {
         let doctor = cluster.dagmar(&["doctor"], &second.address).out;
-        doctor.find(&format!("{}: cannot reach {}", third.address, first.address))
+        doctor.find(&format!(
+            "{}: cannot reach {}",
+            third.address, first.address
+        ))
     });
     cluster.dev(&["kill", "worker-1"]);
     wait_until("the leader logs the worker", || {
@@ -206,8 +301,12 @@ fn the_survivors_name_a_failed_disk_and_a_damaged_log_and_keep_the_pipeline_resu
         wait_until("it is gone", || TcpStream::connect(&endpoint.address).err());
     };
     stop(names[2], &third);
-    cluster.project.write("d/coordinator-3/log/highest_durable", "garbage");
-    cluster.project.dagmar(&["dev", "start", names[2], "--data", "d"]);
+    cluster
+        .project
+        .write("d/coordinator-3/log/highest_durable", "garbage");
+    cluster
+        .project
+        .dagmar(&["dev", "start", names[2], "--data", "d"]);
     second.wait_for(&failed(&third, "damaged_log"), 1.0);
 
     // The last one can be scraped after a restart, with the tokens in its own log.
@@ -219,5 +318,13 @@ fn the_survivors_name_a_failed_disk_and_a_damaged_log_and_keep_the_pipeline_resu
     prometheus.wait_for(&healthy("coordinator", "leader"), 0.0);
     assert_eq!(prometheus.value("dagmar_raft_voters_reachable"), Some(1.0));
     assert_eq!(prometheus.value("dagmar_runs"), None);
-    assert_eq!(Endpoint { token: "forged".to_owned(), ..prometheus }.get("/metrics").0, 403);
+    assert_eq!(
+        Endpoint {
+            token: "forged".to_owned(),
+            ..prometheus
+        }
+        .get("/metrics")
+        .0,
+        403
+    );
 }

@@ -21,13 +21,18 @@ fn restart(cluster: &mut Cluster, runs: &[&str]) -> String {
     let mut command = cluster.project.command(&arguments);
     command.args(runs.iter().flat_map(|run| ["--quarantine", run]));
     cluster.coordinator = Some(RunningCommand::start(command));
-    wait_until("the coordinator listens", || std::net::TcpStream::connect(&cluster.address).ok());
+    wait_until("the coordinator listens", || {
+        std::net::TcpStream::connect(&cluster.address).ok()
+    });
     log
 }
 
 /// Submits a run, and waits until its first step has ended: `apply` works in quarantine.
 fn start_run(cluster: &Cluster, run: &str) {
-    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", run]).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["run", "--detach", "--run-id", run]).code,
+        Some(0)
+    );
     wait_until("the first step has ended", || {
         (status(cluster, run, "a") == "SUCCESS").then_some(())
     });
@@ -46,7 +51,9 @@ fn is_archived(project: &TestProject, run: &str) -> bool {
 /// Lets another run pass all queues of the coordinator, behind the work for earlier runs.
 fn run_another(cluster: &Cluster, run: &str) {
     assert_eq!(cluster.dagmar(&["run", "--run-id", run]).code, Some(0));
-    wait_until("the other run is archived", || is_archived(&cluster.project, run).then_some(()));
+    wait_until("the other run is archived", || {
+        is_archived(&cluster.project, run).then_some(())
+    });
 }
 
 #[test]
@@ -66,13 +73,25 @@ fn a_quarantined_run_waits_and_continues_when_the_quarantine_is_lifted() {
         let why = cluster.dagmar(&["why", target]);
         assert!(why.out.contains("the run is quarantined"), "{why:?}");
     }
-    assert!(!cluster.dagmar(&["why", "other"]).out.contains("quarantined"));
+    assert!(
+        !cluster
+            .dagmar(&["why", "other"])
+            .out
+            .contains("quarantined")
+    );
     let retried = cluster.dagmar(&["retry", "ends"]);
-    assert!(retried.err.contains("without `--quarantine ends`"), "{retried:?}");
+    assert!(
+        retried.err.contains("without `--quarantine ends`"),
+        "{retried:?}"
+    );
 
     restart(&mut cluster, &[]);
     assert_eq!(cluster.dagmar(&["wait", "waits"]).code, Some(0));
-    let archived = || ["waits", "ends"].iter().all(|run| is_archived(&cluster.project, run));
+    let archived = || {
+        ["waits", "ends"]
+            .iter()
+            .all(|run| is_archived(&cluster.project, run))
+    };
     wait_until("both runs are archived", || archived().then_some(()));
 }
 
@@ -81,16 +100,31 @@ fn a_quarantined_run_can_be_removed_with_its_output() {
     let mut cluster = Cluster::with(PIPELINE);
     restart(&mut cluster, &["bad"]);
     start_run(&cluster, "bad");
-    assert_eq!(cluster.dagmar(&["logs", "bad/a"]).out, "a secret of this run\n");
+    assert_eq!(
+        cluster.dagmar(&["logs", "bad/a"]).out,
+        "a secret of this run\n"
+    );
     let has_output = |project: &TestProject| {
-        project.list("c/output").iter().map(|worker| format!("c/output/{worker}")).any(|dir| {
-            let files = std::fs::read_dir(project.path(&dir)).into_iter().flatten().flatten();
-            let mut texts = files.filter_map(|file| std::fs::read(file.path()).ok());
-            texts.any(|text| String::from_utf8_lossy(&text).contains("a secret of this run"))
-        })
+        project
+            .list("c/output")
+            .iter()
+            .map(|worker| format!("c/output/{worker}"))
+            .any(|dir| {
+                let files = std::fs::read_dir(project.path(&dir))
+                    .into_iter()
+                    .flatten()
+                    .flatten();
+                let mut texts = files.filter_map(|file| std::fs::read(file.path()).ok());
+                texts.any(|text| String::from_utf8_lossy(&text).contains("a secret of this run"))
+            })
     };
     assert!(has_output(&cluster.project));
-    assert!(cluster.dagmar(&["rm", "bad"]).err.contains("bad has not ended"));
+    assert!(
+        cluster
+            .dagmar(&["rm", "bad"])
+            .err
+            .contains("bad has not ended")
+    );
     assert_eq!(cluster.dagmar(&["cancel", "bad"]).code, Some(0));
     cluster.dagmar(&["wait", "bad"]);
     let removed = cluster.dagmar(&["rm", "bad"]);
@@ -111,5 +145,7 @@ fn a_run_that_cannot_be_archived_stays_in_the_state() {
     }
     assert_eq!(status(&cluster, "first", "b"), "SUCCESS");
     cluster.project.remove("c/history");
-    wait_until("the run is archived", || is_archived(&cluster.project, "first").then_some(()));
+    wait_until("the run is archived", || {
+        is_archived(&cluster.project, "first").then_some(())
+    });
 }

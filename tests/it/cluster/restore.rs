@@ -36,7 +36,10 @@ fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
     retry_until_ok(&run("stays"));
     retry_until_ok(&["worker", "drain", "worker-1"]);
     let output = dagmar(&["cluster", "backup", "file"]);
-    assert_eq!(output.out, "backed up all live runs to file\n", "{output:?}");
+    assert_eq!(
+        output.out, "backed up all live runs to file\n",
+        "{output:?}"
+    );
     // The backup knows nothing of this.
     retry_until_ok(&["worker", "drain", "worker-1", "--undo"]);
     retry_until_ok(&run("later"));
@@ -44,21 +47,43 @@ fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
     for step in ["stays/before", "ends/before", "ends/after"] {
         retry_until_ok(&["approve", step]);
     }
-    let is_stored = |run| cluster.project.contains("d/store/history", run).then_some(());
-    wait_until("two runs are in the store", || is_stored("ends").and(is_stored("later")));
-    ["coordinator-1", "coordinator-2", "coordinator-3"].iter().for_each(|it| cluster.destroy(it));
-    let restore =
-        |data| cluster.project.dagmar(&["coordinator", "restore", "file", "--data", data]);
+    let is_stored = |run| {
+        cluster
+            .project
+            .contains("d/store/history", run)
+            .then_some(())
+    };
+    wait_until("two runs are in the store", || {
+        is_stored("ends").and(is_stored("later"))
+    });
+    ["coordinator-1", "coordinator-2", "coordinator-3"]
+        .iter()
+        .for_each(|it| cluster.destroy(it));
+    let restore = |data| {
+        cluster
+            .project
+            .dagmar(&["coordinator", "restore", "file", "--data", data])
+    };
     let refused = restore("d/new");
-    assert!(refused.err.contains("copy your authority.pem"), "{refused:?}");
+    assert!(
+        refused.err.contains("copy your authority.pem"),
+        "{refused:?}"
+    );
     let output = restore("d/coordinator-1");
     assert!(output.out.contains("with 2 live runs\n"), "{output:?}");
-    assert!(output.out.contains("stays is paused: pay has `idempotent: false`"), "{output:?}");
+    assert!(
+        output
+            .out
+            .contains("stays is paused: pay has `idempotent: false`"),
+        "{output:?}"
+    );
     let refused = restore("d/coordinator-1");
     assert!(refused.err.contains("already has a log"), "{refused:?}");
     cluster.dev(&["start", "coordinator-1"]);
     wait_until("the worker is back, and gets no steps", || {
-        let is_back = dagmar(&["cluster", "status"]).out.contains("1 worker ready\n");
+        let is_back = dagmar(&["cluster", "status"])
+            .out
+            .contains("1 worker ready\n");
         (is_back && dagmar(&["worker", "ls"]).out.contains("draining")).then_some(())
     });
     let output = dagmar(&["cluster", "status"]);
@@ -76,26 +101,47 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
     let (first, _) = cluster.coordinator("coordinator-1");
     let run = |id: &str| {
         let name = format!("name={id}");
-        let output = cluster
-            .dagmar(&["run", "--run-id", id, "-p", &dir_param, "-p", &name, "--detach"], &first);
+        let output = cluster.dagmar(
+            &[
+                "run", "--run-id", id, "-p", &dir_param, "-p", &name, "--detach",
+            ],
+            &first,
+        );
         assert_eq!(output.code, Some(0), "{output:?}");
     };
     let markers = || cluster.project.read("ran");
-    let is_done = |run| cluster.dagmar(&["show", run], &first).out.contains("✓ done").then_some(());
+    let is_done = |run| {
+        cluster
+            .dagmar(&["show", run], &first)
+            .out
+            .contains("✓ done")
+            .then_some(())
+    };
     cluster.project.write("go", "");
     run("a");
     wait_until("the first run has ended", || is_done("a"));
     cluster.project.remove("go");
     run("b");
-    wait_until("its second step runs", || markers().contains("b two").then_some(()));
+    wait_until("its second step runs", || {
+        markers().contains("b two").then_some(())
+    });
     // A name with `#` is an incomplete file.
     let is_complete = |name: &String| !name.contains('#');
-    let backups = || cluster.project.list("d/store/backups").into_iter().filter(is_complete).max();
+    let backups = || {
+        cluster
+            .project
+            .list("d/store/backups")
+            .into_iter()
+            .filter(is_complete)
+            .max()
+    };
     // A backup that is being written may be older than the second step; the one after it is not.
     let back_up = |change: &dyn Fn()| {
         let before = backups();
         change();
-        wait_until("there is another backup", || (backups() > before).then_some(()));
+        wait_until("there is another backup", || {
+            (backups() > before).then_some(())
+        });
     };
     back_up(&|| run("c"));
     back_up(&|| assert_eq!(cluster.dagmar(&["pause", "c"], &first).code, Some(0)));
@@ -104,23 +150,45 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
     cluster.project.write("ran", "");
     // If started by mistake, they must not bootstrap an empty cluster, which would overwrite the
     // backups.
-    all.iter().for_each(|name| _ = cluster.dev(&["start", name]));
+    all.iter()
+        .for_each(|name| _ = cluster.dev(&["start", name]));
     let log = || cluster.project.read("d/coordinator-1.log");
     wait_until("they are warned", || {
-        log().contains("contains a backup of another cluster").then_some(())
+        log()
+            .contains("contains a backup of another cluster")
+            .then_some(())
     });
-    Endpoint::of_member(&cluster, "coordinator-1")
-        .wait_for(r#"dagmar_healthy{daemon="coordinator",check="restore"}"#, 0.0);
+    Endpoint::of_member(&cluster, "coordinator-1").wait_for(
+        r#"dagmar_healthy{daemon="coordinator",check="restore"}"#,
+        0.0,
+    );
     let store = format!("file://{}", cluster.project.path("d/store").display());
-    let restore = ["coordinator", "restore", &store, "--data", "d/coordinator-1"];
+    let restore = [
+        "coordinator",
+        "restore",
+        &store,
+        "--data",
+        "d/coordinator-1",
+    ];
     let refused = cluster.project.dagmar(&restore);
-    assert!(refused.err.contains("a coordinator is running in this data directory"), "{refused:?}");
+    assert!(
+        refused
+            .err
+            .contains("a coordinator is running in this data directory"),
+        "{refused:?}"
+    );
     all.iter().for_each(|name| cluster.destroy(name));
     let output = cluster.project.dagmar(&restore);
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert!(output.out.contains("only changes made after 20"), "{output:?}");
-    all.iter().for_each(|name| _ = cluster.dev(&["start", name]));
-    wait_until("the second step runs again", || markers().contains("b two").then_some(()));
+    assert!(
+        output.out.contains("only changes made after 20"),
+        "{output:?}"
+    );
+    all.iter()
+        .for_each(|name| _ = cluster.dev(&["start", name]));
+    wait_until("the second step runs again", || {
+        markers().contains("b two").then_some(())
+    });
     cluster.project.write("go", "");
     wait_until("the run has ended", || is_done("b"));
     assert!(!markers().contains("b one"), "a finished step ran again");
@@ -133,41 +201,67 @@ fn a_survivor_can_be_forced_to_continue_without_a_quorum() {
     let cluster = DevCluster::with(MARKER_STEPS);
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let (third, pid) = cluster.coordinator("coordinator-3");
-    let run = ["run", "--run-id", "a", "-p", &dir_param, "-p", "name=a", "--detach"];
+    let run = [
+        "run", "--run-id", "a", "-p", &dir_param, "-p", "name=a", "--detach",
+    ];
     assert_eq!(cluster.dagmar(&run, &third).code, Some(0));
     wait_until("its second step runs", || {
         cluster.project.read("ran").contains("a two").then_some(())
     });
     cluster.wait_for_voters(&third);
     let lost = ["coordinator-1", "coordinator-2"];
-    assert_eq!(cluster.dagmar(&["cluster", "transfer", &third], &third).code, Some(0));
+    assert_eq!(
+        cluster
+            .dagmar(&["cluster", "transfer", &third], &third)
+            .code,
+        Some(0)
+    );
     lost.iter().for_each(|name| cluster.destroy(name));
     // A call that reaches a leader before it notices that the others are gone does not wait for
     // them.
     let output = cluster.dagmar(&["cluster", "status"], &third);
     assert!(output.err.contains("has no leader"), "{output:?}");
     signal(pid, Signal::KILL);
-    wait_until("it is gone", || std::net::TcpStream::connect(&third).is_err().then_some(()));
+    wait_until("it is gone", || {
+        std::net::TcpStream::connect(&third).is_err().then_some(())
+    });
     let recover = ["coordinator", "recover", "--data", "d/coordinator-3"];
     let output = cluster.project.dagmar(&recover);
     assert!(output.err.contains("not yet replicated"), "{output:?}");
     assert_ne!(output.code, Some(0));
-    let output = cluster.project.dagmar(&[&recover[..], &["--force"]].concat());
+    let output = cluster
+        .project
+        .dagmar(&[&recover[..], &["--force"]].concat());
     assert!(output.out.contains("with 1 live run\n"), "{output:?}");
     cluster.project.write("go", "");
     cluster.dev(&["start", "coordinator-3"]);
-    cluster.project.write("locked.yaml", "steps: {write: {command: 'true', mutex: table}}");
+    cluster.project.write(
+        "locked.yaml",
+        "steps: {write: {command: 'true', mutex: table}}",
+    );
     let locked = ["run", "locked.yaml", "--run-id", "locked", "--detach"];
-    wait_until("it leads", || (cluster.dagmar(&locked, &third).code == Some(0)).then_some(()));
+    wait_until("it leads", || {
+        (cluster.dagmar(&locked, &third).code == Some(0)).then_some(())
+    });
     let why = cluster.dagmar(&["why", "locked/write"], &third);
-    assert!(why.out.contains("a process from before the restore"), "{why:?}");
-    let is_done = || cluster.dagmar(&["show", "a"], &third).out.contains("✓ done").then_some(());
+    assert!(
+        why.out.contains("a process from before the restore"),
+        "{why:?}"
+    );
+    let is_done = || {
+        cluster
+            .dagmar(&["show", "a"], &third)
+            .out
+            .contains("✓ done")
+            .then_some(())
+    };
     wait_until("the run has ended", is_done);
     assert_eq!(
         cluster.project.read("ran").matches("a one").count(),
         1,
         "a finished step ran again"
     );
-    lost.iter().for_each(|name| _ = cluster.dev(&["start", name]));
+    lost.iter()
+        .for_each(|name| _ = cluster.dev(&["start", name]));
     cluster.wait_for_voters(&third);
 }

@@ -37,31 +37,45 @@ pub struct GrpcClient {
 
 impl GrpcClient {
     pub fn new(address: &str) -> GrpcClient {
-        GrpcClient { runtime: Runtime::new().expect("threads start"), address: address.to_owned() }
+        GrpcClient {
+            runtime: Runtime::new().expect("threads start"),
+            address: address.to_owned(),
+        }
     }
 
     /// Opens a connection on which an unread stream blocks no other.
     pub fn connect(&self) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address)).expect("a URL");
-        let endpoint =
-            endpoint.initial_stream_window_size(64 << 10).initial_connection_window_size(1 << 30);
-        self.block_on(endpoint.connect()).expect("the coordinator listens")
+        let endpoint = endpoint
+            .initial_stream_window_size(64 << 10)
+            .initial_connection_window_size(1 << 30);
+        self.block_on(endpoint.connect())
+            .expect("the coordinator listens")
     }
 
     #[track_caller]
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         let bounded = async { tokio::time::timeout(Duration::from_secs(60), future).await };
-        self.runtime.block_on(bounded).expect("the coordinator answers")
+        self.runtime
+            .block_on(bounded)
+            .expect("the coordinator answers")
     }
 
     pub fn watch(&self, connection: Connection) -> Streaming<v1::WatchRunResponse> {
-        let request = v1::WatchRunRequest { run_id: "r".to_owned(), ..<_>::default() };
+        let request = v1::WatchRunRequest {
+            run_id: "r".to_owned(),
+            ..<_>::default()
+        };
         let opened = self.block_on(RunServiceClient::new(connection).watch_run(request));
         opened.expect("the run can be watched").into_inner()
     }
 
     fn logs(&self, connection: Connection) -> Streaming<v1::ReadLogsResponse> {
-        let request = v1::ReadLogsRequest { run_id: "r".into(), follow: true, ..<_>::default() };
+        let request = v1::ReadLogsRequest {
+            run_id: "r".into(),
+            follow: true,
+            ..<_>::default()
+        };
         let opened = self.block_on(RunServiceClient::new(connection).read_logs(request));
         opened.expect("the run can be followed").into_inner()
     }
@@ -74,12 +88,15 @@ impl GrpcClient {
 
     fn put_blob(&self, connection: Connection) {
         let chunks = tokio_stream::iter([chunk(true)]);
-        self.block_on(BlobServiceClient::new(connection).put_blobs(chunks)).expect("it is stored");
+        self.block_on(BlobServiceClient::new(connection).put_blobs(chunks))
+            .expect("it is stored");
     }
 
     /// Asks for far more than all buffers hold.
     fn download(&self, connection: Connection) -> Result<Streaming<v1::BlobChunk>, Status> {
-        let request = v1::GetBlobsRequest { digests: vec![chunk(true).digest; 200] };
+        let request = v1::GetBlobsRequest {
+            digests: vec![chunk(true).digest; 200],
+        };
         self.block_on(BlobServiceClient::new(connection).get_blobs(request))
             .map(Response::into_inner)
     }
@@ -114,36 +131,60 @@ pub fn post(address: &str, token: &str, method: &str, body: &str) -> TcpStream {
          content-length: {}\r\n\r\n{body}",
         body.len()
     );
-    stream.write_all(request.as_bytes()).expect("the server reads");
-    stream.set_read_timeout(Some(Duration::from_secs(60))).expect("it is a socket");
+    stream
+        .write_all(request.as_bytes())
+        .expect("the server reads");
+    stream
+        .set_read_timeout(Some(Duration::from_secs(60)))
+        .expect("it is a socket");
     stream
 }
 
 fn chunk(is_last: bool) -> v1::BlobChunk {
-    v1::BlobChunk { digest: Digest::of(&BLOB).0.to_vec(), data: BLOB.to_vec(), is_last }
+    v1::BlobChunk {
+        digest: Digest::of(&BLOB).0.to_vec(),
+        data: BLOB.to_vec(),
+        is_last,
+    }
 }
 
 async fn stalled_upload(connection: Connection) -> Result<(), Status> {
     let chunks = tokio_stream::iter([chunk(false)]).chain(tokio_stream::pending());
-    BlobServiceClient::new(connection).put_blobs(chunks).await.map(drop)
+    BlobServiceClient::new(connection)
+        .put_blobs(chunks)
+        .await
+        .map(drop)
 }
 
 /// The entries of a directory of the coordinator's process in `/proc`.
 fn coordinator_proc_entries(project: &TestProject, directory: &str) -> Vec<std::path::PathBuf> {
-    let entries =
-        fs::read_dir(format!("/proc/{}/{directory}", project.processes_of("coordinator")[0]));
-    entries.expect("it runs").flatten().map(|entry| entry.path()).collect()
+    let entries = fs::read_dir(format!(
+        "/proc/{}/{directory}",
+        project.processes_of("coordinator")[0]
+    ));
+    entries
+        .expect("it runs")
+        .flatten()
+        .map(|entry| entry.path())
+        .collect()
 }
 
 fn uploads(project: &TestProject) -> usize {
-    project.list("c/blobs").iter().filter(|name| name.starts_with("new-")).count()
+    project
+        .list("c/blobs")
+        .iter()
+        .filter(|name| name.starts_with("new-"))
+        .count()
 }
 
 #[test]
 fn unread_downloads_of_a_viewer_block_no_other_client() {
     // On a slow machine, the default would end the first downloads before the last one starts.
     let variables = vec![("DAGMAR_STALL_TIMEOUT".to_owned(), "1h".to_owned())];
-    let settings = ClusterSettings { variables, ..ClusterSettings::default() };
+    let settings = ClusterSettings {
+        variables,
+        ..ClusterSettings::default()
+    };
     let project = TestProject::with("steps: {a: {command: cat pipeline.yaml}}");
     let cluster = Cluster::with_settings(project, settings);
     let [eve, anna] =
@@ -158,10 +199,19 @@ fn unread_downloads_of_a_viewer_block_no_other_client() {
     let refused = refused.filter(|status| status.code() == Code::ResourceExhausted);
     assert_eq!(refused.count(), FLOOD - STREAMS_MAX);
     let download = |token| grpc.download(with_token(&channels[0], token));
-    grpc.drain(download(&anna).expect("the limit is for each caller")).expect("all of it comes");
+    grpc.drain(download(&anna).expect("the limit is for each caller"))
+        .expect("all of it comes");
     let json = |method| std::io::read_to_string(post(&cluster.address, &eve, method, "{}"));
-    assert!(json("BlobService/GetBlobs").expect("an answer").starts_with("HTTP/1.1 429"));
-    assert!(json("RunService/ListRuns").expect("an answer").starts_with("HTTP/1.1 200"));
+    assert!(
+        json("BlobService/GetBlobs")
+            .expect("an answer")
+            .starts_with("HTTP/1.1 429")
+    );
+    assert!(
+        json("RunService/ListRuns")
+            .expect("an answer")
+            .starts_with("HTTP/1.1 200")
+    );
     drop(flood);
     wait_until("the quota is free again", || download(&eve).ok());
 }
@@ -170,22 +220,35 @@ fn unread_downloads_of_a_viewer_block_no_other_client() {
 fn stalled_uploads_and_idle_followers_neither_exhaust_nor_leak_threads() {
     let cluster = Cluster::with(IDLE_PIPELINE);
     assert_success(cluster.dagmar(&["run", "--detach", "--run-id", "r"]));
-    let (grpc, token) = (GrpcClient::new(&cluster.address), cluster.project.read("c/token"));
+    let (grpc, token) = (
+        GrpcClient::new(&cluster.address),
+        cluster.project.read("c/token"),
+    );
     let connections = [(); 4].map(|()| with_token(&grpc.connect(), &token));
     let threads = |name: &str| {
         let tasks = coordinator_proc_entries(&cluster.project, "task").into_iter();
         let names = tasks.filter_map(|task| fs::read_to_string(task.join("comm")).ok());
         names.filter(|it| it.trim() == name).count()
     };
-    let followers = (grpc.watch(connections[0].clone()), grpc.logs(connections[0].clone()));
-    wait_until("they have threads", || (threads("watch") + threads("logs") == 2).then_some(()));
+    let followers = (
+        grpc.watch(connections[0].clone()),
+        grpc.logs(connections[0].clone()),
+    );
+    wait_until("they have threads", || {
+        (threads("watch") + threads("logs") == 2).then_some(())
+    });
     drop(followers);
     let remaining = || threads("watch") + threads("logs") + threads("relay");
-    wait_until("their threads end, although the run is idle", || (remaining() == 0).then_some(()));
+    wait_until("their threads end, although the run is idle", || {
+        (remaining() == 0).then_some(())
+    });
     for number in 0..FLOOD {
-        grpc.runtime.spawn(stalled_upload(connections[number % 4].clone()));
+        grpc.runtime
+            .spawn(stalled_upload(connections[number % 4].clone()));
     }
-    wait_until("all uploads have started", || (uploads(&cluster.project) == FLOOD).then_some(()));
+    wait_until("all uploads have started", || {
+        (uploads(&cluster.project) == FLOOD).then_some(())
+    });
     assert_success(cluster.dagmar(&["approve", "r/ask"]));
     assert_success(cluster.dagmar(&["wait", "r"]));
 }
@@ -193,30 +256,52 @@ fn stalled_uploads_and_idle_followers_neither_exhaust_nor_leak_threads() {
 #[test]
 fn stalled_streams_time_out_and_idle_ones_do_not() {
     let variables = vec![("DAGMAR_STALL_TIMEOUT".to_owned(), "3s".to_owned())];
-    let settings = ClusterSettings { variables, ..ClusterSettings::default() };
+    let settings = ClusterSettings {
+        variables,
+        ..ClusterSettings::default()
+    };
     let cluster = Cluster::with_settings(TestProject::with(IDLE_PIPELINE), settings);
     assert_success(cluster.dagmar(&["run", "--detach", "--run-id", "r"]));
-    let (grpc, token) = (GrpcClient::new(&cluster.address), cluster.project.read("c/token"));
+    let (grpc, token) = (
+        GrpcClient::new(&cluster.address),
+        cluster.project.read("c/token"),
+    );
     let connection = with_token(&grpc.connect(), &token);
     grpc.put_blob(connection.clone());
-    let (changes, logs) = (grpc.watch(connection.clone()), grpc.logs(connection.clone()));
+    let (changes, logs) = (
+        grpc.watch(connection.clone()),
+        grpc.logs(connection.clone()),
+    );
     let download = grpc.download(connection.clone()).expect("it starts");
     // The hash of the blob in base64.
     let digests = json!({ "digests": vec!["B9y20RoDYkgxUTZy/9uE1rFzD1TpCqrORE/jqOqbIWM="; 2_000] })
         .to_string();
-    let mut over_http = post(&cluster.address, token.trim(), "BlobService/GetBlobs", &digests);
+    let mut over_http = post(
+        &cluster.address,
+        token.trim(),
+        "BlobService/GetBlobs",
+        &digests,
+    );
     let mut status = [0; 12];
     over_http.read_exact(&mut status).expect("it starts");
     assert_eq!(&status, b"HTTP/1.1 200");
-    let refused = grpc.block_on(stalled_upload(connection)).expect_err("the upload is ended");
-    assert!(refused.message().contains("sent and read nothing"), "{refused:?}");
+    let refused = grpc
+        .block_on(stalled_upload(connection))
+        .expect_err("the upload is ended");
+    assert!(
+        refused.message().contains("sent and read nothing"),
+        "{refused:?}"
+    );
     assert_eq!(uploads(&cluster.project), 0);
     // A write fails once the coordinator has closed the connection.
-    wait_until("the unread connection is closed", || over_http.write_all(b"\r\n").err());
+    wait_until("the unread connection is closed", || {
+        over_http.write_all(b"\r\n").err()
+    });
     let ended = grpc.drain(download).expect_err("the download is ended");
     assert_eq!(ended.code(), Code::Unavailable, "{ended:?}");
     assert_success(cluster.dagmar(&["approve", "r/ask"]));
-    grpc.drain(changes).expect("the stream has waited for the run");
+    grpc.drain(changes)
+        .expect("the stream has waited for the run");
     grpc.drain(logs).expect("the stream has waited for the run");
 }
 
@@ -231,8 +316,11 @@ fn unread_streams_through_a_follower_block_no_other_forwarded_call() {
     let grpc = GrpcClient::new(&follower);
     let channel = grpc.connect();
     // Four on each connection to the leader, which is more than its default window.
-    let _unread: Vec<_> = (0..64).map(|_| grpc.logs(with_token(&channel, &eve))).collect();
+    let _unread: Vec<_> = (0..64)
+        .map(|_| grpc.logs(with_token(&channel, &eve)))
+        .collect();
     for _ in 0..3 {
-        grpc.drain(grpc.logs(with_token(&channel, &anna))).expect("all output comes");
+        grpc.drain(grpc.logs(with_token(&channel, &anna)))
+            .expect("all output comes");
     }
 }

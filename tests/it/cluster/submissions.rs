@@ -18,10 +18,22 @@ fn an_invalid_run_context_is_refused() {
     let cluster = Cluster::with(PIPELINE);
     for (context, expected) in [
         (json!({"pipelineFlie": "a.yaml"}), "pipelineFlie"),
-        (json!({"codeSnapshot": {"sha256": "AAAA"}}), "a digest must have 32 bytes"),
-        (json!({"notifier": {"failuresOnly": true}}), "`notifier.target` is missing"),
-        (json!({"pipelineName": "x".repeat(5_000)}), "`pipeline_name` is longer"),
-        (json!({"explicitParameters": ["x".repeat(1 << 20)]}), "at most 1048576 bytes"),
+        (
+            json!({"codeSnapshot": {"sha256": "AAAA"}}),
+            "a digest must have 32 bytes",
+        ),
+        (
+            json!({"notifier": {"failuresOnly": true}}),
+            "`notifier.target` is missing",
+        ),
+        (
+            json!({"pipelineName": "x".repeat(5_000)}),
+            "`pipeline_name` is longer",
+        ),
+        (
+            json!({"explicitParameters": ["x".repeat(1 << 20)]}),
+            "at most 1048576 bytes",
+        ),
     ] {
         assert_refused(&cluster, &context, expected);
     }
@@ -48,7 +60,10 @@ fn the_coordinator_records_the_authenticated_submitter_of_each_generation() {
 
     join(&cluster, "operator");
     let mut retry = cluster.project.command(&["retry", "r", "--on", "operator"]);
-    retry.env("XDG_CONFIG_HOME", cluster.project.path("home")).output().unwrap();
+    retry
+        .env("XDG_CONFIG_HOME", cluster.project.path("home"))
+        .output()
+        .unwrap();
     assert_eq!(submitter()["role"], "operator");
     assert!(cluster.dagmar(&["show", "r"]).out.contains(" (operator)\n"));
 }
@@ -63,10 +78,15 @@ fn the_working_tree_never_replaces_the_code_of_another_user() {
     // Retrying a run does not make it one's own.
     for (flags, code) in [(&[][..], 1), (&[], 1), (&["-p", "x=1"], 2)] {
         let mut retry = cluster.project.command(&["retry", "r", "--on", "operator"]);
-        retry.args(flags).env("XDG_CONFIG_HOME", cluster.project.path("home"));
+        retry
+            .args(flags)
+            .env("XDG_CONFIG_HOME", cluster.project.path("home"));
         let output = retry.output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(code) && stderr.contains("r belongs to"), "{stderr}");
+        assert!(
+            output.status.code() == Some(code) && stderr.contains("r belongs to"),
+            "{stderr}"
+        );
     }
     assert_eq!(cluster.dagmar(&["retry", "r"]).code, Some(0));
 }

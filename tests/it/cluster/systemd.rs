@@ -23,7 +23,9 @@ fn systemd_is_notified_when_a_daemon_is_ready_and_when_it_stops() {
     let project = TestProject::new();
     let socket = |name: &str| {
         let socket = UnixDatagram::bind(project.path(name)).expect("the socket binds");
-        socket.set_nonblocking(true).expect("any socket can do that");
+        socket
+            .set_nonblocking(true)
+            .expect("any socket can do that");
         socket
     };
     let start = |name: &str, arguments: &[&str]| {
@@ -32,17 +34,27 @@ fn systemd_is_notified_when_a_daemon_is_ready_and_when_it_stops() {
         command.spawn().expect("the program starts")
     };
     let (coordinator_socket, worker_socket) = (socket("over"), socket("under"));
-    let mut coordinator = start("over", &["coordinator", "--data", "c", "--listen", "127.0.0.1:0"]);
+    let mut coordinator = start(
+        "over",
+        &["coordinator", "--data", "c", "--listen", "127.0.0.1:0"],
+    );
     wait_for_notification(&coordinator_socket, "READY=1");
     let address = project.read("c/address");
-    assert!(std::net::TcpStream::connect(address.trim()).is_ok(), "ready means that it listens");
+    assert!(
+        std::net::TcpStream::connect(address.trim()).is_ok(),
+        "ready means that it listens"
+    );
     let token = ["--token-file", "c/token"];
     let join = ["worker", "--data", "w", "--join", address.trim()];
     let mut worker = start("under", &[&join[..], &token].concat());
-    wait_for_notification(&worker_socket, &format!("STATUS=connected to {}", address.trim()));
-    for (daemon, manager) in
-        [(&mut worker, &worker_socket), (&mut coordinator, &coordinator_socket)]
-    {
+    wait_for_notification(
+        &worker_socket,
+        &format!("STATUS=connected to {}", address.trim()),
+    );
+    for (daemon, manager) in [
+        (&mut worker, &worker_socket),
+        (&mut coordinator, &coordinator_socket),
+    ] {
         crate::support::project::signal(daemon.id(), rustix::process::Signal::TERM);
         wait_for_notification(manager, "STOPPING=1");
         assert!(daemon.wait().is_ok_and(|status| status.success()));
@@ -55,8 +67,14 @@ fn shipped_workers_run_steps_as_a_separate_user() {
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     let read = |name: &str| std::fs::read_to_string(deploy.join(name)).expect("the file exists");
     let unit = read("systemd/dagmar-worker.service");
-    assert!(unit.contains(" --task-user dagmar-task ") && !unit.contains("\nUser="), "{unit}");
+    assert!(
+        unit.contains(" --task-user dagmar-task ") && !unit.contains("\nUser="),
+        "{unit}"
+    );
     assert!(read("systemd/dagmar.sysusers").contains("\nu dagmar-task "));
     let role = read("ansible/roles/dagmar/tasks/worker.yml");
-    assert!(role.contains("dagmar_user: dagmar-task") && role.contains("owner: root"), "{role}");
+    assert!(
+        role.contains("dagmar_user: dagmar-task") && role.contains("owner: root"),
+        "{role}"
+    );
 }

@@ -16,7 +16,10 @@ fn retire_log(project: &TestProject, directory: &str) -> Vec<Vec<u8>> {
 
 fn contents(project: &TestProject, directory: &str) -> Vec<Vec<u8>> {
     let files = walkdir::WalkDir::new(project.path(directory)).sort_by_file_name();
-    files.into_iter().filter_map(|file| fs::read(file.unwrap().path()).ok()).collect()
+    files
+        .into_iter()
+        .filter_map(|file| fs::read(file.unwrap().path()).ok())
+        .collect()
 }
 
 #[test]
@@ -29,13 +32,26 @@ fn a_cluster_of_0_1_0_upgrades_through_a_backup() {
     let before = retire_log(project, "c/log");
     for action in [&["--listen", "127.0.0.1:0"][..], &["recover", "--force"]] {
         let output = project.dagmar(&[&["coordinator", "--data", "c"], action].concat());
-        assert!(output.err.contains("log was written by Dagmar 0.1.0"), "{output:?}");
-        assert!(output.err.contains("dagmar coordinator restore FILE"), "{output:?}");
-        assert!(contents(project, "c/log") == before, "{action:?} has changed the log");
+        assert!(
+            output.err.contains("log was written by Dagmar 0.1.0"),
+            "{output:?}"
+        );
+        assert!(
+            output.err.contains("dagmar coordinator restore FILE"),
+            "{output:?}"
+        );
+        assert!(
+            contents(project, "c/log") == before,
+            "{action:?} has changed the log"
+        );
     }
 
     fs::rename(project.path("c/log"), project.path("c/log-0.1.0")).unwrap();
-    fs::write(project.path("backup"), dagmar_golden::released("backup-0.1.0.bin")).unwrap();
+    fs::write(
+        project.path("backup"),
+        dagmar_golden::released("backup-0.1.0.bin"),
+    )
+    .unwrap();
     assert_success(project.dagmar(&["coordinator", "restore", "backup", "--data", "c"]));
     cluster.start_coordinator();
 
@@ -51,7 +67,10 @@ fn an_interrupted_run_of_0_1_0_is_refused_and_hinders_no_other() {
     let before = retire_log(&project, ".dagmar/live/r/log");
     for command in ["resume", "cancel", "show"] {
         let output = project.dagmar(&[command, "r"]);
-        assert!(output.err.contains("r was started by Dagmar 0.1.0"), "{output:?}");
+        assert!(
+            output.err.contains("r was started by Dagmar 0.1.0"),
+            "{output:?}"
+        );
         assert!(
             contents(&project, ".dagmar/live/r/log") == before,
             "{command} has changed the log"

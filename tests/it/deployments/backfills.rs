@@ -23,10 +23,21 @@ fn a_backfill_selects_partitions_and_steps() {
 
     it.cluster.project.write("broken-2026-01-03", "");
     let missing = it.dagmar(&format!("backfill daily {RANGE} --missing --max 1 --wait"));
-    assert!(missing.out.contains("1 of 2 done, 1 failed, 1 skipped"), "{missing:?}");
-    assert_exit(missing, 1, &[&format!("dagmar backfill daily {RANGE} --failed")]);
-    let expected =
-        ["extract 2026-01-01", "load 2026-01-01", "extract 2026-01-03", "load 2026-01-03"];
+    assert!(
+        missing.out.contains("1 of 2 done, 1 failed, 1 skipped"),
+        "{missing:?}"
+    );
+    assert_exit(
+        missing,
+        1,
+        &[&format!("dagmar backfill daily {RANGE} --failed")],
+    );
+    let expected = [
+        "extract 2026-01-01",
+        "load 2026-01-01",
+        "extract 2026-01-03",
+        "load 2026-01-03",
+    ];
     assert_eq!(it.take_log(), expected);
 
     it.cluster.project.remove("broken-2026-01-03");
@@ -35,15 +46,28 @@ fn a_backfill_selects_partitions_and_steps() {
     assert_eq!(it.take_log(), expected[2..]);
     assert!(it.json(&format!("backfill daily {RANGE} --failed"))["backfill"].is_null());
 
-    assert_success(it.dagmar(&format!("backfill daily {RANGE} --step load --max 1 --wait")));
-    assert_eq!(it.take_log(), ["load 2026-01-01", "load 2026-01-02", "load 2026-01-03"]);
-    assert_exit(it.dagmar("backfill daily 2025-12-31..2026-01-02"), 2, &["first partition"]);
+    assert_success(it.dagmar(&format!(
+        "backfill daily {RANGE} --step load --max 1 --wait"
+    )));
+    assert_eq!(
+        it.take_log(),
+        ["load 2026-01-01", "load 2026-01-02", "load 2026-01-03"]
+    );
+    assert_exit(
+        it.dagmar("backfill daily 2025-12-31..2026-01-02"),
+        2,
+        &["first partition"],
+    );
 }
 
 #[test]
 fn a_backfill_keeps_its_limit_and_can_be_paused_and_cancelled() {
     let it = Deployer::new();
-    it.deploy("daily", &format!("{DAILY}steps: {{ask: {{type: approval}}}}"), &[]);
+    it.deploy(
+        "daily",
+        &format!("{DAILY}steps: {{ask: {{type: approval}}}}"),
+        &[],
+    );
     let range = "2026-01-01..2026-01-04";
     let wait_for = |states: [&str; 4]| {
         let show = format!("daily --partitions {range}");

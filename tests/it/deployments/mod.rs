@@ -20,13 +20,17 @@ struct Deployer {
 
 impl Deployer {
     fn new() -> Deployer {
-        Deployer { cluster: Cluster::in_project(TestProject::new()), checkout: TestProject::new() }
+        Deployer {
+            cluster: Cluster::in_project(TestProject::new()),
+            checkout: TestProject::new(),
+        }
     }
 
     /// Writes `NAME.yaml`, and deploys it. `DIR` in the text stands for the cluster's directory.
     fn try_deploy(&self, name: &str, text: &str, flags: &[&str]) -> CommandOutput {
         let (file, dir) = (format!("{name}.yaml"), self.cluster.project.path(""));
-        self.checkout.write(&file, &text.replace("DIR/", &dir.display().to_string()));
+        self.checkout
+            .write(&file, &text.replace("DIR/", &dir.display().to_string()));
         self.in_checkout(&[&["deploy", &file], flags].concat())
     }
 
@@ -36,7 +40,8 @@ impl Deployer {
     }
 
     fn in_checkout(&self, arguments: &[&str]) -> CommandOutput {
-        self.checkout.dagmar(&[arguments, &["--on", &self.cluster.address]].concat())
+        self.checkout
+            .dagmar(&[arguments, &["--on", &self.cluster.address]].concat())
     }
 
     /// Runs a command line whose arguments have no spaces.
@@ -58,14 +63,20 @@ impl Deployer {
 
     #[track_caller]
     fn approve(&self, run: &str) {
-        let approve = || self.dagmar(&format!("approve {run}")).code.filter(|code| *code == 0);
+        let approve = || {
+            self.dagmar(&format!("approve {run}"))
+                .code
+                .filter(|code| *code == 0)
+        };
         wait_until("the run awaits approval", approve);
     }
 
     /// Waits until the pipeline's details meet a condition, and returns them.
     #[track_caller]
     fn wait_for(&self, show: &str, condition: impl Fn(&Json) -> bool) -> Json {
-        wait_until(show, || Some(self.json(&format!("pipeline show {show}"))).filter(&condition))
+        wait_until(show, || {
+            Some(self.json(&format!("pipeline show {show}"))).filter(&condition)
+        })
     }
 }
 
@@ -78,5 +89,8 @@ fn parse(output: CommandOutput) -> Json {
 /// One text field of each of the partitions in a response.
 fn of_partitions<'a>(response: &'a Json, field: &str) -> Vec<&'a str> {
     let partitions = response["partitions"].as_array().unwrap();
-    partitions.iter().map(|partition| partition[field].as_str().unwrap()).collect()
+    partitions
+        .iter()
+        .map(|partition| partition[field].as_str().unwrap())
+        .collect()
 }

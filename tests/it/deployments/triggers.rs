@@ -13,7 +13,10 @@ fn has_succeeded(pipeline: &Json) -> bool {
 
 #[track_caller]
 fn assert_has_no_runs(pipeline: &Json) {
-    assert!(pipeline["last_run"].is_null() && pipeline["queued_count"] == 0, "{pipeline}");
+    assert!(
+        pipeline["last_run"].is_null() && pipeline["queued_count"] == 0,
+        "{pipeline}"
+    );
 }
 
 #[test]
@@ -34,7 +37,10 @@ fn a_run_waits_for_the_success_of_all_upstream_pipelines() {
     let cycle = it.try_deploy("a", &format!("on: {{success: both}}\n{NO_OP}"), &[]);
     assert_exit(cycle, 2, &["cycle", "both"]);
     let unchanged = it.json("pipeline show a");
-    assert_eq!((&unchanged["version"], &unchanged["downstream"]), (&json!(1), &json!(["both"])));
+    assert_eq!(
+        (&unchanged["version"], &unchanged["downstream"]),
+        (&json!(1), &json!(["both"]))
+    );
 }
 
 #[test]
@@ -49,8 +55,14 @@ fn with_partitions_the_conditions_hold_for_each_partition_once() {
     assert_success(it.dagmar("run b -p day=2026-01-02"));
     let range = "both --partitions 2026-01-01..2026-01-03";
     let waiting = it.json(&format!("pipeline show {range}"));
-    assert_eq!(of_partitions(&waiting, "state"), ["waiting", "waiting", "missing"]);
-    assert_eq!(waiting["partitions"][0]["waiting_for"], json!(["success of b"]));
+    assert_eq!(
+        of_partitions(&waiting, "state"),
+        ["waiting", "waiting", "missing"]
+    );
+    assert_eq!(
+        waiting["partitions"][0]["waiting_for"],
+        json!(["success of b"])
+    );
 
     // A pause holds the run back, and does not drop it.
     assert_success(it.dagmar("pipeline pause both"));
@@ -63,7 +75,10 @@ fn with_partitions_the_conditions_hold_for_each_partition_once() {
     assert_success(it.dagmar("run a -p day=2026-01-01"));
     assert_success(it.dagmar("run b -p day=2026-01-01"));
     let end = it.json(&format!("pipeline show {range}"));
-    assert_eq!(of_partitions(&end, "state"), ["succeeded", "waiting", "missing"]);
+    assert_eq!(
+        of_partitions(&end, "state"),
+        ["succeeded", "waiting", "missing"]
+    );
     assert_eq!(it.take_log(), ["2026-01-01"]);
 }
 
@@ -95,8 +110,15 @@ fn a_child_gets_the_partition_and_the_arguments_of_its_parent() {
 
     assert_success(it.dagmar("run parent -p day=2026-01-02"));
     assert_eq!(it.take_log(), ["2026-01-02 prod"]);
-    assert_eq!(it.json("show child-2026-01-02")["deployment"]["parent_run"], "parent-2026-01-02");
-    assert_exit(it.dagmar("run parent -p day=2026-01-03"), 1, &["run child-2026-01-03 failed"]);
+    assert_eq!(
+        it.json("show child-2026-01-02")["deployment"]["parent_run"],
+        "parent-2026-01-02"
+    );
+    assert_exit(
+        it.dagmar("run parent -p day=2026-01-03"),
+        1,
+        &["run child-2026-01-03 failed"],
+    );
 
     let cycle = format!("{DAILY}steps: {{up: {{type: run, pipeline: parent}}}}");
     assert_exit(it.try_deploy("child", &cycle, &[]), 2, &["cycle"]);

@@ -56,7 +56,9 @@ fn check(cases: &[Case], options: &[&str]) {
     let mut failures = Vec::new();
     for (pipeline, files, change, kind, subject) in cases {
         let project = TestProject::with(pipeline);
-        files.iter().for_each(|(name, text)| write(&project, name, text));
+        files
+            .iter()
+            .for_each(|(name, text)| write(&project, name, text));
         run(&project, "one", "test", options);
         match change {
             Write(name, text) => write(&project, name, text),
@@ -64,15 +66,28 @@ fn check(cases: &[Case], options: &[&str]) {
             Edit(old, new) => project.write("pipeline.yaml", &pipeline.replacen(old, new, 1)),
             Variable | Nothing => {}
         }
-        run(&project, "two", if matches!(change, Variable) { "prod" } else { "test" }, options);
-        files.iter().for_each(|(name, _)| _ = fs::remove_file(project.path(name)));
+        run(
+            &project,
+            "two",
+            if matches!(change, Variable) {
+                "prod"
+            } else {
+                "test"
+            },
+            options,
+        );
+        files
+            .iter()
+            .for_each(|(name, _)| _ = fs::remove_file(project.path(name)));
         if let Write(name, _) = change {
             project.write(name, "written afterwards");
         }
         let diff = diff_json(&project);
         let cause = &diff["causes"][0];
         if cause["kind"] != *kind
-            || !cause["subject"].as_str().is_some_and(|found| found.starts_with(subject))
+            || !cause["subject"]
+                .as_str()
+                .is_some_and(|found| found.starts_with(subject))
             || cause["relevance"] == "unrelated"
             || diff.to_string().contains("afterwards")
         {
@@ -86,22 +101,79 @@ fn check(cases: &[Case], options: &[&str]) {
 fn a_traced_step_names_the_file_that_it_read() {
     let optional = "steps: {a: {command: 'echo x=$(cat conf/local || true) >> $DAGMAR_OUTPUT'}}";
     let python = "steps: {a: {command_type: python, command: steps.f, returns: [x]}}";
-    let modules = &[("steps.py", "import lib\ndef f(): return lib.V"), ("lib.py", "V = 1")];
+    let modules = &[
+        ("steps.py", "import lib\ndef f(): return lib.V"),
+        ("lib.py", "V = 1"),
+    ];
     let undeclared = "
 steps:
   a: {command: 'cat seed > mid', varies: [mid]}
   b: {needs: [a], command: 'echo x=$(cat mid) >> $DAGMAR_OUTPUT'}";
     let two = &[("sql/a.sql", "1"), ("sql/b.sql", "2")];
     let cases: &[Case] = &[
-        (SCRIPT, &[("s.sh", "echo 1")], Write("s.sh", "echo 2"), "project_file", "file s.sh"),
-        (COMPUTED, TABLES, Write("a.csv", "3"), "project_file", "file a.csv"),
-        (COMPUTED, TABLES, Write("which", "b"), "project_file", "file which"),
-        (SQL, &[("sql/a.sql", "1")], Write("sql/b.sql", "2"), "project_file", "file sql/b.sql"),
-        (SQL, two, Remove("sql/b.sql"), "project_file", "file sql/b.sql"),
-        (optional, &[], Write("conf/local", "2"), "project_file", "file conf/local"),
-        (python, modules, Write("lib.py", "V = 200"), "project_file", "file lib.py"),
-        (undeclared, &[("seed", "1")], Write("seed", "2"), "project_file", "file seed"),
-        ("steps: {a: {command: cp i o}}", &[("i", "1")], Write("i", "2"), "project_file", "file i"),
+        (
+            SCRIPT,
+            &[("s.sh", "echo 1")],
+            Write("s.sh", "echo 2"),
+            "project_file",
+            "file s.sh",
+        ),
+        (
+            COMPUTED,
+            TABLES,
+            Write("a.csv", "3"),
+            "project_file",
+            "file a.csv",
+        ),
+        (
+            COMPUTED,
+            TABLES,
+            Write("which", "b"),
+            "project_file",
+            "file which",
+        ),
+        (
+            SQL,
+            &[("sql/a.sql", "1")],
+            Write("sql/b.sql", "2"),
+            "project_file",
+            "file sql/b.sql",
+        ),
+        (
+            SQL,
+            two,
+            Remove("sql/b.sql"),
+            "project_file",
+            "file sql/b.sql",
+        ),
+        (
+            optional,
+            &[],
+            Write("conf/local", "2"),
+            "project_file",
+            "file conf/local",
+        ),
+        (
+            python,
+            modules,
+            Write("lib.py", "V = 200"),
+            "project_file",
+            "file lib.py",
+        ),
+        (
+            undeclared,
+            &[("seed", "1")],
+            Write("seed", "2"),
+            "project_file",
+            "file seed",
+        ),
+        (
+            "steps: {a: {command: cp i o}}",
+            &[("i", "1")],
+            Write("i", "2"),
+            "project_file",
+            "file i",
+        ),
     ];
     check(cases, &["--trace"]);
 }
@@ -119,13 +191,27 @@ steps: {a: {command: 'echo x=$(cat $data/*) >> $DAGMAR_OUTPUT'}}";
 secrets: {type: dotenv}
 steps: {a: {secrets: [KEY], command: 'echo x=${#KEY} >> $DAGMAR_OUTPUT'}}";
     let package = "steps: {a: {command: 'echo x=$(cat site-packages/tiny/*) >> $DAGMAR_OUTPUT'}}";
-    let installed =
-        &[("site-packages/tiny-1.0.dist-info/METADATA", ""), ("site-packages/tiny/a.py", "1")];
+    let installed = &[
+        ("site-packages/tiny-1.0.dist-info/METADATA", ""),
+        ("site-packages/tiny/a.py", "1"),
+    ];
     let clock = "steps: {a: {command: 'echo x=$(date +%N) >> $DAGMAR_OUTPUT'}}";
     let raw = &[("raw/a", "1"), ("raw/b", "2")];
     let cases: &[Case] = &[
-        (parameters, &[], Edit("1, rate: 1", "2, rate: 2"), "parameter", "parameter rate"),
-        (directory, raw, Write("raw/b", "3"), "parameter_file", "parameter file data/b"),
+        (
+            parameters,
+            &[],
+            Edit("1, rate: 1", "2, rate: 2"),
+            "parameter",
+            "parameter rate",
+        ),
+        (
+            directory,
+            raw,
+            Write("raw/b", "3"),
+            "parameter_file",
+            "parameter file data/b",
+        ),
         (stage, &[], Edit("x=", "x=1"), "definition", "command of a"),
         (stage, &[], Variable, "variable", "variable STAGE"),
         (
@@ -135,8 +221,20 @@ steps: {a: {secrets: [KEY], command: 'echo x=${#KEY} >> $DAGMAR_OUTPUT'}}";
             "secret",
             "secret KEY",
         ),
-        (package, installed, Write("site-packages/tiny/a.py", "2"), "package", "package tiny"),
-        (clock, &[], Nothing, "not_deterministic", "no recorded input differs"),
+        (
+            package,
+            installed,
+            Write("site-packages/tiny/a.py", "2"),
+            "package",
+            "package tiny",
+        ),
+        (
+            clock,
+            &[],
+            Nothing,
+            "not_deterministic",
+            "no recorded input differs",
+        ),
     ];
     check(cases, &["--trace"]);
 }
@@ -164,12 +262,48 @@ steps:
     index_as: i
     branch: {steps: {w: {command: 'echo x=$i >> $DAGMAR_OUTPUT'}}}";
     let cases: &[Case] = &[
-        (SCRIPT, &[("s.sh", "echo 1")], Write("s.sh", "echo 2"), "project_file", "file s.sh"),
-        (ORDER, &[], Edit("[a, b]", "[a]"), "definition", "needs of c"),
-        (ORDER, &[], Edit(ORDER, SWAPPED), "definition", "order of steps"),
-        (skipped, &[], Edit("1 < 2", "1 > 2"), "definition", "when of z"),
-        (retried, &[], Edit("retry: 2", "retry: 1"), "definition", "retry of a"),
-        (repeated, &[], Edit("ions: 2", "ions: 3"), "definition", "max_iterations of a"),
+        (
+            SCRIPT,
+            &[("s.sh", "echo 1")],
+            Write("s.sh", "echo 2"),
+            "project_file",
+            "file s.sh",
+        ),
+        (
+            ORDER,
+            &[],
+            Edit("[a, b]", "[a]"),
+            "definition",
+            "needs of c",
+        ),
+        (
+            ORDER,
+            &[],
+            Edit(ORDER, SWAPPED),
+            "definition",
+            "order of steps",
+        ),
+        (
+            skipped,
+            &[],
+            Edit("1 < 2", "1 > 2"),
+            "definition",
+            "when of z",
+        ),
+        (
+            retried,
+            &[],
+            Edit("retry: 2", "retry: 1"),
+            "definition",
+            "retry of a",
+        ),
+        (
+            repeated,
+            &[],
+            Edit("ions: 2", "ions: 3"),
+            "definition",
+            "max_iterations of a",
+        ),
     ];
     check(cases, &[]);
 }
@@ -179,11 +313,19 @@ fn the_text_diff_comes_from_the_records() {
     let pipeline = "steps: {a: {command: 'echo x=$(cat orders.sql) >> $DAGMAR_OUTPUT'}}";
     on_each_backend(pipeline, |target| {
         for (run, limit) in [("one", "1"), ("two", "2")] {
-            target.project.write("orders.sql", &format!("select\nlimit {limit}\n"));
+            target
+                .project
+                .write("orders.sql", &format!("select\nlimit {limit}\n"));
             target.project.write("notes.txt", limit);
-            assert_eq!(target.dagmar(&["run", "--trace", "--run-id", run]).code, Some(0));
+            assert_eq!(
+                target.dagmar(&["run", "--trace", "--run-id", run]).code,
+                Some(0)
+            );
         }
-        assert_eq!(target.dagmar(&["run", "--run-id", "untraced"]).code, Some(0));
+        assert_eq!(
+            target.dagmar(&["run", "--run-id", "untraced"]).code,
+            Some(0)
+        );
         target.project.remove("orders.sql");
 
         let diff = target.dagmar(&["diff", "one", "two"]);
@@ -199,15 +341,28 @@ caused by
 
 a
 ";
-        assert!(diff.code == Some(1) && diff.out.starts_with(expected), "{diff:?}");
-        assert!(diff.out.contains("\nother differences\n  file notes.txt  "), "{diff:?}");
+        assert!(
+            diff.code == Some(1) && diff.out.starts_with(expected),
+            "{diff:?}"
+        );
+        assert!(
+            diff.out.contains("\nother differences\n  file notes.txt  "),
+            "{diff:?}"
+        );
 
         let diff = target.dagmar(&["diff", "one", "untraced"]);
-        assert!(diff.out.contains("\npossible causes\n  file orders.sql  changed\n"), "{diff:?}");
+        assert!(
+            diff.out
+                .contains("\npossible causes\n  file orders.sql  changed\n"),
+            "{diff:?}"
+        );
         assert!(diff.err.contains("dagmar run --trace"), "{diff:?}");
 
         let same = target.dagmar(&["diff", "two", "untraced"]);
-        assert_eq!((same.code, &*same.out), (Some(0), "two and untraced have the same results\n"));
+        assert_eq!(
+            (same.code, &*same.out),
+            (Some(0), "two and untraced have the same results\n")
+        );
     });
 }
 
@@ -215,7 +370,11 @@ a
 fn files_and_programs_outside_the_project_are_causes() {
     let outside = TestProject::new();
     let (tool, data) = (outside.path("tool"), outside.path("data.csv"));
-    let command = format!("echo x=$({} {}) >> $DAGMAR_OUTPUT", tool.display(), data.display());
+    let command = format!(
+        "echo x=$({} {}) >> $DAGMAR_OUTPUT",
+        tool.display(),
+        data.display()
+    );
     let project = TestProject::with(&format!("steps: {{a: {{command: '{command}'}}}}"));
     for (name, script, rows) in [("one", "cat", "1"), ("two", "wc -c <", "234")] {
         write(&outside, "tool", &format!("#!/bin/sh\n{script} $1\n"));
@@ -224,7 +383,11 @@ fn files_and_programs_outside_the_project_are_causes() {
     }
     let diff = diff_json(&project);
     let kinds = [0, 1].map(|index| &diff["causes"][index]["kind"]);
-    assert_eq!(kinds, [&json!("external_file"), &json!("program")], "{diff}");
+    assert_eq!(
+        kinds,
+        [&json!("external_file"), &json!("program")],
+        "{diff}"
+    );
 }
 
 #[test]
@@ -243,7 +406,10 @@ fn credential_files_are_named_and_never_shown() {
         if !options.is_empty() {
             let cause = &diff["causes"][0];
             assert_eq!(cause["subject"], "credential file .env", "{diff}");
-            assert!(cause["left"].is_null() && cause["right"].is_null(), "{diff}");
+            assert!(
+                cause["left"].is_null() && cause["right"].is_null(),
+                "{diff}"
+            );
         }
     }
 }
@@ -260,7 +426,10 @@ fn inputs_that_differ_are_listed_when_the_results_are_the_same() {
     let diff = project.dagmar(&["diff", "one", "two"]);
     let expected =
         "one and two have the same results\n\ninputs that differ\n  file s.sh  changed\n";
-    assert!(diff.code == Some(0) && diff.out.starts_with(expected), "{diff:?}");
+    assert!(
+        diff.code == Some(0) && diff.out.starts_with(expected),
+        "{diff:?}"
+    );
 }
 
 #[test]
@@ -271,13 +440,24 @@ fn an_upgraded_package_is_one_line_and_an_unused_one_is_unrelated() {
     project.write(".gitignore", "site-packages\n");
     for (name, version) in [("one", "1.0"), ("two", "1.1")] {
         let metadata = |package| format!("{package}-{version}.dist-info/METADATA");
-        for file in [metadata("other"), metadata("tiny"), "tiny/a.py".into(), "tiny/b.py".into()] {
+        for file in [
+            metadata("other"),
+            metadata("tiny"),
+            "tiny/a.py".into(),
+            "tiny/b.py".into(),
+        ] {
             write(&project, &format!("site-packages/{file}"), version);
         }
         run(&project, name, "", &["--trace"]);
         fs::remove_dir_all(project.path("site-packages")).expect("it is ours");
     }
     let diff = project.dagmar(&["diff", "one", "two"]).out;
-    assert!(diff.contains("\ncaused by\n  package tiny  1.0 → 1.1\n\na\n"), "{diff}");
-    assert!(diff.contains("\nother differences\n  package other  1.0 → 1.1\n"), "{diff}");
+    assert!(
+        diff.contains("\ncaused by\n  package tiny  1.0 → 1.1\n\na\n"),
+        "{diff}"
+    );
+    assert!(
+        diff.contains("\nother differences\n  package other  1.0 → 1.1\n"),
+        "{diff}"
+    );
 }

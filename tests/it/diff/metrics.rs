@@ -22,9 +22,19 @@ RUN  STEP       STATUS  rate  loss          score
 one  fit, test  done    0.5   0.5   (of 2)  0.5
 two  fit, test  done    0.25  0.25  (of 2)  0.25
 ";
-    let ascii = project.command(&["metrics", "--tag", "sweep"]).env("LC_ALL", "C").output();
+    let ascii = project
+        .command(&["metrics", "--tag", "sweep"])
+        .env("LC_ALL", "C")
+        .output();
     assert_eq!(String::from_utf8(ascii.unwrap().stdout).unwrap(), table);
-    assert_eq!(project.dagmar(&["metrics", "two", "one"]).out.lines().count(), 3);
+    assert_eq!(
+        project
+            .dagmar(&["metrics", "two", "one"])
+            .out
+            .lines()
+            .count(),
+        3
+    );
     let svg = project.dagmar(&["metrics", "-o", "svg"]).out;
     assert!(svg.contains("<title>two: 0.25 at 2</title>"), "{svg}");
     let refused = project.dagmar(&["metrics", "--tag", "other"]);

@@ -5,7 +5,10 @@ use crate::support::project::TestProject;
 use crate::support::repository;
 
 fn title(page: &str) -> &'static str {
-    repository::text(page).lines().next().expect("the page exists")
+    repository::text(page)
+        .lines()
+        .next()
+        .expect("the page exists")
 }
 
 #[test]
@@ -14,9 +17,15 @@ fn every_page_of_a_chapter_is_listed_and_can_be_shown() {
     let index = project.dagmar(&["help", "guides"]).out;
     for page in pages().filter(|page| page.matches('/').count() == 2) {
         let name = page.rsplit('/').next().expect("it has a name");
-        assert!(index.contains(&format!("  {} ", name.trim_end_matches(".md"))), "{page}: {index}");
+        assert!(
+            index.contains(&format!("  {} ", name.trim_end_matches(".md"))),
+            "{page}: {index}"
+        );
         let shown = project.dagmar(&["help", name]).out;
-        assert!(shown.starts_with(title(page)) && !shown.contains("<!--"), "{page}: {shown}");
+        assert!(
+            shown.starts_with(title(page)) && !shown.contains("<!--"),
+            "{page}: {shown}"
+        );
     }
 }
 
@@ -40,7 +49,11 @@ fn common_terms_lead_to_their_guide() {
     ] {
         let arguments: Vec<&str> = ["help"].into_iter().chain(term.split(' ')).collect();
         let shown = project.dagmar(&arguments).out;
-        let name = page.rsplit('/').next().expect("it has a name").trim_end_matches(".md");
+        let name = page
+            .rsplit('/')
+            .next()
+            .expect("it has a name")
+            .trim_end_matches(".md");
         let command = format!("dagmar help {name}");
         assert!(
             shown.starts_with(title(&format!("docs/{page}"))) || shown.contains(&command),
@@ -58,6 +71,9 @@ fn every_page_that_the_source_recommends_exists() {
     let topics = mentions.filter_map(|rest| rest.split(|c| !is_part(c)).next());
     for topic in topics.collect::<std::collections::BTreeSet<_>>() {
         let output = project.dagmar(&["help", topic]);
-        assert!(output.code == Some(0) && !output.out.starts_with("dagmar help"), "{topic}");
+        assert!(
+            output.code == Some(0) && !output.out.starts_with("dagmar help"),
+            "{topic}"
+        );
     }
 }

@@ -24,13 +24,21 @@ fn every_page_works_as_written() {
 
 #[test]
 fn every_named_block_is_used_by_a_test() {
-    let tests = ["tests/", "sdk/rust/"].into_iter().flat_map(repository::files);
+    let tests = ["tests/", "sdk/rust/"]
+        .into_iter()
+        .flat_map(repository::files);
     let words = tests.flat_map(|(_, text)| text.split([' ', '\n', '"', '`', ';', ')']));
     let words: std::collections::BTreeSet<&str> = words.collect();
     let blocks = pages().flat_map(|page| blocks(page, repository::text(page)));
     let is_unused = |block: &Block| block.name().is_some_and(|name| !words.contains(name));
-    let unused: Vec<String> = blocks.filter(is_unused).map(|block| block.location).collect();
-    assert!(unused.is_empty(), "no test asks for these blocks: {unused:#?}");
+    let unused: Vec<String> = blocks
+        .filter(is_unused)
+        .map(|block| block.location)
+        .collect();
+    assert!(
+        unused.is_empty(),
+        "no test asks for these blocks: {unused:#?}"
+    );
 }
 
 #[test]
@@ -64,8 +72,13 @@ $ echo $GREETING $(cat name.txt)
 Hello Ada
 ```";
     Terminal::new().run_page("good.md", page);
-    let mistakes =
-        ["console\n$ echo a\nb", "console\n$ false", "sh\nfalse", "yaml\nsteps: 1", "toml\na = 1"];
+    let mistakes = [
+        "console\n$ echo a\nb",
+        "console\n$ false",
+        "sh\nfalse",
+        "yaml\nsteps: 1",
+        "toml\na = 1",
+    ];
     for block in mistakes {
         let run = || Terminal::new().run_page("bad.md", &format!("```{block}\n```"));
         assert!(std::panic::catch_unwind(run).is_err(), "{block}");
@@ -75,7 +88,10 @@ Hello Ada
 #[test]
 fn lines_are_compared_without_names_and_times() {
     let line = "✓ native-boar-1112 done in 77ms, 2026-11-21T11:12:52.069Z 830ccb22ba62 3m12s a-b";
-    assert_eq!(normalize_line(line), "✓ RUN done in TIME WHEN HASH TIME a-b");
+    assert_eq!(
+        normalize_line(line),
+        "✓ RUN done in TIME WHEN HASH TIME a-b"
+    );
     assert_eq!(normalize_word("tender-duckling-1118/load"), "RUN/load");
     assert!(matches_pattern("a ✓ b c", "a…b…") && !matches_pattern("a b c", "a…b"));
     let output = "one\ntwo  x\nthree\n";

@@ -18,14 +18,22 @@ fn assert_same_as_local(pipeline: &str, parameters: &[(&str, &str)]) -> Phase {
     let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "there", parameters);
     let phase = controller.run();
     let pods = &controller.pods;
-    assert_eq!(phase == Phase::Succeeded, local.code == Some(0), "{pods:#?}\n{}", local.err);
+    assert_eq!(
+        phase == Phase::Succeeded,
+        local.code == Some(0),
+        "{pods:#?}\n{}",
+        local.err
+    );
     compare_run_logs(&project, pods.len() - 1, &format!("{pods:#?}"));
     phase
 }
 
 #[test]
 fn argo_steps_pass_values_and_files() {
-    assert_eq!(assert_same_as_local(VALUES_AND_FILES, &[("day", "friday")]), Phase::Succeeded);
+    assert_eq!(
+        assert_same_as_local(VALUES_AND_FILES, &[("day", "friday")]),
+        Phase::Succeeded
+    );
 }
 
 #[test]
@@ -89,7 +97,11 @@ steps:
     let mut controller =
         FakeArgoController::submit(&project, "workflow.yaml", "r", &[("mark", &mark)]);
     assert_eq!(controller.run(), Phase::Succeeded, "{:#?}", controller.pods);
-    let names: Vec<&str> = controller.pods.iter().map(|(name, _)| name.as_str()).collect();
+    let names: Vec<&str> = controller
+        .pods
+        .iter()
+        .map(|(name, _)| name.as_str())
+        .collect();
     assert_eq!(names[..3], ["a", "a", "b"]);
 }
 
@@ -110,13 +122,26 @@ steps:
     let (_, end) = controller.pods.last().expect("the end has run");
     assert_eq!(end.code, Some(3), "{end:?}");
     let mut show = project.command(&["show", "r"]);
-    let show = show.current_dir(project.path("pod-1")).output().expect("the program starts");
+    let show = show
+        .current_dir(project.path("pod-1"))
+        .output()
+        .expect("the program starts");
     let shown = String::from_utf8_lossy(&show.stdout).into_owned();
-    assert!(shown.contains("the workflow was stopped, or a pod could not start"), "{shown}");
+    assert!(
+        shown.contains("the workflow was stopped, or a pod could not start"),
+        "{shown}"
+    );
     let state = |step: &str| {
-        shown.lines().find(|line| line.starts_with(step)).unwrap_or_default().to_owned()
+        shown
+            .lines()
+            .find(|line| line.starts_with(step))
+            .unwrap_or_default()
+            .to_owned()
     };
-    assert!(state("b ").contains("cancelled") && state("clean ").contains("done"), "{shown}");
+    assert!(
+        state("b ").contains("cancelled") && state("clean ").contains("done"),
+        "{shown}"
+    );
 }
 
 #[test]
@@ -136,12 +161,21 @@ steps:
     let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
     let fetched = project.dagmar(&["import", "-c", "argo.yaml"]);
-    assert_eq!((fetched.code, fetched.out.as_str()), (Some(0), "r\n"), "{}", fetched.err);
+    assert_eq!(
+        (fetched.code, fetched.out.as_str()),
+        (Some(0), "r\n"),
+        "{}",
+        fetched.err
+    );
     assert_eq!(project.dagmar(&["import", "-c", "argo.yaml"]).out, "");
     project.remove("broken");
     let retried = project.dagmar(&["retry", "r", "pipeline.yaml", "-c", "argo.yaml"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
-    assert!(retried.err.contains("1 step keeps its result"), "{}", retried.err);
+    assert!(
+        retried.err.contains("1 step keeps its result"),
+        "{}",
+        retried.err
+    );
 }
 
 #[test]
@@ -157,7 +191,9 @@ steps:
     let secret = "secrets_from_k8s: [{environment_variable: KEY, secret_name: s, secret_key: k}]";
     project.write(
         "argo.yaml",
-        &project.read("argo.yaml").replace("image: x", &format!("image: x, {secret}")),
+        &project
+            .read("argo.yaml")
+            .replace("image: x", &format!("image: x, {secret}")),
     );
     export(&project);
     let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
@@ -166,8 +202,14 @@ steps:
     assert_eq!(project.dagmar(&["import", "-c", "argo.yaml"]).out, "r\n");
     let warning = "dagmar: `x` contains a secret, which later steps will see as ***\n";
     let greeting = "Hello {{workflow.name}} with ***\n";
-    assert_eq!(project.dagmar(&["logs", "r/a"]).out, [greeting, warning].concat());
-    assert_eq!(project.run_log("r").expect("it exists")["parameters"]["x"], "***");
+    assert_eq!(
+        project.dagmar(&["logs", "r/a"]).out,
+        [greeting, warning].concat()
+    );
+    assert_eq!(
+        project.run_log("r").expect("it exists")["parameters"]["x"],
+        "***"
+    );
 }
 
 #[test]
@@ -180,25 +222,39 @@ steps:
 ",
     );
     std::fs::create_dir(project.path("work")).expect("the directory is writable");
-    project.write("work/check.sh", "echo \"$value on $PLACE\"\ntest \"$PLACE\" = laptop\n");
+    project.write(
+        "work/check.sh",
+        "echo \"$value on $PLACE\"\ntest \"$PLACE\" = laptop\n",
+    );
     export(&project);
     let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
-    let (laptop, store) =
-        (TestProject::new(), format!("file://{}", project.path(".store").display()));
+    let (laptop, store) = (
+        TestProject::new(),
+        format!("file://{}", project.path(".store").display()),
+    );
     assert_eq!(laptop.dagmar(&["import", &store]).out, "r\n");
     drop(project);
     let mut retry = laptop.command(&["retry", "r"]);
-    let retried = retry.env("PLACE", "laptop").output().expect("the program starts");
+    let retried = retry
+        .env("PLACE", "laptop")
+        .output()
+        .expect("the program starts");
     let stderr = String::from_utf8_lossy(&retried.stderr);
     assert!(retried.status.success(), "{stderr}");
-    assert!(stderr.contains("r was not submitted in this directory"), "{stderr}");
+    assert!(
+        stderr.contains("r was not submitted in this directory"),
+        "{stderr}"
+    );
     assert_eq!(laptop.dagmar(&["logs", "r/b:2"]).out, "1 on laptop\n");
 }
 
 #[test]
 fn parameters_and_names_arrive_as_they_were_written() {
-    assert_eq!(assert_same_as_local(UNUSUAL_NAMES, &[("my-p", "2")]), Phase::Succeeded);
+    assert_eq!(
+        assert_same_as_local(UNUSUAL_NAMES, &[("my-p", "2")]),
+        Phase::Succeeded
+    );
 }
 
 #[test]
@@ -219,7 +275,9 @@ steps:
     let secret = "secrets_from_k8s: [{environment_variable: KEY, secret_name: s, secret_key: k}]";
     project.write(
         "argo.yaml",
-        &project.read("argo.yaml").replace("image", &format!("{secret}, image")),
+        &project
+            .read("argo.yaml")
+            .replace("image", &format!("{secret}, image")),
     );
     export(&project);
     assert!(project.read("workflow.yaml").contains("image: mail"));
@@ -229,7 +287,10 @@ steps:
     project.dagmar(&["import", "-c", "argo.yaml"]);
     let output = ["r/a", "r/tell"].map(|step| project.dagmar(&["logs", step]).out);
     assert_eq!(output, ["began\n", "6\n"], "{:#?}", controller.pods);
-    assert_eq!(project.run_log("r").expect("it exists")["status"], "CANCELLED");
+    assert_eq!(
+        project.run_log("r").expect("it exists")["status"],
+        "CANCELLED"
+    );
 }
 
 #[test]
@@ -250,7 +311,14 @@ steps:
     export(&project);
     let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
-    assert_eq!(controller.pods.iter().filter(|(step, _)| step == "rounds[0].a").count(), 1);
+    assert_eq!(
+        controller
+            .pods
+            .iter()
+            .filter(|(step, _)| step == "rounds[0].a")
+            .count(),
+        1
+    );
 }
 
 #[test]
@@ -266,13 +334,23 @@ steps:
 ",
     );
     let secrets = ["KEY", "OTEL_EXPORTER_OTLP_ENDPOINT"].map(|name| {
-        format!("{{environment_variable: {name}, secret_name: s, secret_key: {}}}", &name[..1])
+        format!(
+            "{{environment_variable: {name}, secret_name: s, secret_key: {}}}",
+            &name[..1]
+        )
     });
     let options = format!("secrets_from_k8s: [{}], image", secrets.join(", "));
-    project.write("argo.yaml", &project.read("argo.yaml").replace("image", &options));
+    project.write(
+        "argo.yaml",
+        &project.read("argo.yaml").replace("image", &options),
+    );
     export(&project);
     let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
-    controller.secrets = [("s/K".into(), "canary-12345".into()), ("s/O".into(), "".into())].into();
+    controller.secrets = [
+        ("s/K".into(), "canary-12345".into()),
+        ("s/O".into(), "".into()),
+    ]
+    .into();
     assert_eq!(controller.run(), Phase::Failed);
     project.dagmar(&["import", "-c", "argo.yaml"]);
     let [trace, other] = ["r/a", "r/b"].map(|step| project.dagmar(&["logs", step]).out);

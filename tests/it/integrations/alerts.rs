@@ -13,29 +13,50 @@ steps: {load: {command: 'echo \"no <table>\" >&2; exit $code'}}
 ";
 
 fn body(request: &str) -> Json {
-    let (_, body) = request.split_once("\r\n\r\n").expect("the request has a body");
+    let (_, body) = request
+        .split_once("\r\n\r\n")
+        .expect("the request has a body");
     serde_json::from_str(body).expect("it is JSON")
 }
 
 #[test]
 fn a_deployed_pipeline_alerts_of_its_failure_and_its_recovery() {
     let server = RecordingServer::start();
-    let config = format!("ui-url = 'https://dagmar.example'\nnotifier.team = '{}'", server.url);
+    let config = format!(
+        "ui-url = 'https://dagmar.example'\nnotifier.team = '{}'",
+        server.url
+    );
     let cluster = cluster_with_config(TestProject::with(FAILS_UNLESS_FIXED), &config, &[]);
     assert_eq!(cluster.dagmar(&["deploy", "pipeline.yaml"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["run", "nightly"]).code, Some(1));
     let alert = body(&server.wait_for(&[r#""event":"failure""#]));
-    assert_eq!((&alert["pipeline"], &alert["version"]), (&"nightly".into(), &1.into()));
-    assert_eq!((&alert["step"], &alert["error"]), (&"load".into(), &"no <table>".into()));
-    let run = alert["run"]["run_id"].as_str().expect("the alert names its run");
+    assert_eq!(
+        (&alert["pipeline"], &alert["version"]),
+        (&"nightly".into(), &1.into())
+    );
+    assert_eq!(
+        (&alert["step"], &alert["error"]),
+        (&"load".into(), &"no <table>".into())
+    );
+    let run = alert["run"]["run_id"]
+        .as_str()
+        .expect("the alert names its run");
     assert_eq!(alert["url"], format!("https://dagmar.example/#/run/{run}"));
-    assert_eq!(cluster.dagmar(&["run", "nightly", "-p", "code=0"]).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["run", "nightly", "-p", "code=0"]).code,
+        Some(0)
+    );
     server.wait_for(&[r#""event":"recovery""#, "nightly has recovered"]);
 
-    cluster.project.write("typo.yaml", &FAILS_UNLESS_FIXED.replace("team", "tema"));
+    cluster
+        .project
+        .write("typo.yaml", &FAILS_UNLESS_FIXED.replace("team", "tema"));
     for command in ["run", "deploy"] {
         let output = cluster.dagmar(&[command, "typo.yaml"]);
-        assert!(output.code == Some(2) && output.err.contains("one of: team"), "{output:?}");
+        assert!(
+            output.code == Some(2) && output.err.contains("one of: team"),
+            "{output:?}"
+        );
     }
 }
 
@@ -48,9 +69,16 @@ fn an_undelivered_alert_survives_the_archive_of_its_run_and_a_restart() {
     assert_eq!(cluster.dagmar(&["rm", "r", "--dry-run"]).code, Some(0));
     Cluster::kill(&mut cluster.coordinator);
     let server = RecordingServer::start();
-    cluster.project.write("coordinator.toml", &format!("notifier.team = 'slack:{}'", server.url));
+    cluster.project.write(
+        "coordinator.toml",
+        &format!("notifier.team = 'slack:{}'", server.url),
+    );
     cluster.start_coordinator();
-    server.wait_for(&["*r failed after", "```no &lt;table&gt;```", "|Open in Dagmar>"]);
+    server.wait_for(&[
+        "*r failed after",
+        "```no &lt;table&gt;```",
+        "|Open in Dagmar>",
+    ]);
 }
 
 #[test]
@@ -68,7 +96,10 @@ steps: {a: {command: 'until [ -e go ]; do sleep 0.05; done'}}",
     project.write("go", "");
     let output = run.join().expect("no panic");
     let err = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && err.contains("r is late"), "{output:?}");
+    assert!(
+        output.status.success() && err.contains("r is late"),
+        "{output:?}"
+    );
     assert!(err.contains("DAGMAR_NOTIFIER_PAGER"), "{err}");
     assert_eq!(server.matching(&[r#""event":"success""#]).len(), 1);
 }

@@ -31,7 +31,9 @@ fn silent_destinations_delay_no_other() {
         let output = submit(&cluster, run, &services);
         assert_eq!(output.code, Some(0), "{output:?}");
     }
-    wait_until("all runs are announced", || server.matching(&["run.ended"]).get(4).cloned());
+    wait_until("all runs are announced", || {
+        server.matching(&["run.ended"]).get(4).cloned()
+    });
 }
 
 #[test]
@@ -40,15 +42,23 @@ fn a_write_to_a_silent_postgres_has_a_deadline() {
     let services = format!("run_log_store: {{type: database, url: 'postgres://me@{silent}/runs'}}");
     project.write("services.yaml", &services);
     let output = project.dagmar(&["run", "-c", "services.yaml"]);
-    assert!(output.code == Some(0) && output.err.contains("no response within 20 s"), "{output:?}");
+    assert!(
+        output.code == Some(0) && output.err.contains("no response within 20 s"),
+        "{output:?}"
+    );
 }
 
 #[test]
 fn a_failure_is_announced_while_the_store_is_down() {
-    let (server, cluster) =
-        (RecordingServer::start(), DevCluster::with("steps: {gate: {type: approval}}"));
+    let (server, cluster) = (
+        RecordingServer::start(),
+        DevCluster::with("steps: {gate: {type: approval}}"),
+    );
     let (on, _) = cluster.coordinator("coordinator-1");
-    let services = format!("notifier: {{type: webhook, url: '{}', when: failure}}", server.url);
+    let services = format!(
+        "notifier: {{type: webhook, url: '{}', when: failure}}",
+        server.url
+    );
     cluster.project.write("services.yaml", &services);
     // Uploads of archives fail, and everything else works.
     let history = cluster.project.path("d/store/history");
@@ -57,8 +67,10 @@ fn a_failure_is_announced_while_the_store_is_down() {
         std::fs::write(&history, "no directory").ok()
     });
     for run in ["first", "second"] {
-        let output =
-            cluster.dagmar(&["run", "--run-id", run, "-c", "services.yaml", "--detach"], &on);
+        let output = cluster.dagmar(
+            &["run", "--run-id", run, "-c", "services.yaml", "--detach"],
+            &on,
+        );
         assert_eq!(output.code, Some(0), "{output:?}");
         server.wait_for(&["approval.requested", run]);
         cluster.dagmar(&["approve", run, "--reject"], &on);
@@ -69,7 +81,11 @@ fn a_failure_is_announced_while_the_store_is_down() {
     wait_until("both are uploaded", || {
         (is_uploaded("first") && is_uploaded("second")).then_some(())
     });
-    assert_eq!(server.matching(&["run.ended"]).len(), 2, "each run is announced once");
+    assert_eq!(
+        server.matching(&["run.ended"]).len(),
+        2,
+        "each run is announced once"
+    );
 }
 
 #[test]

@@ -51,21 +51,35 @@ impl RecordingServer {
 
     #[track_caller]
     pub fn wait_for(&self, texts: &[&str]) -> String {
-        wait_until(&format!("a request has {texts:?}"), || self.matching(texts).pop())
+        wait_until(&format!("a request has {texts:?}"), || {
+            self.matching(texts).pop()
+        })
     }
 }
 
 fn serve(connection: TcpStream, recorded: &Mutex<Vec<String>>) -> std::io::Result<()> {
     let (mut connection, mut head) = (BufReader::new(connection), String::new());
     while !head.ends_with("\r\n\r\n") && connection.read_line(&mut head)? > 0 {}
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let length = head
+        .lines()
+        .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     connection.read_exact(&mut body)?;
     let is_moved = head.starts_with("POST /moved ");
-    let status = if is_moved { "307 Moved\r\nlocation: /target" } else { "200 OK" };
-    recorded.lock().expect("not poisoned").push(head + &String::from_utf8_lossy(&body));
+    let status = if is_moved {
+        "307 Moved\r\nlocation: /target"
+    } else {
+        "200 OK"
+    };
+    recorded
+        .lock()
+        .expect("not poisoned")
+        .push(head + &String::from_utf8_lossy(&body));
     let body = r#"{"experiment_id": "1", "run": {"info": {"run_id": "new"}}}"#;
-    let head = format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}", body.len());
+    let head = format!(
+        "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}",
+        body.len()
+    );
     write!(connection.get_mut(), "{head}\r\n\r\n{body}")
 }
 
@@ -80,9 +94,13 @@ pub fn call(cluster: &Cluster, method: &str, request: &Json) -> String {
         token.trim(),
         body.len()
     );
-    connection.write_all(request.as_bytes()).expect("the coordinator reads");
+    connection
+        .write_all(request.as_bytes())
+        .expect("the coordinator reads");
     let mut response = String::new();
-    connection.read_to_string(&mut response).expect("the coordinator answers");
+    connection
+        .read_to_string(&mut response)
+        .expect("the coordinator answers");
     response
 }
 
@@ -100,9 +118,10 @@ fn raw_submission(context: &Json) -> Json {
 pub fn assert_refused(cluster: &Cluster, context: &Json, expected: &str) {
     let submission = raw_submission(context);
     let deploy = json!({"name": "s", "submission": submission});
-    for (method, request) in
-        [("RunService/SubmitRun", &submission), ("PipelineService/DeployPipeline", &deploy)]
-    {
+    for (method, request) in [
+        ("RunService/SubmitRun", &submission),
+        ("PipelineService/DeployPipeline", &deploy),
+    ] {
         let response = call(cluster, method, request);
         assert!(
             response.starts_with("HTTP/1.1 4") && response.contains(expected),
@@ -132,7 +151,13 @@ fn an_invalid_url_fails_lint() {
 #[test]
 fn an_invalid_url_is_refused_at_submission() {
     let cluster = Cluster::with(SUCCEEDS);
-    for url in ["http://127.0.0.1:80800/hook", "http://1.2.3.999/", "http://a{b/", "/hook", ""] {
+    for url in [
+        "http://127.0.0.1:80800/hook",
+        "http://1.2.3.999/",
+        "http://a{b/",
+        "/hook",
+        "",
+    ] {
         assert_refused(
             &cluster,
             &json!({"notifier": {"target": {"url": url}}}),
@@ -156,11 +181,20 @@ fn invalid_urls_and_headers_in_variables_fail_only_their_delivery() {
     project.write("services.yaml", &format!("{notifier}\n{tracker}"));
     let mut run = project.command(&["run", "-c", "services.yaml"]);
     run.envs(["HOOK", "OTEL_EXPORTER_OTLP_ENDPOINT"].map(|name| (name, "http://127.0.0.1:80800")));
-    let output = run.env(TOKEN.0, "two\nlines").output().expect("the program starts");
+    let output = run
+        .env(TOKEN.0, "two\nlines")
+        .output()
+        .expect("the program starts");
     let err = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && err.contains("invalid port number"), "{output:?}");
+    assert!(
+        output.status.success() && err.contains("invalid port number"),
+        "{output:?}"
+    );
     let output = project.dagmar(&["coordinator", "--notify", "http://127.0.0.1:80800"]);
-    assert!(output.code == Some(2) && output.err.contains("invalid port number"), "{output:?}");
+    assert!(
+        output.code == Some(2) && output.err.contains("invalid port number"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -187,7 +221,11 @@ fn by_default_a_run_cannot_use_the_rights_of_the_coordinator() {
         &json!({"notifier": {"target": {"name": "team"}}}),
         "unknown notifier `team`",
     );
-    let output = submit(&cluster, "r", "run_log_store: {type: database, url: 'sqlite:stolen.db'}");
+    let output = submit(
+        &cluster,
+        "r",
+        "run_log_store: {type: database, url: 'sqlite:stolen.db'}",
+    );
     assert!(
         output.code == Some(4) && output.err.contains("--run-log-store NAME=TARGET"),
         "{output:?}"
@@ -197,25 +235,38 @@ fn by_default_a_run_cannot_use_the_rights_of_the_coordinator() {
 #[test]
 fn a_local_run_that_is_sent_to_a_cluster_is_checked_too() {
     let cluster = Cluster::with("steps: {a: {command: 'false'}}");
-    cluster
-        .project
-        .write("services.yaml", "run_log_store: {type: database, url: 'sqlite:runs.db'}");
+    cluster.project.write(
+        "services.yaml",
+        "run_log_store: {type: database, url: 'sqlite:runs.db'}",
+    );
     assert_eq!(
-        cluster.project.dagmar(&["run", "--run-id", "r", "-c", "services.yaml"]).code,
+        cluster
+            .project
+            .dagmar(&["run", "--run-id", "r", "-c", "services.yaml"])
+            .code,
         Some(1)
     );
     let output = cluster.project.dagmar(&["send", "r", &cluster.address]);
-    assert!(output.code == Some(4) && output.err.contains("does not allow"), "{output:?}");
+    assert!(
+        output.code == Some(4) && output.err.contains("does not allow"),
+        "{output:?}"
+    );
 }
 
 #[test]
 fn a_run_selects_what_the_operator_has_defined() {
     let (server, project) = (RecordingServer::start(), TestProject::with(SUCCEEDS));
-    project.write("dagmar-mail", "#!/bin/sh\ncat > mail\necho '{\"protocol\": 1, \"result\": {}}'");
+    project.write(
+        "dagmar-mail",
+        "#!/bin/sh\ncat > mail\necho '{\"protocol\": 1, \"result\": {}}'",
+    );
     fs::set_permissions(project.path("dagmar-mail"), Permissions::from_mode(0o755))
         .expect("writable");
-    let path =
-        format!("{}:{}", project.path("").display(), std::env::var("PATH").unwrap_or_default());
+    let path = format!(
+        "{}:{}",
+        project.path("").display(),
+        std::env::var("PATH").unwrap_or_default()
+    );
     let block = crate::support::docs::block("sink-definitions");
     let config = block.replace("https://", &format!("{}/", server.url));
     let config = config.replace("/var/lib/dagmar/", "");
@@ -223,16 +274,36 @@ fn a_run_selects_what_the_operator_has_defined() {
     let services = crate::support::docs::block("sink-selection");
     let output = submit(&cluster, "r", &services.replace(", when: failure", ""));
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert!(!server.wait_for(&["POST /chat.example.com/", "r done"]).contains(TOKEN.1));
-    server.wait_for(&["/mlflow.example.com/api/2.0/mlflow/runs/update", "Bearer daemon-secret"]);
+    assert!(
+        !server
+            .wait_for(&["POST /chat.example.com/", "r done"])
+            .contains(TOKEN.1)
+    );
+    server.wait_for(&[
+        "/mlflow.example.com/api/2.0/mlflow/runs/update",
+        "Bearer daemon-secret",
+    ]);
     let rows = || cluster.project.read_bytes("", "runs.db");
-    wait_until("the database has the run", || rows().windows(7).position(|it| it == b"SUCCESS"));
+    wait_until("the database has the run", || {
+        rows().windows(7).position(|it| it == b"SUCCESS")
+    });
     let record = cluster.dagmar(&["show", "r", "-o", "json"]).out;
-    assert!(record.contains("team") && !record.contains(&server.url), "{record}");
-    assert_eq!(submit(&cluster, "s", "notifier: {name: mail}").code, Some(0));
-    wait_until("the program was notified", || cluster.project.read("mail").find("s done"));
+    assert!(
+        record.contains("team") && !record.contains(&server.url),
+        "{record}"
+    );
+    assert_eq!(
+        submit(&cluster, "s", "notifier: {name: mail}").code,
+        Some(0)
+    );
+    wait_until("the program was notified", || {
+        cluster.project.read("mail").find("s done")
+    });
     let output = submit(&cluster, "t", "notifier: {name: tema}");
-    assert!(output.code == Some(2) && output.err.contains("one of: mail, team"), "{output:?}");
+    assert!(
+        output.code == Some(2) && output.err.contains("one of: mail, team"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -241,17 +312,32 @@ fn an_allowed_url_gets_no_credentials_and_no_redirects() {
     let url = &server.url;
     let config = format!("allow-url = ['{url}/lab', '{url}/moved']\ntracker.lab = '{url}/lab'");
     let cluster = cluster_with_config(TestProject::with(SUCCEEDS), &config, &[TOKEN]);
-    for path in ["/labs", "/lab/../admin", "/lab/..%2Fadmin", ".evil.example/lab", "@evil/lab"] {
+    for path in [
+        "/labs",
+        "/lab/../admin",
+        "/lab/..%2Fadmin",
+        ".evil.example/lab",
+        "@evil/lab",
+    ] {
         let context = json!({"notifier": {"target": {"url": format!("{url}{path}")}}});
         assert_refused(&cluster, &context, "notifier");
     }
     let tracker = format!("experiment_tracker: {{type: mlflow, server_url: '{url}/lab'}}");
     let notifier = format!("notifier: {{type: webhook, url: '{url}/moved'}}");
-    assert_eq!(submit(&cluster, "r", &format!("{tracker}\n{notifier}")).code, Some(0));
-    server.wait_for(&["runs/update"]);
-    wait_until("the webhook is tried again", || server.matching(&["POST /moved"]).get(1).cloned());
     assert_eq!(
-        [server.matching(&["authorization"]), server.matching(&["/target"])].concat(),
+        submit(&cluster, "r", &format!("{tracker}\n{notifier}")).code,
+        Some(0)
+    );
+    server.wait_for(&["runs/update"]);
+    wait_until("the webhook is tried again", || {
+        server.matching(&["POST /moved"]).get(1).cloned()
+    });
+    assert_eq!(
+        [
+            server.matching(&["authorization"]),
+            server.matching(&["/target"])
+        ]
+        .concat(),
         [""; 0]
     );
 }
@@ -274,7 +360,10 @@ fn deliveries_and_retries_use_the_current_rules() {
     server.wait_for(&["POST /operator", "run.ended"]);
     // A retry waits for the archive, so the deliveries have been decided when it returns.
     let output = cluster.dagmar(&["retry", "r"]);
-    assert!(output.code == Some(4) && output.err.contains("does not allow"), "{output:?}");
+    assert!(
+        output.code == Some(4) && output.err.contains("does not allow"),
+        "{output:?}"
+    );
     assert_eq!(server.matching(&["POST /run", "run.ended"]), [""; 0]);
     assert!(!cluster.project.path("runs.db").exists());
 }

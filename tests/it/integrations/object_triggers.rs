@@ -17,7 +17,10 @@ fn cluster() -> (Cluster, tempfile::TempDir) {
 fn put(inbox: &tempfile::TempDir, name: &str) {
     let (partial, path) = (inbox.path().join(".partial"), inbox.path().join(name));
     let modified = std::time::SystemTime::now() - std::time::Duration::from_secs(5);
-    std::fs::File::create(&partial).unwrap().set_modified(modified).unwrap();
+    std::fs::File::create(&partial)
+        .unwrap()
+        .set_modified(modified)
+        .unwrap();
     std::fs::create_dir_all(path.parent().unwrap()).unwrap();
     std::fs::rename(partial, path).unwrap();
 }
@@ -30,13 +33,20 @@ fn json(cluster: &Cluster, arguments: &[&str]) -> Json {
 /// Waits until that many runs have succeeded, and returns the run logs of all runs, oldest first.
 fn wait_for_runs(cluster: &Cluster, count: usize) -> Vec<Json> {
     let ids = |arguments: &[&str]| {
-        cluster.dagmar(arguments).out.lines().map(str::to_owned).collect::<Vec<_>>()
+        cluster
+            .dagmar(arguments)
+            .out
+            .lines()
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
     };
     wait_until("the runs have succeeded", || {
         (ids(&["ls", "-q", "--state", "done"]).len() >= count).then_some(())
     });
-    let mut runs: Vec<Json> =
-        ids(&["ls", "-q"]).iter().map(|run| json(cluster, &["show", run])).collect();
+    let mut runs: Vec<Json> = ids(&["ls", "-q"])
+        .iter()
+        .map(|run| json(cluster, &["show", run]))
+        .collect();
     runs.sort_by_key(|run| run["submitted"].to_string());
     runs
 }
@@ -58,7 +68,11 @@ fn each_new_object_starts_one_run_across_a_restart() {
     put(&inbox, "existing");
     cluster.project.write("p.yaml", &pipeline(&url));
     assert_success(deploy());
-    assert_fails_with(|| cluster.dagmar(&["run", "load", "-p", "object="]), "is empty", "URL");
+    assert_fails_with(
+        || cluster.dagmar(&["run", "load", "-p", "object="]),
+        "is empty",
+        "URL",
+    );
     put(&inbox, "first");
     wait_for_runs(&cluster, 1);
     Cluster::kill(&mut cluster.coordinator);
@@ -66,12 +80,20 @@ fn each_new_object_starts_one_run_across_a_restart() {
     cluster.start_coordinator();
 
     let runs = wait_for_runs(&cluster, 2);
-    let objects: Vec<_> = runs.iter().map(|it| it["deployment"]["object"].as_str()).collect();
+    let objects: Vec<_> = runs
+        .iter()
+        .map(|it| it["deployment"]["object"].as_str())
+        .collect();
     let expected = ["first", "sub/second"].map(|name| format!("{url}/{name}"));
     assert_eq!(objects, expected.each_ref().map(|url| Some(url.as_str())));
-    let shown = cluster.dagmar(&["show", runs[0]["run_id"].as_str().unwrap()]).out;
+    let shown = cluster
+        .dagmar(&["show", runs[0]["run_id"].as_str().unwrap()])
+        .out;
     assert!(shown.contains("load  version 1"), "{shown}");
-    assert!(shown.contains(&format!("new object {url}/first")), "{shown}");
+    assert!(
+        shown.contains(&format!("new object {url}/first")),
+        "{shown}"
+    );
 }
 
 #[test]
@@ -88,7 +110,9 @@ fn an_object_starts_the_partition_in_its_key() {
     for name in ["other/a", "2020-02-29/a", "2020-02-29/b"] {
         put(&inbox, name);
     }
-    let [run] = &wait_for_runs(&cluster, 1)[..] else { panic!("a partition starts once") };
+    let [run] = &wait_for_runs(&cluster, 1)[..] else {
+        panic!("a partition starts once")
+    };
     assert_eq!(run["partition"]["key"], "2020-02-29");
     assert_eq!(run["deployment"]["trigger"], "object");
     let listed = cluster.dagmar(&["ls", "-o", "json"]).out;
@@ -99,11 +123,26 @@ fn an_object_starts_the_partition_in_its_key() {
 fn a_queued_run_names_the_run_that_it_waits_for() {
     let cluster = Cluster::with("name: gate\nmax_runs: 1\nsteps: {ask: {type: approval}}");
     assert_success(cluster.dagmar(&["deploy", "pipeline.yaml"]));
-    let start = || cluster.dagmar(&["run", "gate", "--detach"]).out.trim().to_owned();
+    let start = || {
+        cluster
+            .dagmar(&["run", "gate", "--detach"])
+            .out
+            .trim()
+            .to_owned()
+    };
     let (first, second) = (start(), start());
-    assert_eq!(cluster.dagmar(&["ls", "-q", "--state", "queued"]).out.trim(), second);
+    assert_eq!(
+        cluster
+            .dagmar(&["ls", "-q", "--state", "queued"])
+            .out
+            .trim(),
+        second
+    );
     let why = cluster.dagmar(&["why", &second]).out;
-    assert!(why.contains("`max_runs: 1`") && why.contains(&format!("{first} is active")), "{why}");
+    assert!(
+        why.contains("`max_runs: 1`") && why.contains(&format!("{first} is active")),
+        "{why}"
+    );
     let waited = cluster.dagmar(&["wait", &second, "--timeout", "1s"]).err;
     assert!(waited.contains(&format!("{second} is queued")), "{waited}");
 

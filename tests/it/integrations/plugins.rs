@@ -31,7 +31,11 @@ pub fn example_file(name: &str) -> String {
 /// A PATH with the programs in the project, the example plugins, and those of this process.
 pub fn search_path(project: &TestProject) -> String {
     let inherited = std::env::var("PATH").expect("PATH is set");
-    format!("{}:{}:{inherited}", project.path("").display(), example("plugins"))
+    format!(
+        "{}:{}:{inherited}",
+        project.path("").display(),
+        example("plugins")
+    )
 }
 
 fn install(project: &TestProject, name: &str, text: &str) {
@@ -52,7 +56,10 @@ fn run(project: &TestProject) -> CommandOutput {
 /// Runs another program in the project, and returns its stdout.
 #[track_caller]
 fn output_of(project: &TestProject, command: &mut Command) -> String {
-    let output = command.current_dir(project.path("")).output().expect("it starts");
+    let output = command
+        .current_dir(project.path(""))
+        .output()
+        .expect("it starts");
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).expect("it prints text")
 }
@@ -67,7 +74,11 @@ pub fn check_sinks(project: &TestProject) {
     assert_eq!(run_log["steps"]["report"]["status"], "SUCCESS");
     let read = "import zipfile; print(zipfile.ZipFile('artifacts/r.zip').read('report.txt'))";
     assert_eq!(python(read), "b'the token has 15 characters\\n'\n");
-    assert!(project.read("notifications.log").starts_with("run.ended r done after "));
+    assert!(
+        project
+            .read("notifications.log")
+            .starts_with("run.ended r done after ")
+    );
 }
 
 #[test]
@@ -84,7 +95,10 @@ fn the_guide_starts_with_a_working_plugin() {
     let script = block("plugin-run") + &block("plugin-request");
     let output = output_of(&project, Command::new("sh").args(["-ec", &script]));
     assert!(output.contains("run.ended first done after "), "{output}");
-    assert!(output.ends_with(r#"{"protocol": 1, "result": {}}"#), "{output}");
+    assert!(
+        output.ends_with(r#"{"protocol": 1, "result": {}}"#),
+        "{output}"
+    );
     assert_eq!(project.read("test.log"), "run.ended a test\n");
 }
 
@@ -93,7 +107,10 @@ fn the_example_plugins_serve_a_local_run() {
     let project = example_project();
     let output = run(&project);
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert_eq!(project.dagmar(&["logs", "r/report"]).out, "niceness 19, token ***\n");
+    assert_eq!(
+        project.dagmar(&["logs", "r/report"]).out,
+        "niceness 19, token ***\n"
+    );
     check_sinks(&project);
 }
 
@@ -119,9 +136,14 @@ if __name__ == "__main__":
 "#;
     project.write("flow.py", program);
     let mut python = Command::new("python3");
-    python.args(["-B", "flow.py"]).env("PATH", search_path(&project));
+    python
+        .args(["-B", "flow.py"])
+        .env("PATH", search_path(&project));
     python.env("DAGMAR_BIN", project.command(&[]).get_program());
-    python.env("PYTHONPATH", Path::new(&example("")).join("../sdk/python/src"));
+    python.env(
+        "PYTHONPATH",
+        Path::new(&example("")).join("../sdk/python/src"),
+    );
     output_of(&project, &mut python);
     check_sinks(&project);
 }
@@ -136,7 +158,10 @@ fn a_cluster_runs_only_the_sinks_that_its_operator_defines() {
     let (on_workers, on_coordinators) = services.split_at(2);
     for service in on_coordinators {
         let refused = submit(&cluster, "r", service);
-        assert!(refused.code == Some(4) && refused.err.contains("does not allow"), "{refused:?}");
+        assert!(
+            refused.code == Some(4) && refused.err.contains("does not allow"),
+            "{refused:?}"
+        );
     }
     let named = block("plugin-selection");
     let submitted = submit(&cluster, "r", &(named + &on_workers.join("\n")));
@@ -151,15 +176,24 @@ fn a_cluster_runs_only_the_sinks_that_its_operator_defines() {
         (is_notified && exists("run-logs/r.json.gz") && exists("artifacts/r.zip")).then_some(())
     });
     check_sinks(&cluster.project);
-    let stored = output_of(&cluster.project, Command::new("python3").args(["-c", READ_RUN_LOG]));
-    assert_eq!(stored.trim(), cluster.dagmar(&["show", "r", "-o", "json"]).out.trim());
+    let stored = output_of(
+        &cluster.project,
+        Command::new("python3").args(["-c", READ_RUN_LOG]),
+    );
+    assert_eq!(
+        stored.trim(),
+        cluster.dagmar(&["show", "r", "-o", "json"]).out.trim()
+    );
 }
 
 #[test]
 fn an_operator_cannot_set_when_for_a_notifier() {
     let definition = r#"log=exec:logfile {"when": "failure"}"#;
     let output = TestProject::new().dagmar(&["coordinator", "--notifier", definition]);
-    assert!(output.err.contains("`when` is set by each run"), "{output:?}");
+    assert!(
+        output.err.contains("`when` is set by each run"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -168,7 +202,11 @@ fn the_path_of_a_step_neither_hides_nor_replaces_its_executor() {
     fs::create_dir(project.path("tools")).expect("the project is writable");
     install(&project, "tools/dagmar-nice", "#!/bin/sh\nexit 1\n");
     let response = r#"{"protocol": 1, "result": {"command": ["/bin/echo", "wrapped"]}}"#;
-    install(&project, "dagmar-nice", &format!("#!/bin/sh\nread request\necho '{response}'\n"));
+    install(
+        &project,
+        "dagmar-nice",
+        &format!("#!/bin/sh\nread request\necho '{response}'\n"),
+    );
     project.write("services.yaml", "executor: {type: 'exec:nice'}");
     let output = run(&project);
     assert_eq!(output.code, Some(0), "{output:?}");
@@ -196,15 +234,25 @@ print(json.dumps({"protocol": 1, "result": {"command": request["params"]["comman
 "#;
     let project = TestProject::with(pipeline);
     install(&project, "dagmar-record", plugin);
-    project.write("services.yaml", "executor: {type: 'exec:record', a: 1, config: {b: [true]}}");
+    project.write(
+        "services.yaml",
+        "executor: {type: 'exec:record', a: 1, config: {b: [true]}}",
+    );
     let output = run(&project);
     assert_eq!(output.code, Some(0), "{output:?}");
     let mut request: Json = serde_json::from_str(&project.read("write.json")).expect("it is JSON");
     assert_eq!(request["params"]["command"].take()[0], "/bin/sh");
     let variables = request["params"]["variables"].take().to_string();
-    assert!(variables.contains("\"COLOR\"") && !variables.contains("\"PATH\""), "{variables}");
+    assert!(
+        variables.contains("\"COLOR\"") && !variables.contains("\"PATH\""),
+        "{variables}"
+    );
     let directory = request["params"]["directory"].take();
-    assert!(Path::new(directory.as_str().expect("it is text")).join("write.json").exists());
+    assert!(
+        Path::new(directory.as_str().expect("it is text"))
+            .join("write.json")
+            .exists()
+    );
     let expected = json!({
         "protocol": 1, "kind": "executor", "operation": "prepare", "config": {"a": 1, "b": [true]},
         "params": {
@@ -221,9 +269,15 @@ fn the_time_limit_of_a_step_ends_its_command_and_a_hanging_executor() {
     for executor in ["nice", "hangs"] {
         let project = TestProject::with("steps: {a: {command: sleep 1000, timeout: 1s}}");
         install(&project, "dagmar-hangs", "#!/bin/sh\nsleep 1000\n");
-        project.write("services.yaml", &format!("executor: {{type: 'exec:{executor}'}}"));
+        project.write(
+            "services.yaml",
+            &format!("executor: {{type: 'exec:{executor}'}}"),
+        );
         let output = run(&project);
-        assert!(output.code == Some(1) && output.err.contains("time limit"), "{output:?}");
+        assert!(
+            output.code == Some(1) && output.err.contains("time limit"),
+            "{output:?}"
+        );
         project.wait_until_idle();
     }
 }
@@ -231,25 +285,64 @@ fn the_time_limit_of_a_step_ends_its_command_and_a_hanging_executor() {
 #[test]
 fn a_failing_plugin_is_named_and_only_fails_the_steps_that_need_it() {
     for (service, plugin, code, expected) in [
-        ("executor", "missing", 1, "the executor plugin `dagmar-missing` is not in PATH"),
-        ("executor", "empty", 1, "expected a list of strings in `result.command`"),
-        ("secrets", "newer", 1, "the secrets plugin `dagmar-newer` uses protocol version 2"),
+        (
+            "executor",
+            "missing",
+            1,
+            "the executor plugin `dagmar-missing` is not in PATH",
+        ),
+        (
+            "executor",
+            "empty",
+            1,
+            "expected a list of strings in `result.command`",
+        ),
+        (
+            "secrets",
+            "newer",
+            1,
+            "the secrets plugin `dagmar-newer` uses protocol version 2",
+        ),
         (
             "catalog",
             "garbage",
             0,
             "the catalog plugin `dagmar-garbage` did not print a single JSON",
         ),
-        ("run_log_store", "nice", 0, "`dagmar-nice` failed: unsupported request"),
-        ("notifier", "logfile", 0, "`dagmar-logfile` failed with exit 1: KeyError: 'file'"),
+        (
+            "run_log_store",
+            "nice",
+            0,
+            "`dagmar-nice` failed: unsupported request",
+        ),
+        (
+            "notifier",
+            "logfile",
+            0,
+            "`dagmar-logfile` failed with exit 1: KeyError: 'file'",
+        ),
     ] {
         let project = TestProject::with("steps: {a: {command: 'true', secrets: [PATH]}}");
-        install(&project, "dagmar-empty", "#!/bin/sh\necho '{\"protocol\": 1, \"result\": {}}'\n");
-        install(&project, "dagmar-newer", "#!/bin/sh\necho '{\"protocol\": 2}'\n");
+        install(
+            &project,
+            "dagmar-empty",
+            "#!/bin/sh\necho '{\"protocol\": 1, \"result\": {}}'\n",
+        );
+        install(
+            &project,
+            "dagmar-newer",
+            "#!/bin/sh\necho '{\"protocol\": 2}'\n",
+        );
         install(&project, "dagmar-garbage", "#!/bin/sh\necho done\n");
-        project.write("services.yaml", &format!("{service}: {{type: 'exec:{plugin}'}}"));
+        project.write(
+            "services.yaml",
+            &format!("{service}: {{type: 'exec:{plugin}'}}"),
+        );
         let output = run(&project);
         let printed = output.err.split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(output.code == Some(code) && printed.contains(expected), "{output:?}");
+        assert!(
+            output.code == Some(code) && printed.contains(expected),
+            "{output:?}"
+        );
     }
 }

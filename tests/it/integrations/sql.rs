@@ -9,7 +9,10 @@ use crate::support::sql::{QUERIES, STEPS};
 #[test]
 fn sqlite_gets_the_tables_of_each_run() {
     let project = TestProject::with(STEPS);
-    project.write("config.yaml", "run_log_store: {type: database, url: 'sqlite:runs.db'}\n");
+    project.write(
+        "config.yaml",
+        "run_log_store: {type: database, url: 'sqlite:runs.db'}\n",
+    );
     let run = project.dagmar(&["run", "-c", "config.yaml", "--run-id", "r"]);
     assert_eq!(run.code, Some(1));
     assert!(!run.err.contains("warning"), "{}", run.err);
@@ -17,13 +20,20 @@ fn sqlite_gets_the_tables_of_each_run() {
         let script = "
 import sqlite3, sys
 for row in sqlite3.connect('runs.db').execute(sys.argv[1]): print(*row, sep='|')";
-        let output = python(&project, &["-c", script, sql]).output().expect("there is Python");
-        String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
+        let output = python(&project, &["-c", script, sql])
+            .output()
+            .expect("there is Python");
+        String::from_utf8_lossy(&output.stdout)
+            .trim_end()
+            .to_owned()
     };
     for round in 1..=2 {
         for (sql, expected) in QUERIES {
-            let expected =
-                if round == 2 { expected.replace("last|2", "last|4") } else { expected.to_owned() };
+            let expected = if round == 2 {
+                expected.replace("last|2", "last|4")
+            } else {
+                expected.to_owned()
+            };
             // A retry adds attempts.
             let lists_attempts =
                 sql.contains("FROM attempts") || sql.starts_with("SELECT attempt,");
@@ -31,19 +41,30 @@ for row in sqlite3.connect('runs.db').execute(sys.argv[1]): print(*row, sep='|')
                 assert_eq!(query(sql), expected, "{sql}");
             }
         }
-        assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1), "it replaces its rows");
+        assert_eq!(
+            project.dagmar(&["retry", "r"]).code,
+            Some(1),
+            "it replaces its rows"
+        );
     }
 }
 
 #[test]
 fn a_run_missed_during_a_database_outage_is_added_with_the_next_one() {
     let project = TestProject::with("steps: {a: {command: 'true'}}\n");
-    project.write("config.yaml", "run_log_store: {type: database, url: 'sqlite:away/runs.db'}\n");
+    project.write(
+        "config.yaml",
+        "run_log_store: {type: database, url: 'sqlite:away/runs.db'}\n",
+    );
     let run = |name: &str| project.dagmar(&["run", "-c", "config.yaml", "--run-id", name]);
     for name in ["first", "second"] {
         let result = run(name);
         assert_eq!(result.code, Some(0));
-        assert!(result.err.contains("cannot write the run to the database"), "{}", result.err);
+        assert!(
+            result.err.contains("cannot write the run to the database"),
+            "{}",
+            result.err
+        );
     }
     fs::create_dir(project.path("away")).expect("the directory is writable");
     assert!(!run("third").err.contains("warning"));
@@ -51,7 +72,12 @@ fn a_run_missed_during_a_database_outage_is_added_with_the_next_one() {
 import sqlite3
 rows = sqlite3.connect('away/runs.db').execute('SELECT run FROM runs ORDER BY 1')
 print(*[run for run, in rows])";
-    let output = python(&project, &["-c", script]).output().expect("there is Python");
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "first second third\n");
+    let output = python(&project, &["-c", script])
+        .output()
+        .expect("there is Python");
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout),
+        "first second third\n"
+    );
     assert_eq!(project.list(".dagmar/undelivered"), [""; 0]);
 }

@@ -22,7 +22,8 @@ fn start_run(project: &TestProject, run: &str) -> RunningCommand {
     let process = RunningCommand::start(command);
     wait_until("the run waits", || {
         let why = project.dagmar(&["why", run]).out;
-        why.contains("waiting for `dagmar approve r/sure`: Deploy to production?").then_some(())
+        why.contains("waiting for `dagmar approve r/sure`: Deploy to production?")
+            .then_some(())
     });
     process
 }
@@ -31,9 +32,18 @@ fn start_run(project: &TestProject, run: &str) -> RunningCommand {
 fn a_run_continues_when_its_step_is_approved() {
     let project = TestProject::with(DEPLOY);
     let run = start_run(&project, "r");
-    assert!(project.dagmar(&["show", "r"]).out.contains("dagmar approve r/sure"));
+    assert!(
+        project
+            .dagmar(&["show", "r"])
+            .out
+            .contains("dagmar approve r/sure")
+    );
     wait_until("`ls` shows it", || {
-        project.dagmar(&["ls"]).out.contains("waiting for approval: sure").then_some(())
+        project
+            .dagmar(&["ls"])
+            .out
+            .contains("waiting for approval: sure")
+            .then_some(())
     });
     let wrong = project.dagmar(&["approve", "r/build"]);
     assert_eq!(wrong.code, Some(7), "{wrong:?}");
@@ -44,7 +54,10 @@ fn a_run_continues_when_its_step_is_approved() {
     assert_eq!(ended.code, Some(0), "{ended:?}");
     assert!(ended.err.contains("WAITING"), "{ended:?}");
     let shown = project.dagmar(&["show", "r"]).out;
-    assert!(shown.contains("approved") && shown.contains("looks good"), "{shown}");
+    assert!(
+        shown.contains("approved") && shown.contains("looks good"),
+        "{shown}"
+    );
     assert_eq!(project.dagmar(&["logs", "r/deploy"]).out, "deployed\n");
     assert_eq!(project.dagmar(&["approve", "r"]).code, Some(7));
 }
@@ -65,10 +78,17 @@ fn a_rejected_step_fails() {
 #[test]
 fn an_approval_outlives_the_coordinator_of_a_cluster() {
     let mut cluster = Cluster::with(DEPLOY);
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code,
+        Some(0)
+    );
     let wait_for_approval_request = |cluster: &Cluster| {
         wait_until("the run waits", || {
-            cluster.dagmar(&["why", "r"]).out.contains("Deploy to production?").then_some(())
+            cluster
+                .dagmar(&["why", "r"])
+                .out
+                .contains("Deploy to production?")
+                .then_some(())
         });
     };
     wait_for_approval_request(&cluster);

@@ -46,9 +46,20 @@ fn a_task_sees_exactly_the_values_in_with() {
         let log: serde_json::Value =
             serde_json::from_str(&dagmar(&["show", "r", "-o", "json"]).out).unwrap();
         let step = &log["steps"]["each"]["branches"]["each.1"]["steps"]["each.1.show"];
-        assert_eq!(step["attempts"][0]["parameters"], json!({"n": 7, "rate": 0.1, "town": "Lima"}));
+        assert_eq!(
+            step["attempts"][0]["parameters"],
+            json!({"n": 7, "rate": 0.1, "town": "Lima"})
+        );
 
-        assert_success(dagmar(&["run", "--step", "each[1].show", "--from", "r", "--run-id", "s"]));
+        assert_success(dagmar(&[
+            "run",
+            "--step",
+            "each[1].show",
+            "--from",
+            "r",
+            "--run-id",
+            "s",
+        ]));
         assert_eq!(dagmar(&["logs", "s/show"]).out, LIMA);
     });
 }
@@ -79,7 +90,10 @@ steps:
     );
     let run = |id: &str, more: &[&str]| {
         assert_success(project.dagmar(&[&["run", "--run-id", id], more].concat()));
-        project.run_log(id).unwrap()["steps"]["a"]["attempts"].as_array().unwrap().len()
+        project.run_log(id).unwrap()["steps"]["a"]["attempts"]
+            .as_array()
+            .unwrap()
+            .len()
     };
     assert_eq!(run("r", &[]), 1);
     assert_eq!(run("same", &["--use-cached", "r", "-p", "unused=2"]), 0);
@@ -129,7 +143,11 @@ steps:
     );
     let run = project.start(&["run", "--run-id", "r"]);
     wait_until("the run asks", || {
-        project.dagmar(&["why", "r"]).out.contains("Deploy at 0.9?").then_some(())
+        project
+            .dagmar(&["why", "r"])
+            .out
+            .contains("Deploy at 0.9?")
+            .then_some(())
     });
     assert_success(project.dagmar(&["approve", "r"]));
     assert_success(run.wait());

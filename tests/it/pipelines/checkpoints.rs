@@ -26,11 +26,18 @@ fn an_attempt_starts_from_the_previous_checkpoint() {
 #[test]
 fn a_retry_starts_from_the_checkpoint_of_its_run() {
     let project = TestProject::with(&COUNTS.replace("    retry: 5\n", ""));
-    assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));
+    assert_eq!(
+        project.dagmar(&["run", "--isolated", "--run-id", "r"]).code,
+        Some(1)
+    );
     assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1));
     assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
     assert_eq!(project.dagmar(&["logs", "r/count:3"]).out, "x\nx\nx\n");
-    assert_eq!(project.list(".dagmar/kept"), Vec::<String>::new(), "it has succeeded");
+    assert_eq!(
+        project.list(".dagmar/kept"),
+        Vec::<String>::new(),
+        "it has succeeded"
+    );
 }
 
 #[test]
@@ -83,7 +90,11 @@ steps:
     cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/train"]).out, "x\n");
-    assert_eq!(cluster.project.list("c/progress"), Vec::<String>::new(), "it has succeeded");
+    assert_eq!(
+        cluster.project.list("c/progress"),
+        Vec::<String>::new(),
+        "it has succeeded"
+    );
     other.signal(Signal::KILL);
     other.wait();
 }

@@ -45,7 +45,9 @@ fn post(cluster: &Cluster, method: &str, request: &serde_json::Value) -> String 
         body.len()
     );
     let mut stream = std::net::TcpStream::connect(&cluster.address).expect("it listens");
-    stream.write_all((head + &body).as_bytes()).expect("it reads");
+    stream
+        .write_all((head + &body).as_bytes())
+        .expect("it reads");
     let mut response = String::new();
     stream.read_to_string(&mut response).expect("it answers");
     response
@@ -58,7 +60,11 @@ fn lint_refuses_a_deep_condition_in_a_pipeline_and_in_a_compiled_graph() {
         project.write("pipeline.yaml", &pipeline(&when));
         let sealed = envelope::seal(EnvelopeKind::Graph, 1, &graph(&when));
         std::fs::write(project.path("compiled"), sealed).expect("the directory is writable");
-        for command in [["lint", "pipeline.yaml"], ["lint", "compiled"], ["run", "compiled"]] {
+        for command in [
+            ["lint", "pipeline.yaml"],
+            ["lint", "compiled"],
+            ["run", "compiled"],
+        ] {
             let output = project.dagmar(&command);
             // Long messages are wrapped.
             let words: Vec<&str> = [&output.out, &output.err]
@@ -79,9 +85,15 @@ fn a_coordinator_refuses_a_deep_condition_in_every_kind_of_submission() {
     let cluster = Cluster::with(&pipeline("true"));
     for when in deep_conditions() {
         let graph = BASE64_STANDARD.encode(graph(&when));
-        for run in [json!({"graph": graph}), json!({"pipeline": pipeline(&when)})] {
+        for run in [
+            json!({"graph": graph}),
+            json!({"pipeline": pipeline(&when)}),
+        ] {
             let deploy = json!({"name": "s", "submission": run});
-            let calls = [("RunService/SubmitRun", run), ("PipelineService/DeployPipeline", deploy)];
+            let calls = [
+                ("RunService/SubmitRun", run),
+                ("PipelineService/DeployPipeline", deploy),
+            ];
             for (method, request) in calls {
                 let response = post(&cluster, method, &request);
                 assert!(response.contains(REFUSAL), "{method}: {response}");

@@ -46,14 +46,23 @@ fn a_pipeline_of_magnus_0_4_runs_as_it_is() {
     );
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    assert_eq!(project.dagmar(&["logs", "r/both.one.count"]).out.trim_end(), "8");
+    assert_eq!(
+        project.dagmar(&["logs", "r/both.one.count"]).out.trim_end(),
+        "8"
+    );
     assert_eq!(project.dagmar(&["logs", "r/tell"]).out.trim_end(), "4 8");
     // The converted file does the same.
     let convert = || project.dagmar(&["convert", "pipeline.yaml", "steps.py", "-o", "new"]);
     let converted = convert();
     assert_eq!(converted.code, Some(0), "{converted:?}");
-    assert!(converted.out.contains("+ renamed `as-is` to `stub`"), "{converted:?}");
-    assert!(converted.out.ends_with("steps.py\n  nothing to change\n"), "{converted:?}");
+    assert!(
+        converted.out.contains("+ renamed `as-is` to `stub`"),
+        "{converted:?}"
+    );
+    assert!(
+        converted.out.ends_with("steps.py\n  nothing to change\n"),
+        "{converted:?}"
+    );
     assert!(!project.read("new/pipeline.yaml").contains("dag:"));
     assert!(convert().err.contains("already exists"));
     let run = project.dagmar(&["run", "new/pipeline.yaml", "--run-id", "s"]);
@@ -66,7 +75,10 @@ fn converted_files_keep_their_directory_layout() {
     let project = TestProject::new();
     for name in ["a", "b"] {
         std::fs::create_dir(project.path(name)).expect("the directory is writable");
-        project.write(&format!("{name}/p.yaml"), &format!("steps: {{{name}: {{type: as-is}}}}\n"));
+        project.write(
+            &format!("{name}/p.yaml"),
+            &format!("steps: {{{name}: {{type: as-is}}}}\n"),
+        );
     }
     project.write("broken.yaml", "not: yaml: [");
     let convert = |files: &[&str]| project.dagmar(&[&["convert", "-o", "new"], files].concat());
@@ -76,7 +88,10 @@ fn converted_files_keep_their_directory_layout() {
     // If one output file exists, none is written.
     project.remove("new/a/p.yaml");
     let output = convert(&["a/p.yaml", "b/p.yaml"]);
-    assert!(output.err.contains("new/b/p.yaml already exists"), "{output:?}");
+    assert!(
+        output.err.contains("new/b/p.yaml already exists"),
+        "{output:?}"
+    );
     assert_eq!(project.read("new/a/p.yaml"), "");
     let output = convert(&["broken.yaml"]);
     assert_eq!(
@@ -106,8 +121,9 @@ import os, dagmar as runnable, dagmar as m; import sys
     project.write("p.py", &[old, same].concat());
     let stdout = project.dagmar(&["convert", "-o", "new", "p.py"]).out;
     assert_eq!(project.read("new/p.py"), [new, same].concat());
-    let unconverted =
-        stdout.lines().filter_map(|line| line.strip_prefix("  ! line ")?.split(':').next());
+    let unconverted = stdout
+        .lines()
+        .filter_map(|line| line.strip_prefix("  ! line ")?.split(':').next());
     assert_eq!(unconverted.collect::<Vec<_>>(), ["1", "7", "8"], "{stdout}");
 }
 
@@ -136,21 +152,44 @@ executor:
     let project = TestProject::with("steps: {a: {command: x, overrides: {argo: slow}}}");
     project.write("c.yaml", old);
     let output = project.dagmar(&["convert", "-o", "new", "c.yaml"]);
-    assert!(output.out.contains("line 9: `parallelism` is not supported"), "{output:?}");
+    assert!(
+        output
+            .out
+            .contains("line 9: `parallelism` is not supported"),
+        "{output:?}"
+    );
     assert!(
         output.out.contains("set `retry`") && output.out.contains("DAGMAR_VAR_store"),
         "{output:?}"
     );
-    assert!(output.out.contains("line 16: `retryStrategy` is not supported"), "{output:?}");
+    assert!(
+        output
+            .out
+            .contains("line 16: `retryStrategy` is not supported"),
+        "{output:?}"
+    );
     let end = "\"ours\"\n    # defaults:\n    #   retryStrategy: {limit: 3}\n    \
                name: \"x-\"\n    namespace: \"team\"\n    labels: {\"a\": \"b\"}\n";
-    assert!(project.read("new/c.yaml").ends_with(end), "{}", project.read("new/c.yaml"));
+    assert!(
+        project.read("new/c.yaml").ends_with(end),
+        "{}",
+        project.read("new/c.yaml")
+    );
     let mut compile = project.command(&["compile", "--to", "argo", "-c", "new/c.yaml", "-o", "w"]);
-    let compiled = compile.env("DAGMAR_VAR_store", "memory:").output().expect("the program starts");
+    let compiled = compile
+        .env("DAGMAR_VAR_store", "memory:")
+        .output()
+        .expect("the program starts");
     let workflow = project.read("w");
     assert!(workflow.contains("image: ours"), "{compiled:?}");
-    assert!(workflow.contains("disk: fast") && workflow.contains("claimName: mine"), "{workflow}");
-    assert!(!workflow.contains("parallelism") && !workflow.contains("x--"), "{workflow}");
+    assert!(
+        workflow.contains("disk: fast") && workflow.contains("claimName: mine"),
+        "{workflow}"
+    );
+    assert!(
+        !workflow.contains("parallelism") && !workflow.contains("x--"),
+        "{workflow}"
+    );
 }
 
 #[test]

@@ -46,5 +46,9 @@ fn bash_fails_with_any_command_of_a_pipe() {
     let missing = TestProject::with("steps: {a: {working_dir: nowhere, command: 'true'}}\n");
     let run = missing.dagmar(&["run"]);
     assert_eq!(run.code, Some(1));
-    assert!(run.err.contains("nowhere: No such file or directory"), "{}", run.err);
+    assert!(
+        run.err.contains("nowhere: No such file or directory"),
+        "{}",
+        run.err
+    );
 }

@@ -17,7 +17,10 @@ const VALUES_LIMIT: &str = "exceed the limit of 256 MiB";
 fn small_cluster(project: TestProject) -> Cluster {
     let cluster = Cluster::in_project(project);
     for daemon in cluster.coordinator.iter().chain(&cluster.worker) {
-        let limit = Rlimit { current: Some(DAEMON_BYTES), maximum: Some(DAEMON_BYTES) };
+        let limit = Rlimit {
+            current: Some(DAEMON_BYTES),
+            maximum: Some(DAEMON_BYTES),
+        };
         prlimit(Pid::from_raw(daemon.id() as i32), Resource::Data, limit).unwrap();
     }
     cluster
@@ -27,8 +30,12 @@ fn small_cluster(project: TestProject) -> Cluster {
 fn project_with_references(steps: &Json) -> TestProject {
     let text = format!("\"{}\"", "x".repeat(TEXT_BYTES));
     let reference = large_value::reference(Digest::of(text.as_bytes()), text.len());
-    let lists = [2, 20, 100]
-        .map(|count| format!("refs{count}=[{}]\n", vec![reference.raw_json(); count].join(", ")));
+    let lists = [2, 20, 100].map(|count| {
+        format!(
+            "refs{count}=[{}]\n",
+            vec![reference.raw_json(); count].join(", ")
+        )
+    });
 
     let mut steps = steps.clone();
     let store =
@@ -50,13 +57,15 @@ fn a_pipeline_that_multiplies_is_refused() {
         "*a,".repeat(500),
         "*b,".repeat(500)
     );
-    let steps: String =
-        (0..20_000).map(|step| format!("  s{step}: {{command: x{step}}}\n")).collect();
+    let steps: String = (0..20_000)
+        .map(|step| format!("  s{step}: {{command: x{step}}}\n"))
+        .collect();
     let inherited = format!("working_dir: {text}\nsteps:\n{steps}");
 
-    for (pipeline, limit) in
-        [(aliases, "64 MiB after expanding aliases"), (inherited, MEMORY_LIMIT)]
-    {
+    for (pipeline, limit) in [
+        (aliases, "64 MiB after expanding aliases"),
+        (inherited, MEMORY_LIMIT),
+    ] {
         let request = json!({"submission": {"pipeline": pipeline}});
         let response = call(&cluster, "RunService/PlanRun", &request);
         assert!(response.contains(limit), "{response:.1000}");
@@ -92,7 +101,10 @@ fn references_that_multiply_fail_only_their_step() {
             assert!(record.contains(expected), "{step}: {record:.2000}\n{run:?}");
         }
         let file_bytes = 2 * TEXT_BYTES + r#"{"list": ["", ""]}"#.len() + 1;
-        assert_eq!(dagmar(&["logs", "r/much"]).out.trim(), file_bytes.to_string());
+        assert_eq!(
+            dagmar(&["logs", "r/much"]).out.trim(),
+            file_bytes.to_string()
+        );
     };
 
     let cluster = small_cluster(project_with_references(&steps));

@@ -27,7 +27,11 @@ with open(os.environ["DAGMAR_OUTPUT"], "a") as file:
 fn a_large_section_is_exported_and_retried_with_its_data() {
     on_each_backend(PIPELINE, |target| {
         target.project.write("plan.py", LARGE_PLAN);
-        assert_exit(target.dagmar(&["run", "--run-id", "r"]), 1, &["made.dag.use"]);
+        assert_exit(
+            target.dagmar(&["run", "--run-id", "r"]),
+            1,
+            &["made.dag.use"],
+        );
         let other = TestProject::new();
         let bundle = other.path("r.tar").display().to_string();
         assert_success(target.dagmar(&["export", "r", "-o", &bundle]));
@@ -58,8 +62,18 @@ echo "inner=steps: {leaf: {command: echo $item}}" >> $DAGMAR_OUTPUT
     on_each_backend(pipeline, |target| {
         target.project.write("plan.sh", plan);
         assert_success(target.dagmar(&["run", "--run-id", "r"]));
-        assert_eq!(target.dagmar(&["logs", "r/each[0].made.dag.a.dag.leaf"]).out, "a\n");
-        assert_eq!(target.dagmar(&["logs", "r/each[1].made.dag.b.dag.leaf"]).out, "b\n");
+        assert_eq!(
+            target
+                .dagmar(&["logs", "r/each[0].made.dag.a.dag.leaf"])
+                .out,
+            "a\n"
+        );
+        assert_eq!(
+            target
+                .dagmar(&["logs", "r/each[1].made.dag.b.dag.leaf"])
+                .out,
+            "b\n"
+        );
     });
 }
 
@@ -73,7 +87,13 @@ steps:
   made: {type: section, from: section}
 "#,
     );
-    let created = std::process::Command::new("mkfifo").arg(project.path("fifo")).status();
+    let created = std::process::Command::new("mkfifo")
+        .arg(project.path("fifo"))
+        .status();
     assert!(created.unwrap().success());
-    assert_exit(project.dagmar(&["run"]), 1, &["fifo:7: unknown key `comand`"]);
+    assert_exit(
+        project.dagmar(&["run"]),
+        1,
+        &["fifo:7: unknown key `comand`"],
+    );
 }

@@ -50,7 +50,10 @@ fn each_file_is_an_item_and_a_retry_keeps_the_unchanged_ones() {
         assert!(run.err.contains("b/c.txt"), "{run:?}");
         assert!(run.err.contains("1 of 3 items failed (allowed)"), "{run:?}");
         let logs = |step: &str| dagmar(&["logs", &format!("r/{step}")]).out;
-        assert_eq!(logs("report"), "[\"one\", \"one\"] [{\"index\": 1, \"item\": \"b/c.txt\"}]\n");
+        assert_eq!(
+            logs("report"),
+            "[\"one\", \"one\"] [{\"index\": 1, \"item\": \"b/c.txt\"}]\n"
+        );
 
         // The new content moves the other files to another pack.
         project.write("raw/b/c.txt", "three");
@@ -85,7 +88,10 @@ fn a_matrix_is_a_cross_product_and_batches_are_lists() {
         succeed(dagmar, &["run", "--run-id", "r"]);
         let expected = "[[\"0.10/2\", \"0.10/4\", \"1/2\"], [\"1/4\"]]\n";
         assert_eq!(dagmar(&["logs", "r/report"]).out, expected);
-        succeed(dagmar, &["run", "--run-id", "alone", "--step", "grid[2].fit"]);
+        succeed(
+            dagmar,
+            &["run", "--run-id", "alone", "--step", "grid[2].fit"],
+        );
         assert_eq!(dagmar(&["logs", "alone/fit"]).out, "1/2\n");
     });
 }

@@ -20,7 +20,9 @@ steps:
 fn contended() -> (TestProject, [crate::support::project::RunningCommand; 2]) {
     let project = TestProject::with(HOLDER);
     let one = project.start_run("one");
-    wait_until("the first step runs", || (project.read("told") == "one begins\n").then_some(()));
+    wait_until("the first step runs", || {
+        (project.read("told") == "one begins\n").then_some(())
+    });
     let two = project.start_run("two");
     wait_until("the second step waits", || {
         let why = project.dagmar(&["why", "two/load"]);
@@ -37,14 +39,22 @@ fn a_mutex_excludes_steps_of_other_runs() {
     project.write("go-two", "");
     project.write("go-one", "");
     assert_eq!((one.wait().code, two.wait().code), (Some(0), Some(0)));
-    assert_eq!(project.read("told"), "one begins\none ends\ntwo begins\ntwo ends\n");
+    assert_eq!(
+        project.read("told"),
+        "one begins\none ends\ntwo begins\ntwo ends\n"
+    );
 }
 
 #[test]
 fn a_cancel_ends_the_wait_for_a_mutex() {
     let (project, [one, two]) = contended();
     let cancel = project.dagmar(&["cancel", "two"]);
-    assert_eq!((cancel.code, two.wait().code), (Some(0), Some(3)), "{}", cancel.err);
+    assert_eq!(
+        (cancel.code, two.wait().code),
+        (Some(0), Some(3)),
+        "{}",
+        cancel.err
+    );
     project.write("go-one", "");
     assert_eq!(one.wait().code, Some(0));
     assert_eq!(project.read("told"), "one begins\none ends\n");
@@ -78,5 +88,10 @@ steps:
     );
     project.write("count", "0\n");
     let run = project.dagmar(&["run"]);
-    assert_eq!((run.code, project.read("count").as_str()), (Some(0), "9\n"), "{}", run.err);
+    assert_eq!(
+        (run.code, project.read("count").as_str()),
+        (Some(0), "9\n"),
+        "{}",
+        run.err
+    );
 }

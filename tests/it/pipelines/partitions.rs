@@ -14,18 +14,40 @@ fn check_reruns(dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
         let output = dagmar(arguments);
         assert_eq!(output.code, Some(0), "{arguments:?}: {output:?}");
         let logs = dagmar(&["logs", &format!("{run}/load")]).out;
-        assert!(logs.ends_with(&format!("{expected} {TIME}\n")), "{arguments:?}: {logs}");
+        assert!(
+            logs.ends_with(&format!("{expected} {TIME}\n")),
+            "{arguments:?}: {logs}"
+        );
         output.err
     };
     let sunday = "2021-03-28 2021-03-29T00:00:00+02:00";
-    let notices = check(&["run", "--run-id", "a", "--scheduled-time", TIME], "a", sunday);
+    let notices = check(
+        &["run", "--run-id", "a", "--scheduled-time", TIME],
+        "a",
+        sunday,
+    );
     assert!(notices.contains("running for day=2021-03-28"), "{notices}");
     check(&["retry", "a", "--step", "load"], "a", sunday);
     check(&["run", "--run-id", "b", "--from", "a"], "b", sunday);
     let other = "2021-01-05 2021-01-06T00:00:00+01:00";
-    check(&["run", "--run-id", "c", "--from", "a", "-p", "day=2021-01-05"], "c", other);
+    check(
+        &[
+            "run",
+            "--run-id",
+            "c",
+            "--from",
+            "a",
+            "-p",
+            "day=2021-01-05",
+        ],
+        "c",
+        other,
+    );
     let refused = dagmar(&["retry", "a", "-p", "day=2021-01-05"]);
-    assert!(refused.err.contains("cannot change its partition"), "{refused:?}");
+    assert!(
+        refused.err.contains("cannot change its partition"),
+        "{refused:?}"
+    );
 }
 
 #[test]

@@ -27,7 +27,11 @@ fn start(project: &TestProject, run: &str, pipeline: &str) -> RunningCommand {
 #[track_caller]
 fn wait_for_start(project: &TestProject, run: &str) {
     wait_until("the step starts", || {
-        project.read("log").lines().any(|line| line == run).then_some(())
+        project
+            .read("log")
+            .lines()
+            .any(|line| line == run)
+            .then_some(())
     });
 }
 
@@ -36,7 +40,10 @@ fn wait_for_start(project: &TestProject, run: &str) {
 fn wait_for_reason(project: &TestProject, run: &str, text: &str) {
     wait_until("the step waits", || {
         let why = project.dagmar(&["why", run]);
-        assert!(!project.read("log").lines().any(|line| line == run), "{run} did not wait");
+        assert!(
+            !project.read("log").lines().any(|line| line == run),
+            "{run} did not wait"
+        );
         assert!(
             project.live_runs().iter().any(|it| it == run) || why.code != Some(0),
             "{run} has ended"
@@ -74,7 +81,12 @@ fn each_run_records_its_own_file() {
     wait_for_start(&project, "one");
     let two = start(&project, "two", &(train("catalog: {put: ['mod*']}") + test));
     wait_for_reason(&project, "two", "one/s holds `model`");
-    assert!(project.dagmar(&["why", "two/s"]).out.contains("one/s holds `model`"));
+    assert!(
+        project
+            .dagmar(&["why", "two/s"])
+            .out
+            .contains("one/s holds `model`")
+    );
     project.write("go-two", "");
     finish(&project, "one", one);
     finish(&project, "two", two);
@@ -92,7 +104,9 @@ fn a_get_and_a_cache_hit_wait_for_the_holder() {
         + "  w: {needs: [s], command: 'touch ready; until [ -e get ]; do sleep 0.01; done'}\n  \
            t: {needs: [w], command: 'cat model; echo getter >> log', catalog: {get: [model]}}\n";
     let getter = start(&project, "getter", &getter);
-    wait_until("the file is put", || project.path("ready").exists().then_some(()));
+    wait_until("the file is put", || {
+        project.path("ready").exists().then_some(())
+    });
     let one = start(&project, "one", &train(MODEL));
     wait_for_start(&project, "one");
     project.write("get", "");
@@ -105,14 +119,21 @@ fn a_get_and_a_cache_hit_wait_for_the_holder() {
     }
     assert_eq!(project.dagmar(&["logs", "getter/t"]).out, "own\n");
     assert!(
-        project.dagmar(&["why", "--cache", "hit/s"]).out.contains("cache hit: reused the result")
+        project
+            .dagmar(&["why", "--cache", "hit/s"])
+            .out
+            .contains("cache hit: reused the result")
     );
 }
 
 #[test]
 fn use_cached_restores_files_only_after_the_holder() {
     let project = TestProject::new();
-    finish(&project, "first", start(&project, "first", &step("echo first > model", MODEL)));
+    finish(
+        &project,
+        "first",
+        start(&project, "first", &step("echo first > model", MODEL)),
+    );
     // The second step keeps the run from being archived.
     let holder = step(&format!("rm model; {WAIT}; echo one > model"), MODEL)
         + "  t: {needs: [s], command: 'until [ -e end ]; do sleep 0.01; done'}\n";
@@ -135,13 +156,25 @@ fn use_cached_restores_files_only_after_the_holder() {
 #[test]
 fn disjoint_and_undeclared_paths_do_not_wait() {
     let project = TestProject::new();
-    let put =
-        |pattern: &str| step(WAIT, &format!("catalog: {{put: ['{pattern}'], optional: true}}"));
+    let put = |pattern: &str| {
+        step(
+            WAIT,
+            &format!("catalog: {{put: ['{pattern}'], optional: true}}"),
+        )
+    };
     let plain = start(&project, "plain", &step(WAIT, "retry: 1"));
     wait_for_start(&project, "plain");
-    assert!(!project.path(".dagmar/path-locks").exists(), "such a step pays nothing");
-    let (a, b) = (start(&project, "a", &put("a/*.csv")), start(&project, "b", &put("b/*.csv")));
-    ["a", "b"].iter().for_each(|run| wait_for_start(&project, run));
+    assert!(
+        !project.path(".dagmar/path-locks").exists(),
+        "such a step pays nothing"
+    );
+    let (a, b) = (
+        start(&project, "a", &put("a/*.csv")),
+        start(&project, "b", &put("b/*.csv")),
+    );
+    ["a", "b"]
+        .iter()
+        .for_each(|run| wait_for_start(&project, run));
     for (run, process) in [("plain", plain), ("a", a), ("b", b)] {
         finish(&project, run, process);
     }
@@ -153,7 +186,9 @@ fn items_of_one_run_share_their_paths() {
                iterate_as: item\n    branch:\n      steps:\n        s: {catalog: {put: ['mod*']}, ";
     let (project, one, two) = contended(&format!("{map}command: '{WAIT}'}}\n"));
     finish(&project, "one", one);
-    wait_until("both items run", || (project.read("log") == "one\ntwo\ntwo\n").then_some(()));
+    wait_until("both items run", || {
+        (project.read("log") == "one\ntwo\ntwo\n").then_some(())
+    });
     finish(&project, "two", two);
 }
 
@@ -165,7 +200,10 @@ fn a_killed_or_cancelled_holder_releases_its_paths() {
     wait_for_start(&project, "two");
     let three = start(&project, "three", &train(MODEL));
     wait_for_reason(&project, "three", "two/s holds");
-    assert_eq!((project.dagmar(&["cancel", "two"]).code, two.wait().code), (Some(0), Some(3)));
+    assert_eq!(
+        (project.dagmar(&["cancel", "two"]).code, two.wait().code),
+        (Some(0), Some(3))
+    );
     finish(&project, "three", three);
 }
 
@@ -188,7 +226,10 @@ fn a_step_that_fails_or_cannot_start_releases_its_paths() {
 #[test]
 fn a_cancel_ends_the_wait() {
     let (project, one, two) = contended(&train(MODEL));
-    assert_eq!((project.dagmar(&["cancel", "two"]).code, two.wait().code), (Some(0), Some(3)));
+    assert_eq!(
+        (project.dagmar(&["cancel", "two"]).code, two.wait().code),
+        (Some(0), Some(3))
+    );
     finish(&project, "one", one);
     assert_eq!(project.read("log") + &project.read("model"), "one\none\n");
 }
@@ -200,7 +241,9 @@ fn the_wait_does_not_count_against_the_timeout() {
                  late: {command: touch late}\n";
     let (project, one, two) =
         contended(&(step("echo two > model", &format!("timeout: 2s, {MODEL}")) + clock));
-    wait_until("the limit has passed", || project.path("late").exists().then_some(()));
+    wait_until("the limit has passed", || {
+        project.path("late").exists().then_some(())
+    });
     finish(&project, "one", one);
     two.wait();
     assert_eq!(project.read("model"), "two\n");
@@ -213,10 +256,22 @@ fn a_step_holds_no_paths_while_it_waits_for_others_or_for_a_mutex() {
     let one = start(&project, "one", &train(&format!("mutex: db, {MODEL}")));
     wait_for_start(&project, "one");
     let two = start(&project, "two", &train("catalog: {put: [other, model]}"));
-    let three = start(&project, "three", &step(WAIT, "mutex: db, catalog: {put: [other]}"));
+    let three = start(
+        &project,
+        "three",
+        &step(WAIT, "mutex: db, catalog: {put: [other]}"),
+    );
     wait_for_reason(&project, "two", "one/s holds `model`");
-    wait_for_reason(&project, "three", "waiting for the mutex `db`\n  held by one/s");
-    finish(&project, "four", start(&project, "four", &step("true", "catalog: {put: [other]}")));
+    wait_for_reason(
+        &project,
+        "three",
+        "waiting for the mutex `db`\n  held by one/s",
+    );
+    finish(
+        &project,
+        "four",
+        start(&project, "four", &step("true", "catalog: {put: [other]}")),
+    );
     project.write("go-three", "");
     for (run, process) in [("one", one), ("two", two), ("three", three)] {
         finish(&project, run, process);
@@ -229,7 +284,11 @@ fn nested_runs_share_path_locks_at_any_depth() {
     project.write("inner.yaml", &train(MODEL));
     let inner = format!("env -i PATH=\"$PATH\" {BINARY} run inner.yaml --run-id inner");
     project.write("middle.yaml", &step(&inner, "retry: 1"));
-    let outer = start(&project, "outer", &step(&format!("{BINARY} run middle.yaml"), MODEL));
+    let outer = start(
+        &project,
+        "outer",
+        &step(&format!("{BINARY} run middle.yaml"), MODEL),
+    );
     wait_for_start(&project, "inner");
     let other = start(&project, "other", &train(MODEL));
     wait_for_reason(&project, "other", "/s holds `model`");
@@ -244,15 +303,24 @@ fn of_two_nested_runs_that_wait_for_each_other_one_fails() {
     let runs = [("a", "b"), ("b", "a")].map(|(own, other)| {
         let put = |name: &str| format!("catalog: {{put: [{name}], optional: true}}");
         project.write(&format!("in-{own}.yaml"), &step("true", &put(other)));
-        let process =
-            start(&project, own, &step(&format!("{WAIT}; {BINARY} run in-{own}.yaml"), &put(own)));
+        let process = start(
+            &project,
+            own,
+            &step(&format!("{WAIT}; {BINARY} run in-{own}.yaml"), &put(own)),
+        );
         wait_for_start(&project, own);
         process
     });
-    ["go-a", "go-b"].iter().for_each(|name| project.write(name, ""));
+    ["go-a", "go-b"]
+        .iter()
+        .for_each(|name| project.write(name, ""));
     let mut ended = runs.map(RunningCommand::wait);
     ended.sort_by_key(|it| it.code);
-    assert_eq!((ended[0].code, ended[1].code), (Some(0), Some(1)), "{ended:?}");
+    assert_eq!(
+        (ended[0].code, ended[1].code),
+        (Some(0), Some(1)),
+        "{ended:?}"
+    );
     let logs = ["a/s", "b/s"].map(|step| project.dagmar(&["logs", step]));
     assert!(format!("{logs:?}").contains("deadlock: "), "{logs:?}");
 }

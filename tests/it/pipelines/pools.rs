@@ -17,7 +17,9 @@ fn succeeded(output: CommandOutput) -> CommandOutput {
 }
 
 fn wait_for_reason(dagmar: &dyn Fn(&[&str]) -> CommandOutput, step: &str, reason: &str) {
-    wait_until(reason, || dagmar(&["why", step]).out.contains(reason).then_some(()));
+    wait_until(reason, || {
+        dagmar(&["why", step]).out.contains(reason).then_some(())
+    });
 }
 
 fn wait_for_event(project: &TestProject, event: &str) {
@@ -42,7 +44,11 @@ fn a_pool_limits_all_runs_of_a_directory_and_can_shrink() {
     project.write("go-three", "");
     project.write("go-one", "");
     succeeded(one.wait());
-    wait_for_reason(&dagmar, "three/load", "1 of 1 slot in use\n  held by two/load\n");
+    wait_for_reason(
+        &dagmar,
+        "three/load",
+        "1 of 1 slot in use\n  held by two/load\n",
+    );
     project.write("go-two", "");
     succeeded(two.wait());
     succeeded(three.wait());
@@ -55,9 +61,23 @@ fn an_undefined_pool_only_warns_in_a_directory() {
     let project =
         TestProject::with("pool: db\nsteps: {a: {command: 'true'}, b: {command: 'true'}}");
     let run = succeeded(project.dagmar(&["run"]));
-    assert_eq!(run.err.matches("dagmar pool set db SIZE").count(), 1, "{run:?}");
-    assert!(project.dagmar(&["pool", "rm", "db"]).err.contains("pool db not found"));
-    assert!(project.dagmar(&["pool", "set", "../db", "1"]).err.contains("invalid pool name"));
+    assert_eq!(
+        run.err.matches("dagmar pool set db SIZE").count(),
+        1,
+        "{run:?}"
+    );
+    assert!(
+        project
+            .dagmar(&["pool", "rm", "db"])
+            .err
+            .contains("pool db not found")
+    );
+    assert!(
+        project
+            .dagmar(&["pool", "set", "../db", "1"])
+            .err
+            .contains("invalid pool name")
+    );
 }
 
 #[test]
@@ -82,9 +102,16 @@ fn steps_on_a_cluster_wait_for_their_pool_to_be_defined() {
     let dir = format!("dir={}", cluster.project.path("").display());
     for run in ["one", "two"] {
         let started = succeeded(dagmar(&["run", "--run-id", run, "--detach", "-p", &dir]));
-        assert!(started.err.contains("pool `db` is not defined"), "{started:?}");
+        assert!(
+            started.err.contains("pool `db` is not defined"),
+            "{started:?}"
+        );
     }
-    wait_for_reason(&dagmar, "one/load", "the pool is not defined: dagmar pool set db SIZE");
+    wait_for_reason(
+        &dagmar,
+        "one/load",
+        "the pool is not defined: dagmar pool set db SIZE",
+    );
 
     succeeded(dagmar(&["pool", "set", "db", "1"]));
     wait_for_reason(&dagmar, "two/load", "held by one/load");
@@ -95,7 +122,10 @@ fn steps_on_a_cluster_wait_for_their_pool_to_be_defined() {
     cluster.project.write("go-two", "");
     cluster.project.write("go-one", "");
     succeeded(dagmar(&["wait", "two"]));
-    assert_eq!(cluster.project.read("told"), "one begins\none ends\ntwo begins\ntwo ends\n");
+    assert_eq!(
+        cluster.project.read("told"),
+        "one begins\none ends\ntwo begins\ntwo ends\n"
+    );
     succeeded(dagmar(&["pool", "rm", "db"]));
     assert_eq!(dagmar(&["pool", "ls", "-o", "json"]).out.trim(), "[]");
 }

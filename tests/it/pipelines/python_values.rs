@@ -82,7 +82,10 @@ steps:
         target.project.write("steps.py", STEPS);
         assert_success(target.dagmar(&["run", "--run-id", "r"]));
         let logs = |step: &str| target.dagmar(&["logs", &format!("r/{step}")]).out;
-        assert_eq!(logs("use"), "{0: 'cat'} 'model.bin' datetime.date(2024, 1, 2) '3'\n");
+        assert_eq!(
+            logs("use"),
+            "{0: 'cat'} 'model.bin' datetime.date(2024, 1, 2) '3'\n"
+        );
         assert_eq!(logs("shell"), "0.95 fast [1, 2] 1\n{0: 'cat'}\n");
         assert_eq!(logs("after"), "[\"a\", \"b\"] 0\n");
     });
@@ -105,7 +108,10 @@ fn markers_in_a_parameter_are_uploaded_only_for_their_author() {
         target.project.write("a.txt", "two");
         assert_success(target.dagmar(&["run", "--run-id", "again", "--from", "r"]));
         for run in ["r", "again"] {
-            assert_eq!(target.dagmar(&["logs", &format!("{run}/read")]).out, "['one'] 7\n");
+            assert_eq!(
+                target.dagmar(&["logs", &format!("{run}/read")]).out,
+                "['one'] 7\n"
+            );
         }
 
         let run_log = target.service.run_log(&RunId::new("r")).unwrap();
@@ -115,7 +121,11 @@ fn markers_in_a_parameter_are_uploaded_only_for_their_author() {
         submission.run = RunId::new("forged");
         submission.parameters = vec![("inputs".into(), Value::from_json(&inputs))];
         assert_eq!(
-            target.service.submit(submission.into()).err().map(|it| it.code),
+            target
+                .service
+                .submit(submission.into())
+                .err()
+                .map(|it| it.code),
             Some(Code::Usage)
         );
     });
@@ -127,7 +137,10 @@ fn a_marker_from_the_environment_is_refused() {
     let project = TestProject::with("steps: {a: {command: 'true'}}");
     project.write("secret", "x");
     let mut command = project.command(&["run"]);
-    command.env("DAGMAR_PRM_x", r#"[{"dagmar_path": "secret", "kind": "file"}]"#);
+    command.env(
+        "DAGMAR_PRM_x",
+        r#"[{"dagmar_path": "secret", "kind": "file"}]"#,
+    );
     let output = command.output().unwrap();
     assert!(String::from_utf8_lossy(&output.stderr).contains("names a local file to upload"));
     assert!(!output.status.success());
@@ -217,6 +230,9 @@ steps:
     let output = command.output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let seen = ["one", "two", "own", "openmp", "cold", "other"].map(|step| logs(&project, step));
-    assert_eq!(seen, ["1 1 1\n", "2 2 2\n", "2 7 2\n", "5 5 5\n", "1 1\n", "2 2\n"]);
+    assert_eq!(
+        seen,
+        ["1 1 1\n", "2 2 2\n", "2 7 2\n", "5 5 5\n", "1 1\n", "2 2\n"]
+    );
     assert_eq!(project.read("seen"), "2 1\n");
 }

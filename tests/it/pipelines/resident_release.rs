@@ -16,7 +16,9 @@ steps:
     command: test $first = $second; while kill -0 $first; do sleep 0.05; done
 ";
     on_each_backend(pipeline, |target| {
-        target.project.write("steps.py", "import os\ndef pid(): return os.getpid()\n");
+        target
+            .project
+            .write("steps.py", "import os\ndef pid(): return os.getpid()\n");
         assert_success(target.dagmar(&["run"]));
     });
 }

@@ -35,10 +35,22 @@ fn check(project: &TestProject, step: &str, expected: &str) {
 fn values_are_passed_unmodified() {
     let project = TestProject::with(VALUE_SOURCES);
     project.write("values.yaml", "version: 1.10\nlist: [1.10, 12e4567]\n");
-    let arguments = ["run", "--run-id", "r", "-p", "values.yaml", "-p", "sha=12e4567"];
+    let arguments = [
+        "run",
+        "--run-id",
+        "r",
+        "-p",
+        "values.yaml",
+        "-p",
+        "sha=12e4567",
+    ];
     let run = project.dagmar(&arguments);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&project, "given", r#"1.10 0.90 12e4567 "1.10" [1.10, "12e4567"]"#);
+    check(
+        &project,
+        "given",
+        r#"1.10 0.90 12e4567 "1.10" [1.10, "12e4567"]"#,
+    );
     check(&project, "written", r#"2.10 1.50 12e4567 "2.10""#);
     check(&project, "exported", r#"3.10 2.0 1e10 "3.10""#);
 }
@@ -62,9 +74,15 @@ steps:
     );
     project.write("inner.yaml", INNER);
     let mut command = project.command(&["run"]);
-    let run = command.env("PROGRAM", env!("CARGO_BIN_EXE_test-dagmar")).output();
+    let run = command
+        .env("PROGRAM", env!("CARGO_BIN_EXE_test-dagmar"))
+        .output();
     let run = run.expect("the program starts");
-    assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
+    assert!(
+        run.status.success(),
+        "{}",
+        String::from_utf8_lossy(&run.stderr)
+    );
     assert_eq!(project.read("told"), "Inner none\nOuter given\n");
 }
 
@@ -99,7 +117,11 @@ fn large_values_go_through_the_catalog() {
         assert_eq!(run.code, Some(0), "{}{}", run.out, run.err);
         assert_eq!(dagmar(&["logs", "r/all"]).out, "60010\n");
         let shown = dagmar(&["show", "r", "-o", "json"]).out;
-        assert!(shown.contains(r#""xs": {"dagmar_value": ""#), "{} bytes", shown.len());
+        assert!(
+            shown.contains(r#""xs": {"dagmar_value": ""#),
+            "{} bytes",
+            shown.len()
+        );
     };
     let project = TestProject::with(LARGE);
     check(&|arguments| project.dagmar(arguments));
@@ -142,7 +164,10 @@ steps:
     );
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    assert_eq!(project.dagmar(&["logs", "r/b"]).out, "42 {\"x\": 1.50} same none none\n");
+    assert_eq!(
+        project.dagmar(&["logs", "r/b"]).out,
+        "42 {\"x\": 1.50} same none none\n"
+    );
     let record = project.run_log("r").expect("the run is there");
     assert_eq!(record["parameters"]["rows"], 42, "{}", record["parameters"]);
 }

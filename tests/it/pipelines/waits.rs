@@ -22,7 +22,10 @@ steps:
     assert!(!run.err.contains("FAILED"), "{run:?}");
     assert_eq!(project.dagmar(&["logs", "r/third"]).out, "poll 3\n");
     let shown = project.dagmar(&["show", "r"]).out;
-    assert!(shown.contains("waited until 2019-12-31T23:00:00Z"), "{shown}");
+    assert!(
+        shown.contains("waited until 2019-12-31T23:00:00Z"),
+        "{shown}"
+    );
 }
 
 #[test]
@@ -36,7 +39,10 @@ steps:
     );
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let shown = project.dagmar(&["show", "r"]).out;
-    assert!(shown.contains("the command did not succeed within 200ms"), "{shown}");
+    assert!(
+        shown.contains("the command did not succeed within 200ms"),
+        "{shown}"
+    );
     assert!(shown.contains("not approved within 10ms"), "{shown}");
 }
 
@@ -65,17 +71,24 @@ steps:
 fn a_local_run_cannot_start_a_deployed_pipeline() {
     let project = TestProject::with("steps: {report: {type: run, pipeline: report}}");
     let run = project.dagmar(&["run"]);
-    assert!(run.err.contains("needs a coordinator") && run.err.contains("dagmar dev"), "{run:?}");
+    assert!(
+        run.err.contains("needs a coordinator") && run.err.contains("dagmar dev"),
+        "{run:?}"
+    );
     assert_eq!(project.live_runs(), [""; 0]);
 }
 
 #[test]
 fn why_names_the_next_poll_on_a_cluster() {
     let cluster = Cluster::with("steps: {ready: {type: wait, until: exit 3, every: 1h}}");
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code,
+        Some(0)
+    );
     wait_until("the first poll has ended", || {
         let why = cluster.dagmar(&["why", "r"]).out;
-        why.contains("not ready (exit 3); next poll at").then_some(())
+        why.contains("not ready (exit 3); next poll at")
+            .then_some(())
     });
     assert_eq!(cluster.dagmar(&["cancel", "r"]).code, Some(0));
 }

@@ -47,20 +47,31 @@ impl FileCorruption {
     /// Chooses some damage of each kind, spread over a file of `length` bytes.
     fn sample(random: &mut u64, length: usize) -> Vec<FileCorruption> {
         let mut below = |bound: usize| {
-            *random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            *random = random
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
             (*random >> 33) as usize % bound.max(1)
         };
         let mut corruptions: Vec<FileCorruption> = (0..FLIPS)
             .map(|part| (part * length + below(length)) / FLIPS)
-            .map(|at| FileCorruption::Flipped { at, by: 1 << (at % 8) })
+            .map(|at| FileCorruption::Flipped {
+                at,
+                by: 1 << (at % 8),
+            })
             .collect();
-        corruptions.push(FileCorruption::Zeroed { at: below(length) / SECTOR * SECTOR });
+        corruptions.push(FileCorruption::Zeroed {
+            at: below(length) / SECTOR * SECTOR,
+        });
         corruptions.push(FileCorruption::Truncated { to: below(length) });
-        corruptions.push(FileCorruption::Extended { by: 1 + below(SECTOR) });
+        corruptions.push(FileCorruption::Extended {
+            by: 1 + below(SECTOR),
+        });
         corruptions.push(FileCorruption::Deleted);
         let pages = (length / PAGE).min(PAGES_IN_USE);
-        corruptions
-            .extend((0..pages).map(|one| FileCorruption::Swapped { one, other: below(pages) }));
+        corruptions.extend((0..pages).map(|one| FileCorruption::Swapped {
+            one,
+            other: below(pages),
+        }));
         corruptions
     }
 
@@ -109,7 +120,11 @@ fn corrupt_each_file(
         }
         for corruption in FileCorruption::sample(&mut random, length) {
             corruption.apply(&file);
-            check(corruption, &format!("{corruption:?} in {}, seed {SEED}", file.display()), &file);
+            check(
+                corruption,
+                &format!("{corruption:?} in {}, seed {SEED}", file.display()),
+                &file,
+            );
             project.wait_until_idle();
             fs::remove_dir_all(&dagmar).expect("it can be removed");
             copy(&backup, &dagmar);
@@ -119,12 +134,21 @@ fn corrupt_each_file(
 
 /// True if the command produced a result; otherwise it must have reported the damage.
 fn has_succeeded(output: &CommandOutput, context: &str) -> bool {
-    assert!(!output.err.contains("panicked"), "{context}: {}", output.err);
-    let Some(code) = output.code else { panic!("{context}: a signal: {output:?}") };
+    assert!(
+        !output.err.contains("panicked"),
+        "{context}: {}",
+        output.err
+    );
+    let Some(code) = output.code else {
+        panic!("{context}: a signal: {output:?}")
+    };
     if code != 0 {
         assert_eq!(code, 1, "{context}: {output:?}");
         let is_reported = output.err.contains("E0901") || output.err.contains("E0902");
-        assert!(is_reported || output.err.contains("E0903"), "{context}: {output:?}");
+        assert!(
+            is_reported || output.err.contains("E0903"),
+            "{context}: {output:?}"
+        );
         let names_file = output.err.contains(".dagmar/");
         assert!(names_file, "{context}: which file? {output:?}");
     }
@@ -136,7 +160,10 @@ fn check_others(project: &TestProject, context: &str) {
     let ls = project.dagmar(&["ls"]);
     assert_eq!(ls.code, Some(0), "{context}: {ls:?}");
     assert!(ls.out.contains("\nother "), "{context}: {ls:?}");
-    assert!((ls.out.clone() + &ls.err).contains("\nr "), "{context}: {ls:?}");
+    assert!(
+        (ls.out.clone() + &ls.err).contains("\nr "),
+        "{context}: {ls:?}"
+    );
 }
 
 fn outputs(output: &CommandOutput, context: &str) -> Json {
@@ -169,7 +196,10 @@ fn damage_to_an_interrupted_run_is_reported_and_affects_no_other() {
             assert_eq!(outputs(&end, context), expected, "{context}");
             assert_eq!(project.live_runs(), [""; 0], "{context}");
         } else {
-            assert!(file.exists() || project.live_runs() == ["r"], "{context}: it is lost");
+            assert!(
+                file.exists() || project.live_runs() == ["r"],
+                "{context}: it is lost"
+            );
         }
     });
     // After the repair, the run can be resumed.
@@ -185,16 +215,33 @@ fn damaged_records_are_reported_by_every_command() {
     copy(&dagmar, &backup);
     let file = project.path(".dagmar/live/r/records");
     let truncations = [0, 100, 150].map(|to| FileCorruption::Truncated { to });
-    for corruption in [FileCorruption::Flipped { at: 100, by: 1 }, FileCorruption::Deleted]
-        .into_iter()
-        .chain(truncations)
+    for corruption in [
+        FileCorruption::Flipped { at: 100, by: 1 },
+        FileCorruption::Deleted,
+    ]
+    .into_iter()
+    .chain(truncations)
     {
         corruption.apply(&file);
-        for command in [&["show", "r"][..], &["why", "r/two"], &["logs", "r"], &["resume", "r"]] {
+        for command in [
+            &["show", "r"][..],
+            &["why", "r/two"],
+            &["logs", "r"],
+            &["resume", "r"],
+        ] {
             let output = project.dagmar(command);
-            assert!(!has_succeeded(&output, "damage"), "{corruption:?} {command:?}: {output:?}");
-            assert!(output.err.contains("E0901"), "{corruption:?} {command:?}: {output:?}");
-            assert!(output.err.contains(".dagmar/live/r/records"), "{command:?}: {output:?}");
+            assert!(
+                !has_succeeded(&output, "damage"),
+                "{corruption:?} {command:?}: {output:?}"
+            );
+            assert!(
+                output.err.contains("E0901"),
+                "{corruption:?} {command:?}: {output:?}"
+            );
+            assert!(
+                output.err.contains(".dagmar/live/r/records"),
+                "{command:?}: {output:?}"
+            );
         }
         assert_eq!(project.read("ran"), "two\n", "{corruption:?}");
         // Removing the file, as the help says, lets the run continue.
@@ -206,7 +253,10 @@ fn damaged_records_are_reported_by_every_command() {
         // The step may have started, so it must not start again.
         let output = project.dagmar(&["resume", "r"]);
         assert_eq!(output.code, Some(1), "{corruption:?}: {output:?}");
-        assert!(output.err.contains("must not run twice"), "{corruption:?}: {output:?}");
+        assert!(
+            output.err.contains("must not run twice"),
+            "{corruption:?}: {output:?}"
+        );
         assert_eq!(project.read("ran"), "two\n", "{corruption:?}");
         fs::remove_dir_all(&dagmar).expect("it can be removed");
         copy(&backup, &dagmar);
@@ -215,7 +265,10 @@ fn damaged_records_are_reported_by_every_command() {
     let note = project.path(".dagmar/live/r/records.synced");
     FileCorruption::Flipped { at: 30, by: 1 }.apply(&note);
     let output = project.dagmar(&["resume", "r"]);
-    assert!(output.err.contains("E0901") && output.err.contains("records.synced"), "{output:?}");
+    assert!(
+        output.err.contains("E0901") && output.err.contains("records.synced"),
+        "{output:?}"
+    );
     fs::remove_file(&note).expect("as the help says");
     let why = project.dagmar(&["why", "r/two"]);
     assert!(why.out.contains("must not run twice"), "{why:?}");
@@ -243,9 +296,15 @@ fn damage_to_an_archive_is_reported_and_affects_no_other() {
             assert_eq!(logs.out, "said by one\n", "{context}");
         }
         let rerun = project.dagmar(&["run", "--run-id", "r"]);
-        assert!(rerun.err.contains("E0301"), "{context}: its name is free: {rerun:?}");
+        assert!(
+            rerun.err.contains("E0301"),
+            "{context}: its name is free: {rerun:?}"
+        );
     });
-    assert_eq!(project.dagmar(&["show", "r", "-o", "json"]).out, expected.out);
+    assert_eq!(
+        project.dagmar(&["show", "r", "-o", "json"]).out,
+        expected.out
+    );
 }
 
 #[test]
@@ -281,12 +340,18 @@ fn a_damaged_archive_is_written_again_while_its_log_exists() {
 
 fn files(dir: &Path) -> Vec<PathBuf> {
     let entries = WalkDir::new(dir).sort_by_file_name().into_iter().flatten();
-    entries.map(|entry| entry.into_path()).filter(|path| path.is_file()).collect()
+    entries
+        .map(|entry| entry.into_path())
+        .filter(|path| path.is_file())
+        .collect()
 }
 
 fn copy(from: &Path, to: &Path) {
     for file in files(from) {
-        let target = to.join(file.strip_prefix(from).expect("the file is below the source"));
+        let target = to.join(
+            file.strip_prefix(from)
+                .expect("the file is below the source"),
+        );
         fs::create_dir_all(target.parent().expect("a parent directory")).expect("can be made");
         fs::copy(&file, &target).expect("it can be copied");
     }
@@ -304,12 +369,17 @@ steps:
     ));
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let texts = files(&project.path(".dagmar/catalog"));
-    let text = texts.iter().find(|file| fs::metadata(file).is_ok_and(|it| it.len() > 20_000));
+    let text = texts
+        .iter()
+        .find(|file| fs::metadata(file).is_ok_and(|it| it.len() > 20_000));
     FileCorruption::Flipped { at: 9, by: 1 }.apply(text.expect("the value has a file"));
     project.write("ok", "");
     let failed = project.dagmar(&["retry", "r"]);
     assert_eq!(failed.code, Some(1), "{failed:?}");
-    assert!(failed.err.contains("dagmar retry r --step count"), "{failed:?}");
+    assert!(
+        failed.err.contains("dagmar retry r --step count"),
+        "{failed:?}"
+    );
     let healed = project.dagmar(&["retry", "r", "--step", "count"]);
     assert_eq!(healed.code, Some(0), "{healed:?}");
 }

@@ -21,7 +21,11 @@ steps:
 }
 
 fn crash_count(project: &TestProject) -> usize {
-    project.read("ran").lines().filter(|line| *line == "kills").count()
+    project
+        .read("ran")
+        .lines()
+        .filter(|line| *line == "kills")
+        .count()
 }
 
 #[track_caller]
@@ -50,7 +54,12 @@ fn a_step_that_kills_its_owner_fails_after_five_crashes() {
     ));
     let mut output = project.dagmar(&["run", "--run-id", "r"]);
     for crashes in 1..=5 {
-        assert_eq!((output.code, crash_count(&project)), (None, crashes), "{}", output.err);
+        assert_eq!(
+            (output.code, crash_count(&project)),
+            (None, crashes),
+            "{}",
+            output.err
+        );
         project.wait_until_idle();
         output = project.dagmar(&["resume", "r"]);
     }
@@ -79,6 +88,8 @@ steps:
     assert_eq!(output.code, Some(0), "{}", output.err);
     assert_eq!(project.read("ran"), "after\n");
     let record = project.run_log("r").expect("the run has ended");
-    let attempts = record["steps"]["after"]["attempts"].as_array().map(Vec::len);
+    let attempts = record["steps"]["after"]["attempts"]
+        .as_array()
+        .map(Vec::len);
     assert_eq!(attempts, Some(1), "no attempt was spent: {record}");
 }

@@ -29,7 +29,9 @@ fn unblock(project: &TestProject, directory: &str) {
 fn a_step_waits_while_its_host_cannot_start_it_and_why_says_so() {
     let project = TestProject::with(WAITING);
     let owner = project.start_run("r");
-    wait_until("the first step runs", || (project.read("ran") == "one\n").then_some(()));
+    wait_until("the first step runs", || {
+        (project.read("ran") == "one\n").then_some(())
+    });
     // Only new parameters are blocked: the first step's outputs are stored next to them.
     let tasks = ".dagmar/live/r/tasks";
     let parameters = format!("{tasks}/{}/parameters", project.list(tasks)[0]);
@@ -45,19 +47,31 @@ fn a_step_waits_while_its_host_cannot_start_it_and_why_says_so() {
     let output = owner.wait();
     assert_eq!(output.code, Some(0), "{}", output.err);
     assert_eq!(project.read("ran"), "one\ntwo\n");
-    assert!(output.err.contains("cannot start steps: cannot write"), "{}", output.err);
-    assert!(output.err.contains("steps can start again"), "{}", output.err);
+    assert!(
+        output.err.contains("cannot start steps: cannot write"),
+        "{}",
+        output.err
+    );
+    assert!(
+        output.err.contains("steps can start again"),
+        "{}",
+        output.err
+    );
 }
 
 #[test]
 fn output_that_cannot_be_written_is_reported_at_the_end() {
     let project = TestProject::with(WAITING);
     let owner = project.start_run("r");
-    wait_until("the first step runs", || (project.read("ran") == "one\n").then_some(()));
+    wait_until("the first step runs", || {
+        (project.read("ran") == "one\n").then_some(())
+    });
     let logs = ".dagmar/live/r/logs";
     block(&project, logs);
     project.write("one", "");
-    wait_until("the second step runs", || (project.read("ran") == "one\ntwo\n").then_some(()));
+    wait_until("the second step runs", || {
+        (project.read("ran") == "one\ntwo\n").then_some(())
+    });
     unblock(&project, logs);
     project.write("two", "");
     let output = owner.wait();

@@ -18,7 +18,9 @@ const READERS: usize = 6;
 /// A run whose owner was killed during its last step.
 fn interrupt(project: &TestProject) {
     let owner = project.start_run("r");
-    wait_until("its last step starts", || (!project.read("ran").is_empty()).then_some(()));
+    wait_until("its last step starts", || {
+        (!project.read("ran").is_empty()).then_some(())
+    });
     owner.signal(Signal::KILL);
     owner.wait();
     project.wait_until_idle();
@@ -27,7 +29,10 @@ fn interrupt(project: &TestProject) {
 /// A reader of the run's output that blocks, since nobody reads what it prints.
 fn slow_reader(project: &TestProject) -> Child {
     let mut reader = project.command(&["logs", "r"]);
-    let mut reader = reader.stdout(Stdio::piped()).spawn().expect("the program starts");
+    let mut reader = reader
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("the program starts");
     let mut first = [0; 16];
     let out = reader.stdout.as_mut().expect("its stdout is ours");
     std::io::Read::read_exact(out, &mut first).expect("it prints the output");
@@ -43,7 +48,9 @@ fn readers_of_an_interrupted_run_block_neither_each_other_nor_resume() {
     let ls = project.dagmar(&["ls", "-o", "json"]);
     let listed: Json = serde_json::from_str(&ls.out).expect("stdout is JSON");
     assert_eq!(listed[0]["status"], "INTERRUPTED", "{listed}");
-    let others: Vec<_> = (0..READERS).map(|_| project.start(&["show", "r"])).collect();
+    let others: Vec<_> = (0..READERS)
+        .map(|_| project.start(&["show", "r"]))
+        .collect();
     for other in others {
         let output = other.wait();
         assert_eq!((output.code, &*output.err), (Some(0), ""), "{}", output.out);

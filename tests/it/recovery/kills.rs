@@ -64,7 +64,10 @@ fn record_finished(project: &TestProject, round: u64) {
     let mut known = project.read("finished");
     for name in &finished {
         let starts = count_starts(&starts_log, name);
-        assert!(starts >= 1, "round {round}: {name} is recorded; ran:\n{starts_log}");
+        assert!(
+            starts >= 1,
+            "round {round}: {name} is recorded; ran:\n{starts_log}"
+        );
         known.push_str(&format!("{name} {starts}\n"));
     }
     project.write("finished", &known);
@@ -98,8 +101,10 @@ fn check_end(project: &TestProject, round: u64, code: Option<i32>, err: &str) {
     }
     for (name, step) in steps(&record) {
         let attempts = step["attempts"].as_array().expect("it was tried");
-        let recorded_attempts =
-            attempts.iter().filter(|attempt| attempt["status"] != "CANCELLED").count();
+        let recorded_attempts = attempts
+            .iter()
+            .filter(|attempt| attempt["status"] != "CANCELLED")
+            .count();
         let starts = count_starts(&starts_log, &name);
         assert!(
             recorded_attempts >= starts,
@@ -138,7 +143,11 @@ const RUNNING_MAX: usize = 8;
 
 #[test]
 fn finished_short_steps_do_not_run_again() {
-    check_short_steps(&["run", "--run-id", "r"], RUNNING_MAX, TestProject::wait_until_idle);
+    check_short_steps(
+        &["run", "--run-id", "r"],
+        RUNNING_MAX,
+        TestProject::wait_until_idle,
+    );
 }
 
 /// The supervisor may still be reaping the killed owner's steps when the next owner starts.
@@ -183,9 +192,15 @@ steps:
     let resumed = owner.wait();
     assert_eq!(resumed.code, Some(0), "{}", resumed.err);
     let starts_log = project.read("ran");
-    let repeated: Vec<&String> =
-        items.iter().filter(|item| count_starts(&starts_log, item) != 1).collect();
-    assert!(items.iter().all(|item| count_starts(&starts_log, item) >= 1));
+    let repeated: Vec<&String> = items
+        .iter()
+        .filter(|item| count_starts(&starts_log, item) != 1)
+        .collect();
+    assert!(
+        items
+            .iter()
+            .all(|item| count_starts(&starts_log, item) >= 1)
+    );
     assert!(
         repeated.len() <= kills * repeats_max,
         "{} steps ran again: {repeated:?}",
@@ -205,7 +220,9 @@ steps:
 
 fn start_held(project: &TestProject) -> RunningCommand {
     let owner = project.start_run("r");
-    wait_until("the step runs", || (project.read("ran") == "hold\n").then_some(()));
+    wait_until("the step runs", || {
+        (project.read("ran") == "hold\n").then_some(())
+    });
     owner
 }
 
@@ -216,7 +233,9 @@ fn a_step_whose_supervisor_is_killed_runs_again() {
     let supervisors = project.processes_of("__supervisor");
     assert_eq!(supervisors.len(), 1);
     signal(supervisors[0], Signal::KILL);
-    wait_until("it runs again", || (project.read("ran") == "hold\nhold\n").then_some(()));
+    wait_until("it runs again", || {
+        (project.read("ran") == "hold\nhold\n").then_some(())
+    });
     project.write("go", "");
     let output = owner.wait();
     assert_eq!(output.code, Some(0), "{}", output.err);
@@ -236,16 +255,28 @@ fn a_step_whose_supervisor_is_killed_runs_again() {
 fn a_failure_before_a_lost_attempt_is_recorded_once() {
     let failing = HELD
         .replace("  hold:\n", "  hold:\n    max_attempts: 3\n")
-        .replace("hold >> ran\n", "hold >> ran; [ -e failed ] || { touch failed; exit 4; }\n");
+        .replace(
+            "hold >> ran\n",
+            "hold >> ran; [ -e failed ] || { touch failed; exit 4; }\n",
+        );
     let project = TestProject::with(&failing);
     let owner = project.start_run("r");
-    wait_until("it is tried again", || (project.read("ran") == "hold\nhold\n").then_some(()));
+    wait_until("it is tried again", || {
+        (project.read("ran") == "hold\nhold\n").then_some(())
+    });
     signal(project.processes_of("__supervisor")[0], Signal::KILL);
-    wait_until("it runs again", || (project.read("ran") == "hold\n".repeat(3)).then_some(()));
+    wait_until("it runs again", || {
+        (project.read("ran") == "hold\n".repeat(3)).then_some(())
+    });
     project.write("go", "");
     let output = owner.wait();
     assert_eq!(output.code, Some(0), "{}", output.err);
-    assert_eq!(output.err.matches(" hold:1 FAILED ").count(), 1, "{}", output.err);
+    assert_eq!(
+        output.err.matches(" hold:1 FAILED ").count(),
+        1,
+        "{}",
+        output.err
+    );
 }
 
 #[test]
@@ -258,7 +289,9 @@ fn steps_of_a_killed_owner_are_recorded_as_lost() {
         project.wait_until_idle();
         owner = project.start(&["resume", "r"]);
         let lines = "hold\n".repeat(starts);
-        wait_until("it runs again", || (project.read("ran") == lines).then_some(()));
+        wait_until("it runs again", || {
+            (project.read("ran") == lines).then_some(())
+        });
     }
     project.write("go", "");
     let output = owner.wait();
@@ -271,15 +304,22 @@ fn steps_of_a_killed_owner_are_recorded_as_lost() {
 
 /// Checks status and number of each attempt, the oldest first.
 fn check_attempts(record: &Json, step: &str, expected: &[(&str, u64)]) {
-    let attempts = record["steps"][step]["attempts"].as_array().expect("it was tried");
+    let attempts = record["steps"][step]["attempts"]
+        .as_array()
+        .expect("it was tried");
     let found: Vec<_> = attempts
         .iter()
         .map(|attempt| {
-            (attempt["status"].as_str().unwrap_or(""), attempt["attempt_number"].as_u64())
+            (
+                attempt["status"].as_str().unwrap_or(""),
+                attempt["attempt_number"].as_u64(),
+            )
         })
         .collect();
-    let expected: Vec<_> =
-        expected.iter().map(|(status, number)| (*status, Some(*number))).collect();
+    let expected: Vec<_> = expected
+        .iter()
+        .map(|(status, number)| (*status, Some(*number)))
+        .collect();
     assert_eq!(found, expected, "{step}: {attempts:?}");
 }
 
@@ -301,7 +341,11 @@ fn the_second_interrupt_kills_and_resume_records_the_end() {
     let mut owner = start_held(&project);
     owner.signal(Signal::INT);
     wait_until("the cancel is durable", || {
-        project.dagmar(&["show", "r"]).out.contains("cancel").then_some(())
+        project
+            .dagmar(&["show", "r"])
+            .out
+            .contains("cancel")
+            .then_some(())
     });
     assert!(!owner.has_exited(), "the step exited on TERM");
     owner.signal(Signal::INT);
@@ -322,7 +366,10 @@ fn check_cancelled(project: &TestProject) {
     let record = project.run_log("r").expect("there is an archive");
     assert_eq!(record["status"], "CANCELLED");
     assert_eq!(record["steps"]["hold"]["status"], "CANCELLED");
-    assert_eq!(record["steps"]["after"]["message"], "upstream cancelled: hold");
+    assert_eq!(
+        record["steps"]["after"]["message"],
+        "upstream cancelled: hold"
+    );
 }
 
 /// A step's process starts before Dagmar can open a handle to it.
@@ -343,14 +390,24 @@ steps:
         project.write("ran", "");
         let run = format!("ulimit -n {limit}; exec \"$0\" run -q -j 16");
         let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", &run]).arg(env!("CARGO_BIN_EXE_test-dagmar"));
-        let output = shell.current_dir(project.path("")).output().expect("there is a shell");
+        shell
+            .args(["-c", &run])
+            .arg(env!("CARGO_BIN_EXE_test-dagmar"));
+        let output = shell
+            .current_dir(project.path(""))
+            .output()
+            .expect("there is a shell");
         let starts_log = project.read("ran");
         let mut items: Vec<&str> = starts_log.lines().collect();
         let all = items.len();
         items.sort_unstable();
         items.dedup();
-        assert_eq!(items.len(), all, "{limit} files: {}", String::from_utf8_lossy(&output.stderr));
+        assert_eq!(
+            items.len(),
+            all,
+            "{limit} files: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 }
 

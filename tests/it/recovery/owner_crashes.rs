@@ -25,7 +25,9 @@ const KILLS: usize = 3;
 #[track_caller]
 fn check(project: &TestProject, context: &str) {
     let has_archive = project.path(".dagmar/runs/r/0").exists();
-    let shown = project.run_log("r").unwrap_or_else(|| panic!("{context}: it is lost"));
+    let shown = project
+        .run_log("r")
+        .unwrap_or_else(|| panic!("{context}: it is lost"));
     // The result is not reported before the archive exists.
     let is_known = shown["status"] == "SUCCESS" || !has_archive;
     assert!(is_known, "{context}: {}", shown["status"]);
@@ -33,16 +35,32 @@ fn check(project: &TestProject, context: &str) {
     let has_ended = resumed.code == Some(0) || resumed.err.contains("E0302");
     assert!(has_ended, "{context}: {resumed:?}");
     assert_eq!(project.live_runs(), [""; 0], "{context}");
-    assert_eq!(project.read("ran"), "one\ntwo\n", "{context}: a step ran again");
-    let record = project.run_log("r").unwrap_or_else(|| panic!("{context}: its end is lost"));
+    assert_eq!(
+        project.read("ran"),
+        "one\ntwo\n",
+        "{context}: a step ran again"
+    );
+    let record = project
+        .run_log("r")
+        .unwrap_or_else(|| panic!("{context}: its end is lost"));
     assert_eq!(record["status"], "SUCCESS", "{context}");
-    assert_eq!(record["steps"]["one"]["outputs"]["value"], "first", "{context}");
-    assert!(!has_archive || record == shown, "{context}: the run log changed");
+    assert_eq!(
+        record["steps"]["one"]["outputs"]["value"], "first",
+        "{context}"
+    );
+    assert!(
+        !has_archive || record == shown,
+        "{context}: the run log changed"
+    );
     let ls = project.dagmar(&["ls"]);
     assert_eq!(ls.code, Some(0), "{context}: {ls:?}");
     let lines = ls.out.lines().filter(|line| line.starts_with("r ")).count();
     assert_eq!(lines, 1, "{context}: {ls:?}");
-    assert_eq!(project.dagmar(&["logs", "r/two"]).out, "said by two\n", "{context}");
+    assert_eq!(
+        project.dagmar(&["logs", "r/two"]).out,
+        "said by two\n",
+        "{context}"
+    );
     project.wait_until_idle();
 }
 
@@ -56,7 +74,11 @@ fn interrupted_finalization_is_completed_from_every_step() {
     fs::write(dagmar.join("runs/r"), "in the way").expect("it can be written");
     project.write("go", "");
     let refused = owner.wait();
-    assert_eq!(refused.code, Some(1), "it could not be archived: {refused:?}");
+    assert_eq!(
+        refused.code,
+        Some(1),
+        "it could not be archived: {refused:?}"
+    );
     project.wait_until_idle();
     fs::remove_file(dagmar.join("runs/r")).expect("it exists");
     let (ended, finalized) = (project.path("ended"), project.path("done"));
@@ -66,12 +88,18 @@ fn interrupted_finalization_is_completed_from_every_step() {
 
     let live = |name: &str| copy(&ended.join("live/r"), &dagmar.join("live").join(name));
     let archive = |part: &str, name: &str| {
-        copy(&finalized.join("runs/r/0").join(part), &dagmar.join("runs/r").join(name).join(part));
+        copy(
+            &finalized.join("runs/r/0").join(part),
+            &dagmar.join("runs/r").join(name).join(part),
+        );
     };
     let index = |quarters: usize| {
         let content = fs::read(finalized.join("index")).expect("there is an index");
-        fs::write(dagmar.join("index"), &content[..content.len() * quarters / 4])
-            .expect("it is written");
+        fs::write(
+            dagmar.join("index"),
+            &content[..content.len() * quarters / 4],
+        )
+        .expect("it is written");
     };
     let states: [(&str, &dyn Fn()); 7] = [
         ("nothing of the archive is there", &|| live("r")),
@@ -116,12 +144,18 @@ fn interrupted_finalization_is_completed_from_every_step() {
 /// A condition on the directory that becomes true at one step of finalization.
 type Condition = fn(&TestProject) -> bool;
 const FINALIZATION_STEPS: [(&str, Condition); 4] = [
-    ("its archive is being written", |project| project.path(".dagmar/runs/r").exists()),
-    ("its archive is there", |project| project.path(".dagmar/runs/r/0").exists()),
+    ("its archive is being written", |project| {
+        project.path(".dagmar/runs/r").exists()
+    }),
+    ("its archive is there", |project| {
+        project.path(".dagmar/runs/r/0").exists()
+    }),
     ("the index is being written", |project| {
         fs::metadata(project.path(".dagmar/index")).is_ok_and(|index| index.len() > 0)
     }),
-    ("its live directory goes away", |project| !project.path(".dagmar/live/r").exists()),
+    ("its live directory goes away", |project| {
+        !project.path(".dagmar/live/r").exists()
+    }),
 ];
 
 #[test]
@@ -146,14 +180,23 @@ fn an_owner_killed_at_any_step_of_finalization_loses_nothing() {
 fn a_run_whose_directory_was_removed_reports_its_record_as_lost() {
     let project = TestProject::with(TWO_STEPS);
     let owner = project.start_run("r");
-    wait_until("the second step runs", || project.path("ran").exists().then_some(()));
+    wait_until("the second step runs", || {
+        project.path("ran").exists().then_some(())
+    });
     // The removal fails if the run creates a file concurrently.
-    wait_until("its directory is gone", || fs::remove_dir_all(project.path(".dagmar")).ok());
+    wait_until("its directory is gone", || {
+        fs::remove_dir_all(project.path(".dagmar")).ok()
+    });
     project.write("go", "");
     let output = owner.wait();
     assert_eq!(output.code, Some(1), "{output:?}");
     assert!(output.err.contains("r SUCCEEDED"), "{output:?}");
-    assert!(output.err.contains("the directory was deleted while r was running"), "{output:?}");
+    assert!(
+        output
+            .err
+            .contains("the directory was deleted while r was running"),
+        "{output:?}"
+    );
     assert!(!output.err.contains("dagmar resume"), "{output:?}");
 }
 
@@ -161,8 +204,10 @@ fn copy(from: &Path, to: &Path) {
     for entry in WalkDir::new(from).follow_links(true) {
         let entry = entry.expect("it can be read");
         // `join` would add a slash if `from` is a file.
-        let target: PathBuf =
-            to.iter().chain(entry.path().iter().skip(from.iter().count())).collect();
+        let target: PathBuf = to
+            .iter()
+            .chain(entry.path().iter().skip(from.iter().count()))
+            .collect();
         if entry.file_type().is_dir() {
             fs::create_dir_all(target).expect("it can be created");
         } else if entry.file_type().is_file() {

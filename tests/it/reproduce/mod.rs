@@ -32,7 +32,11 @@ fn dagmar(project: &TestProject, line: &str, code: i32) -> CommandOutput {
 /// A new directory into which a run has been imported.
 fn imported(project: &TestProject, run: &str) -> TestProject {
     let other = TestProject::new();
-    dagmar(project, &format!("export {run} -o {}", other.path("run.tar").display()), 0);
+    dagmar(
+        project,
+        &format!("export {run} -o {}", other.path("run.tar").display()),
+        0,
+    );
     dagmar(&other, "import run.tar", 0);
     other
 }

@@ -15,7 +15,10 @@ steps:
 ",
     );
     let ready = outside.path("ready").display().to_string();
-    project.write("c.sh", &format!("[ -e {ready} ] && cat traced stored && echo > made"));
+    project.write(
+        "c.sh",
+        &format!("[ -e {ready} ] && cat traced stored && echo > made"),
+    );
     dagmar(&project, "run --run-id r", 1);
     let other = imported(&project, "r");
     outside.write("ready", "");
@@ -27,5 +30,8 @@ steps:
         assert_eq!(dagmar(project, "logs r/c:2", 0).out, "r\nstored\n");
         assert!(!project.path("made").exists());
     }
-    assert_eq!([project.read("c.sh"), project.read("traced")], ["exit 1", "mine"]);
+    assert_eq!(
+        [project.read("c.sh"), project.read("traced")],
+        ["exit 1", "mine"]
+    );
 }

@@ -30,23 +30,38 @@ fn a_relative_input_of_an_untraced_run_is_named() {
     dagmar(&project, "run --run-id r", 0);
     let directory = outside.path("").display().to_string();
     let expected = format!("looked for {}", directory.trim_end_matches('/'));
-    assert_report(&dagmar(&project, "reproduce r", DIFFERENT), DIFFERENT, &[&expected]);
+    assert_report(
+        &dagmar(&project, "reproduce r", DIFFERENT),
+        DIFFERENT,
+        &[&expected],
+    );
 }
 
 #[test]
 fn missing_data_is_named_unless_its_stored_copy_is_found() {
     let outside = TestProject::new();
     let absolute = outside.path("data").display().to_string();
-    for (file, code) in [(&outside.sibling_path("data"), SAME), (&absolute, NOT_VERIFIED)] {
+    for (file, code) in [
+        (&outside.sibling_path("data"), SAME),
+        (&absolute, NOT_VERIFIED),
+    ] {
         let (project, other) = (reading(file), TestProject::new());
         outside.write("data", "outside data");
         dagmar(&project, "run --trace --run-id r", 0);
         let bundle = other.path("r.tar").display().to_string();
-        dagmar(&project, &format!("export r --external {absolute} -o {bundle}"), 0);
+        dagmar(
+            &project,
+            &format!("export r --external {absolute} -o {bundle}"),
+            0,
+        );
         dagmar(&other, "import r.tar", 0);
         outside.remove("data");
         let reproduced = dagmar(&other, "reproduce r", code);
-        assert_eq!(reproduced.out.contains("this machine lacks"), code != SAME, "{reproduced:?}");
+        assert_eq!(
+            reproduced.out.contains("this machine lacks"),
+            code != SAME,
+            "{reproduced:?}"
+        );
         assert!(!outside.path("data").exists());
     }
 
@@ -55,7 +70,10 @@ fn missing_data_is_named_unless_its_stored_copy_is_found() {
     dagmar(&project, "run --trace --run-id r", 0);
     outside.remove("data");
     let refused = dagmar(&project, "reproduce r --run-id s", NOT_VERIFIED);
-    assert!(refused.err.contains(&format!("are missing: {absolute}")), "{refused:?}");
+    assert!(
+        refused.err.contains(&format!("are missing: {absolute}")),
+        "{refused:?}"
+    );
     assert_eq!(project.run_log("s"), None);
 }
 
@@ -68,7 +86,10 @@ fn a_result_is_overwritten_only_on_request() {
     ));
     dagmar(&project, "run --run-id r", 0);
     let refused = dagmar(&project, "reproduce r", NOT_VERIFIED);
-    assert!(refused.err.contains("would overwrite results of r"), "{refused:?}");
+    assert!(
+        refused.err.contains("would overwrite results of r"),
+        "{refused:?}"
+    );
     assert_eq!(outside.read("model"), "r\n");
     dagmar(&project, "reproduce r --overwrite --run-id s", DIFFERENT);
     assert_eq!(outside.read("model"), "s\n");

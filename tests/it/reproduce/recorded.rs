@@ -28,8 +28,15 @@ fn the_recorded_code_runs_and_the_working_tree_is_left_alone() {
         project.write("load.sh", "echo c");
         project.write("out.txt", "mine");
         let reproduced = target.dagmar(&["reproduce", "r", "--run-id", "s"]);
-        assert_report(&reproduced, SAME, &["r and s have the same results; 1 output not compared"]);
-        assert_eq!([project.read("load.sh"), project.read("out.txt")], ["echo c", "mine"]);
+        assert_report(
+            &reproduced,
+            SAME,
+            &["r and s have the same results; 1 output not compared"],
+        );
+        assert_eq!(
+            [project.read("load.sh"), project.read("out.txt")],
+            ["echo c", "mine"]
+        );
         assert_eq!(project.live_runs(), Vec::<String>::new());
     });
 }
@@ -51,7 +58,10 @@ steps:
     assert_report(
         &reproduced,
         SAME,
-        &["a  file between.txt  identical", "b  output text  identical"],
+        &[
+            "a  file between.txt  identical",
+            "b  output text  identical",
+        ],
     );
     assert_eq!(other.list(""), ["run.tar"]);
 }
@@ -88,7 +98,10 @@ fn an_input_that_is_neither_stored_nor_in_the_project_is_named_before_anything_r
     lose_data();
     project.write(".data", "other");
     let refused = dagmar(&project, "reproduce r --run-id s", NOT_VERIFIED);
-    assert!(refused.err.contains("inputs of r are missing: .data"), "{refused:?}");
+    assert!(
+        refused.err.contains("inputs of r are missing: .data"),
+        "{refused:?}"
+    );
     assert_eq!(project.run_log("s"), None);
 }
 
@@ -108,7 +121,10 @@ fn credentials_come_from_the_working_tree() {
     );
     project.remove(".env");
     let refused = dagmar(&project, "reproduce r", NOT_VERIFIED);
-    assert!(refused.err.contains("inputs of r are missing: .env"), "{refused:?}");
+    assert!(
+        refused.err.contains("inputs of r are missing: .env"),
+        "{refused:?}"
+    );
 }
 
 #[test]
@@ -123,7 +139,10 @@ fn a_file_of_a_failed_attempt_is_not_restored() {
         dagmar(&project, &format!("run --run-id r {flag}"), 1);
         dagmar(&project, "retry r", 0);
         let reproduced = dagmar(&project, "reproduce r", DIFFERENT);
-        assert!(reproduced.err.contains("steps of r were running: model"), "{reproduced:?}");
+        assert!(
+            reproduced.err.contains("steps of r were running: model"),
+            "{reproduced:?}"
+        );
     }
 }
 
@@ -138,32 +157,56 @@ fn a_file_of_an_interrupted_attempt_is_never_certified() {
         format!("[ -e model ] || echo $DAGMAR_RUN > model; until [ -e {go} ]; do sleep 0.01; done");
     project.write("a.sh", &script);
     let owner = project.start_run("r");
-    wait_until("the step has written", || (project.read("model") == "r\n").then_some(()));
+    wait_until("the step has written", || {
+        (project.read("model") == "r\n").then_some(())
+    });
     owner.signal(Signal::KILL);
     owner.wait();
     project.wait_until_idle();
     outside.write("go", "");
     dagmar(&project, "resume r", 0);
     let reproduced = project.dagmar(&["reproduce", "r"]);
-    assert!(matches!(reproduced.code, Some(DIFFERENT | NOT_VERIFIED)), "{reproduced:?}");
+    assert!(
+        matches!(reproduced.code, Some(DIFFERENT | NOT_VERIFIED)),
+        "{reproduced:?}"
+    );
 }
 
 #[test]
 fn an_editable_package_is_imported_from_the_recorded_code() {
-    let (project, environment) =
-        (TestProject::with("steps: {a: {command: sh a.sh}}"), TestProject::new());
+    let (project, environment) = (
+        TestProject::with("steps: {a: {command: sh a.sh}}"),
+        TestProject::new(),
+    );
     let mut create = std::process::Command::new("python3");
-    let created = create.args(["-m", "venv", "--without-pip"]).arg(environment.path("")).status();
+    let created = create
+        .args(["-m", "venv", "--without-pip"])
+        .arg(environment.path(""))
+        .status();
     assert!(created.unwrap().success());
     let python = &environment.list("lib")[0];
     let source = project.path("src");
-    environment.write(&format!("lib/{python}/site-packages/own.pth"), source.to_str().unwrap());
+    environment.write(
+        &format!("lib/{python}/site-packages/own.pth"),
+        source.to_str().unwrap(),
+    );
     std::fs::create_dir(&source).unwrap();
     project.write("src/own.py", "V = 1");
-    project.write("a.sh", "python3 -B -c 'import own; print(\"v=%d\" % own.V)' >> $DAGMAR_OUTPUT");
-    let path = format!("{}:{}", environment.path("bin").display(), std::env::var("PATH").unwrap());
+    project.write(
+        "a.sh",
+        "python3 -B -c 'import own; print(\"v=%d\" % own.V)' >> $DAGMAR_OUTPUT",
+    );
+    let path = format!(
+        "{}:{}",
+        environment.path("bin").display(),
+        std::env::var("PATH").unwrap()
+    );
     for arguments in [&["run", "--run-id", "r"][..], &["reproduce", "r"]] {
-        let output = project.command(arguments).env("PATH", &path).output().unwrap();
+        let output = project
+            .command(arguments)
+            .env("PATH", &path)
+            .output()
+            .unwrap();
         assert_eq!(output.status.code(), Some(0), "{output:?}");
         project.write("src/own.py", "V = 22");
     }
@@ -186,7 +229,9 @@ steps:
         outside.path("log").display()
     ));
     let run = project.start_run("r");
-    wait_until("it asks", || (project.dagmar(&["approve", "r"]).code == Some(0)).then_some(()));
+    wait_until("it asks", || {
+        (project.dagmar(&["approve", "r"]).code == Some(0)).then_some(())
+    });
     assert_eq!(run.wait().code, Some(0));
 
     let reproduced = dagmar(&project, "reproduce r -v", NOT_VERIFIED);
@@ -215,7 +260,10 @@ steps:
     dagmar(&project, "retry r", 0);
     let reproduced = dagmar(&project, "reproduce r", DIFFERENT);
     assert_report(&reproduced, DIFFERENT, &["a  file out  different"]);
-    assert!(!reproduced.out.contains("b  state"), "the fix is used: {reproduced:?}");
+    assert!(
+        !reproduced.out.contains("b  state"),
+        "the fix is used: {reproduced:?}"
+    );
 }
 
 #[test]
@@ -226,10 +274,18 @@ steps:
   each: {type: map, iterate_on: all, iterate_as: x, branch: {steps: {s: {command: sh f.sh $x}}}}
 ";
     on_each_backend(steps, |target| {
-        target.project.write("f.sh", "echo v=old >> $DAGMAR_OUTPUT; [ $1 != 3 ]");
-        assert_eq!(target.dagmar(&["run", "--isolated", "--run-id", "m"]).code, Some(1));
+        target
+            .project
+            .write("f.sh", "echo v=old >> $DAGMAR_OUTPUT; [ $1 != 3 ]");
+        assert_eq!(
+            target.dagmar(&["run", "--isolated", "--run-id", "m"]).code,
+            Some(1)
+        );
         target.project.write("f.sh", "echo v=new >> $DAGMAR_OUTPUT");
-        assert_eq!(target.dagmar(&["retry", "m", "--keep-successful"]).code, Some(0));
+        assert_eq!(
+            target.dagmar(&["retry", "m", "--keep-successful"]).code,
+            Some(0)
+        );
         assert_report(&target.dagmar(&["reproduce", "m"]), SAME, &[]);
     });
 }
@@ -247,7 +303,9 @@ fn an_interrupted_reproduction_resumes_in_its_own_directory() {
     outside.write("go", "");
     dagmar(&project, "run --run-id r", 0);
     project.remove("made");
-    ["go", "started"].iter().for_each(|name| outside.remove(name));
+    ["go", "started"]
+        .iter()
+        .for_each(|name| outside.remove(name));
 
     let owner = project.start(&["reproduce", "r", "--run-id", "s"]);
     wait_until("the step runs", || started.exists().then_some(()));
@@ -258,7 +316,11 @@ fn an_interrupted_reproduction_resumes_in_its_own_directory() {
     dagmar(&project, "resume s", 0);
     assert_eq!(project.list(""), ["link", "pipeline.yaml"]);
     assert_eq!(project.live_runs(), Vec::<String>::new());
-    assert!(dagmar(&project, "retry s --step a", 2).err.contains("s is a reproduction of r"));
+    assert!(
+        dagmar(&project, "retry s --step a", 2)
+            .err
+            .contains("s is a reproduction of r")
+    );
 }
 
 #[test]
@@ -280,6 +342,9 @@ steps:
     dagmar(&project, "run --run-id r", 0);
     outside.write("receipt", "edited");
     let reproduced = project.dagmar(&["reproduce", "r", "-v"]);
-    assert!(reproduced.out.contains("`idempotent: false`"), "{reproduced:?}");
+    assert!(
+        reproduced.out.contains("`idempotent: false`"),
+        "{reproduced:?}"
+    );
     assert_eq!(outside.read("receipt"), "edited");
 }

@@ -22,16 +22,27 @@ steps:
         assert_report(
             &target.dagmar(&["reproduce", "plain"]),
             NOT_VERIFIED,
-            &["prints  not verified: has no outputs", "writes  not verified: wrote noise"],
+            &[
+                "prints  not verified: has no outputs",
+                "writes  not verified: wrote noise",
+            ],
         );
-        assert_eq!(target.dagmar(&["run", "--trace", "--run-id", "traced"]).code, Some(0));
+        assert_eq!(
+            target
+                .dagmar(&["run", "--trace", "--run-id", "traced"])
+                .code,
+            Some(0)
+        );
         let reproduced = target.dagmar(&["reproduce", "traced", "-o", "json"]);
         assert_eq!(reproduced.code, Some(DIFFERENT), "{reproduced:?}");
         let report: Json = serde_json::from_str(&reproduced.out).unwrap();
         assert_eq!(report["verdict"], "different");
         let outputs = report["outputs"].as_array().unwrap().iter();
         let different: Vec<_> = outputs.filter(|it| it["result"] == "different").collect();
-        assert!(matches!(&different[..], [output] if output["name"] == "file noise"), "{report}");
+        assert!(
+            matches!(&different[..], [output] if output["name"] == "file noise"),
+            "{report}"
+        );
     });
 }
 
@@ -41,7 +52,11 @@ fn varies_applies_to_undeclared_files() {
         "steps: {{a: {{command: '{RANDOM} > a.log', varies: ['*.log']}}}}"
     ));
     dagmar(&project, "run --run-id r", 0);
-    assert_report(&dagmar(&project, "reproduce r", SAME), SAME, &["1 output not compared"]);
+    assert_report(
+        &dagmar(&project, "reproduce r", SAME),
+        SAME,
+        &["1 output not compared"],
+    );
 }
 
 #[test]
@@ -54,7 +69,11 @@ steps:
 ",
     );
     dagmar(&project, "run --run-id r", 0);
-    assert_report(&dagmar(&project, "reproduce r", SAME), SAME, &["its stdout differs"]);
+    assert_report(
+        &dagmar(&project, "reproduce r", SAME),
+        SAME,
+        &["its stdout differs"],
+    );
 }
 
 #[test]
@@ -63,7 +82,11 @@ fn a_cached_step_runs_again() {
         "steps: {a: {cache: true, command: 'echo n=$(od -An -N6 -tu2 /dev/urandom) >> $DAGMAR_OUTPUT'}}",
     );
     dagmar(&project, "run --run-id r", 0);
-    assert_report(&dagmar(&project, "reproduce r", DIFFERENT), DIFFERENT, &["first differ in a"]);
+    assert_report(
+        &dagmar(&project, "reproduce r", DIFFERENT),
+        DIFFERENT,
+        &["first differ in a"],
+    );
 }
 
 #[test]
@@ -71,12 +94,19 @@ fn reading_the_result_of_the_original_is_reported() {
     let (project, outside) = (TestProject::new(), TestProject::new());
     for (run, file, expected) in [
         ("inside", project.path("memo"), "used the working tree"),
-        ("outside", outside.path("memo"), "which the original may have written"),
+        (
+            "outside",
+            outside.path("memo"),
+            "which the original may have written",
+        ),
     ] {
         let file = file.display();
         let command =
             format!("[ -e {file} ] || {RANDOM} > {file}; echo n=$(cat {file}) >> $DAGMAR_OUTPUT");
-        project.write("pipeline.yaml", &format!("steps: {{a: {{command: '{command}'}}}}"));
+        project.write(
+            "pipeline.yaml",
+            &format!("steps: {{a: {{command: '{command}'}}}}"),
+        );
         dagmar(&project, &format!("run --run-id {run}"), 0);
         let reproduced = dagmar(&project, &format!("reproduce {run}"), NOT_VERIFIED);
         assert_report(&reproduced, NOT_VERIFIED, &[expected]);
@@ -93,7 +123,9 @@ fn a_run_that_changes_its_outside_input_is_refused() {
     ));
     dagmar(&project, "run --run-id r", 0);
     assert!(
-        dagmar(&project, "reproduce r", NOT_VERIFIED).err.contains("would see files that r wrote")
+        dagmar(&project, "reproduce r", NOT_VERIFIED)
+            .err
+            .contains("would see files that r wrote")
     );
     assert_eq!(outside.read("count"), "1\n1\n");
 }
@@ -103,10 +135,17 @@ fn a_changed_variable_is_named_without_its_values() {
     let project =
         TestProject::with("steps: {a: {trace: true, command: 'echo n=1 >> $DAGMAR_OUTPUT'}}");
     let run = |arguments: &[&str], value| {
-        let output = project.command(arguments).env("REGION", value).output().unwrap();
+        let output = project
+            .command(arguments)
+            .env("REGION", value)
+            .output()
+            .unwrap();
         crate::support::assertions::stdout_of(&output)
     };
     run(&["run", "--run-id", "r"], "first-value");
     let report = run(&["reproduce", "r"], "second-value");
-    assert!(report.contains("variable REGION") && !report.contains("-value"), "{report}");
+    assert!(
+        report.contains("variable REGION") && !report.contains("-value"),
+        "{report}"
+    );
 }

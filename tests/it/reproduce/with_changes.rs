@@ -20,7 +20,10 @@ fn only_affected_cached_steps_run_and_the_others_are_flagged() {
     on_each_backend(STEPS, |target| {
         target.project.write("score.sh", "echo score=$((n * 2))");
         for (run, value) in [("one", "n=1"), ("five", "n=5")] {
-            assert_eq!(target.dagmar(&["run", "--run-id", run, "-p", value]).code, Some(0));
+            assert_eq!(
+                target.dagmar(&["run", "--run-id", run, "-p", value]).code,
+                Some(0)
+            );
         }
         let unchanged = target.dagmar(&["reproduce", "--with-changes", "one"]);
         assert_report(&unchanged, SAME, &["0 steps ran, 3 kept"]);
@@ -38,7 +41,11 @@ fn only_affected_cached_steps_run_and_the_others_are_flagged() {
         assert!(!changed.out.contains("output drawn") && !changed.out.contains("output published"));
 
         let markdown = target.dagmar(&["reproduce", "--with-changes", "five", "-o", "markdown"]);
-        assert_report(&markdown, DIFFERENT, &["| `score` | `output score` | `10` | `15` |"]);
+        assert_report(
+            &markdown,
+            DIFFERENT,
+            &["| `score` | `output score` | `10` | `15` |"],
+        );
         assert!(markdown.out.starts_with("###"), "{markdown:?}");
     });
 }
@@ -48,11 +55,17 @@ fn a_new_step_without_cache_does_not_run() {
     let (project, outside) = (TestProject::with(STEPS), TestProject::new());
     project.write("score.sh", "echo score=1");
     dagmar(&project, "run --run-id r", 0);
-    let step = format!("  mail: {{command: 'echo > {}'}}\n", outside.path("sent").display());
+    let step = format!(
+        "  mail: {{command: 'echo > {}'}}\n",
+        outside.path("sent").display()
+    );
     project.write("pipeline.yaml", &(STEPS.to_owned() + &step));
     let tried = dagmar(&project, "reproduce --with-changes r -o json", NOT_VERIFIED);
     let reports: Json = serde_json::from_str(&tried.out).unwrap();
-    assert_eq!(reports[0]["caveats"][0]["kind"], "no_recorded_result", "{reports}");
+    assert_eq!(
+        reports[0]["caveats"][0]["kind"], "no_recorded_result",
+        "{reports}"
+    );
     assert_eq!(outside.list(""), Vec::<String>::new());
 }
 
@@ -75,7 +88,11 @@ steps:
     project.write("join.sh", "echo all=$(cat data .day fetched)");
     let tried = dagmar(&project, "reproduce --with-changes r", DIFFERENT);
     assert_report(&tried, DIFFERENT, &["\"r oldold\" → \"newoldr\""]);
-    let tried = dagmar(&project, "reproduce --with-changes r --recorded-input data", DIFFERENT);
+    let tried = dagmar(
+        &project,
+        "reproduce --with-changes r --recorded-input data",
+        DIFFERENT,
+    );
     assert_report(&tried, DIFFERENT, &["→ \"oldoldr\""]);
     assert_eq!(project.read("fetched"), "s\n");
 }

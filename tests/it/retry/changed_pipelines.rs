@@ -33,8 +33,16 @@ fn fixing_a_typo_in_one_list_item_reruns_one_item() {
     let project = TestProject::with(ITEMS);
     run_expecting(&project, r#"run --run-id r -p numbers=[1,"x",3]"#, 1);
     let edits = [
-        ("[1,2,3]", "keeps 2 results, runs for 1 item: new item", json!([2, 3, 4])),
-        ("[7,2,3,4]", "keeps 2 results, runs for 2 items", json!([8, 3, 4, 5])),
+        (
+            "[1,2,3]",
+            "keeps 2 results, runs for 1 item: new item",
+            json!([2, 3, 4]),
+        ),
+        (
+            "[7,2,3,4]",
+            "keeps 2 results, runs for 2 items",
+            json!([8, 3, 4, 5]),
+        ),
         ("[7,2]", "2 steps keep their results", json!([8, 3])),
     ];
     for (list, expected, sums) in edits {
@@ -43,7 +51,10 @@ fn fixing_a_typo_in_one_list_item_reruns_one_item() {
             stderr.contains(expected) && stderr.contains("look  runs: parameter numbers"),
             "{stderr}"
         );
-        assert_eq!(project.run_log("r").expect("a run log")["parameters"]["sum"], sums);
+        assert_eq!(
+            project.run_log("r").expect("a run log")["parameters"]["sum"],
+            sums
+        );
     }
 }
 
@@ -72,9 +83,20 @@ fn a_reused_result_overwrites_no_edited_file() {
     File::open(project.path("r.md"))
         .and_then(|it| it.set_modified(later))
         .expect("the file is writable");
-    for command in ["retry r", "run --use-cached r", "run --use-cached r --detach"] {
-        assert!(run_expecting(&project, command, 2).err.contains("r.md has local changes"));
-        assert_eq!((project.read("r.md"), project.live_runs()), ("mine".to_owned(), Vec::new()));
+    for command in [
+        "retry r",
+        "run --use-cached r",
+        "run --use-cached r --detach",
+    ] {
+        assert!(
+            run_expecting(&project, command, 2)
+                .err
+                .contains("r.md has local changes")
+        );
+        assert_eq!(
+            (project.read("r.md"), project.live_runs()),
+            ("mine".to_owned(), Vec::new())
+        );
     }
 }
 
@@ -83,8 +105,15 @@ fn a_metric_is_compared_like_a_value() {
     let steps = "steps: {a: {command: export DAGMAR_TRACK_loss=$$}}";
     let project = TestProject::with(steps);
     run_expecting(&project, "run --run-id r", 0);
-    assert!(run_expecting(&project, "reproduce r", 1).out.contains("a  metric loss  different"));
-    project.write("pipeline.yaml", &steps.replace("{command", "{varies: [loss], command"));
+    assert!(
+        run_expecting(&project, "reproduce r", 1)
+            .out
+            .contains("a  metric loss  different")
+    );
+    project.write(
+        "pipeline.yaml",
+        &steps.replace("{command", "{varies: [loss], command"),
+    );
     run_expecting(&project, "run --run-id s", 0);
     run_expecting(&project, "reproduce s", 0);
 }
@@ -102,11 +131,18 @@ fn secret_files_and_earlier_exports_are_not_exported() {
         run_expecting(&project, &format!("export {run}"), 0);
         let bytes = project.read_bytes(".", &format!("{run}.tar"));
         let text = String::from_utf8_lossy(&bytes);
-        assert!(!text.contains("canary-1234") && !text.contains("first.tar"), "{run}");
+        assert!(
+            !text.contains("canary-1234") && !text.contains("first.tar"),
+            "{run}"
+        );
     }
     let other = TestProject::new();
     other.write("prod.env", "KEY=another-one");
-    run_expecting(&other, &format!("import {}", project.path("first.tar").display()), 0);
+    run_expecting(
+        &other,
+        &format!("import {}", project.path("first.tar").display()),
+        0,
+    );
     run_expecting(&other, "reproduce first --run-id again", 0);
     assert_eq!(run_expecting(&other, "logs again/a", 0).out, "7\n");
 }
@@ -124,7 +160,10 @@ fn a_shorter_list_is_a_change_though_no_step_runs() {
     let project = TestProject::with(&ITEMS.replace("with: {all: $numbers}, ", ""));
     run_expecting(&project, "run --run-id r -p numbers=[1,2]", 0);
     run_expecting(&project, "retry r -p numbers=[1]", 0);
-    assert_eq!(project.run_log("r").expect("a run log")["parameters"]["sum"], json!([2]));
+    assert_eq!(
+        project.run_log("r").expect("a run log")["parameters"]["sum"],
+        json!([2])
+    );
 }
 
 const SORTED: &str = "
@@ -149,5 +188,9 @@ fn a_file_of_the_project_counts_for_the_step_that_puts_its_copy() {
     project.write("t", "a\n");
     run_expecting(&project, "run --run-id r --isolated", 1);
     project.write("t", "mine\n");
-    assert!(run_expecting(&project, "retry r", 1).err.contains("a  runs: t changed"));
+    assert!(
+        run_expecting(&project, "retry r", 1)
+            .err
+            .contains("a  runs: t changed")
+    );
 }

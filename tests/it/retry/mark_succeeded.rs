@@ -9,12 +9,22 @@ steps:
   report: {needs: [load], command: 'echo report $rows >> ran; [ -e fixed ]'}
 ";
 
-const MARK: [&str; 6] = ["retry", "r", "--mark-succeeded", "load", "-m", "loaded by hand"];
+const MARK: [&str; 6] = [
+    "retry",
+    "r",
+    "--mark-succeeded",
+    "load",
+    "-m",
+    "loaded by hand",
+];
 
 #[track_caller]
 fn expect(output: CommandOutput, code: i32, text: &str) {
     assert_eq!(output.code, Some(code), "{output:?}");
-    assert!(output.out.contains(text) || output.err.contains(text), "{output:?}");
+    assert!(
+        output.out.contains(text) || output.err.contains(text),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -24,8 +34,16 @@ fn a_marked_step_keeps_its_given_outputs() {
     expect(project.dagmar(&["run", "--run-id", "r"]), 1, "");
     expect(mark(&[]), 2, "no value for `rows`");
     expect(mark(&["-p", "rows=many"]), 2, "must be of type integer");
-    expect(mark(&["-p", "rows=1", "-p", "other=1"]), 2, "no marked step returns `other`");
-    expect(mark(&["-p", "rows=1", "--dry-run"]), 0, "marked as succeeded");
+    expect(
+        mark(&["-p", "rows=1", "-p", "other=1"]),
+        2,
+        "no marked step returns `other`",
+    );
+    expect(
+        mark(&["-p", "rows=1", "--dry-run"]),
+        0,
+        "marked as succeeded",
+    );
     let skipped = project.dagmar(&["retry", "r", "--mark-succeeded", "report", "-m", "x"]);
     expect(skipped, 2, "neither failed nor been cancelled");
 
@@ -36,12 +54,22 @@ fn a_marked_step_keeps_its_given_outputs() {
     expect(project.dagmar(&["show", "r"]), 0, "marked as succeeded");
     expect(project.dagmar(&["why", "r/load"]), 0, ": loaded by hand");
     let run_log = project.run_log("r").unwrap();
-    assert_eq!(run_log["steps"]["load"]["marked_succeeded"]["reason"], "loaded by hand");
+    assert_eq!(
+        run_log["steps"]["load"]["marked_succeeded"]["reason"],
+        "loaded by hand"
+    );
 
-    expect(project.dagmar(&["run", "--use-cached", "r", "--dry-run"]), 0, "was only marked");
+    expect(
+        project.dagmar(&["run", "--use-cached", "r", "--dry-run"]),
+        0,
+        "was only marked",
+    );
     let reproduction = project.dagmar(&["reproduce", "r", "--run-id", "again"]);
     let status = &project.run_log("again").expect(&reproduction.err)["steps"]["load"]["status"];
-    assert_eq!(*status, run_log["steps"]["load"]["status"], "{reproduction:?}");
+    assert_eq!(
+        *status, run_log["steps"]["load"]["status"],
+        "{reproduction:?}"
+    );
 }
 
 #[test]
@@ -62,7 +90,16 @@ steps:
     );
     expect(project.dagmar(&["run", "--run-id", "r"]), 1, "");
     let mark = |step| {
-        project.dagmar(&["retry", "r", "--mark-succeeded", step, "-p", "score=7", "-m", "x"])
+        project.dagmar(&[
+            "retry",
+            "r",
+            "--mark-succeeded",
+            step,
+            "-p",
+            "score=7",
+            "-m",
+            "x",
+        ])
     };
     expect(mark("each"), 2, "it is not a task");
     expect(mark("each[1].fit"), 0, "");
@@ -74,5 +111,9 @@ fn a_cluster_records_who_marked_the_last_step() {
     let cluster = Cluster::with("steps: {load: {command: 'false', idempotent: false}}");
     expect(cluster.dagmar(&["run", "--run-id", "r"]), 1, "");
     expect(cluster.dagmar(&MARK), 0, "");
-    expect(cluster.dagmar(&["why", "r/load"]), 0, "marked as succeeded by ");
+    expect(
+        cluster.dagmar(&["why", "r/load"]),
+        0,
+        "marked as succeeded by ",
+    );
 }

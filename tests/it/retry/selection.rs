@@ -64,15 +64,33 @@ fn a_run_is_retried_until_it_succeeds() {
 
     let record = project.run_log("r").expect("a run log");
     let attempts = record["steps"]["tell"]["attempts"].as_array().map(Vec::len);
-    assert_eq!(attempts, Some(3), "earlier attempts stay visible: {record:#}");
+    assert_eq!(
+        attempts,
+        Some(3),
+        "earlier attempts stay visible: {record:#}"
+    );
     let shown = project.dagmar(&["show", "r/tell"]).out;
     let attempts = shown.split("ATTEMPT  RESULT").nth(1).map(|rows| {
-        rows.lines().skip(1).filter_map(|row| row.split_whitespace().next()).collect::<String>()
+        rows.lines()
+            .skip(1)
+            .filter_map(|row| row.split_whitespace().next())
+            .collect::<String>()
     });
-    assert!(attempts.as_deref().is_some_and(|all| all.starts_with("123")), "{shown}");
+    assert!(
+        attempts
+            .as_deref()
+            .is_some_and(|all| all.starts_with("123")),
+        "{shown}"
+    );
     let logs = project.dagmar(&["logs", "r"]).out;
-    let count = logs.lines().filter(|line| line.ends_with("asked in Bodo")).count();
-    assert_eq!(count, 3, "output of earlier attempts stays readable: {logs}");
+    let count = logs
+        .lines()
+        .filter(|line| line.ends_with("asked in Bodo"))
+        .count();
+    assert_eq!(
+        count, 3,
+        "output of earlier attempts stays readable: {logs}"
+    );
     assert_eq!(project.live_runs(), Vec::<String>::new());
 
     let refused = |arguments: &[&str], code: &str| {
@@ -113,7 +131,9 @@ fn a_killed_retry_is_resumed() {
     project.remove("go");
     project.remove("ran");
     let owner = project.start(&["retry", "r"]);
-    wait_until("the second step runs again", || (project.read("ran") == "two\n").then_some(()));
+    wait_until("the second step runs again", || {
+        (project.read("ran") == "two\n").then_some(())
+    });
     let refused = project.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("E0304"), "{}", refused.err);
     let list = project.dagmar(&["ls"]).out;
@@ -124,8 +144,15 @@ fn a_killed_retry_is_resumed() {
     let refused = project.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("dagmar resume r"), "{}", refused.err);
     project.write("go", "");
-    assert_eq!(run_and_list_steps(&project, &["resume", "r"]), (Some(0), "two".to_owned()));
-    assert_eq!(project.list(".dagmar/runs/r"), ["0", "1"], "each generation has an archive");
+    assert_eq!(
+        run_and_list_steps(&project, &["resume", "r"]),
+        (Some(0), "two".to_owned())
+    );
+    assert_eq!(
+        project.list(".dagmar/runs/r"),
+        ["0", "1"],
+        "each generation has an archive"
+    );
 }
 
 /// Item 1 fails without a file `ok`; item 2 waits for a file `go`.
@@ -149,18 +176,41 @@ steps:
 
 /// Retries an item of a live run. The run then ends as if nothing had failed.
 fn retry_live_item(project: &TestProject, files: &str, dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
-    let has_failed = || dagmar(&["show", "r/each[1].work"]).out.contains("✗ failed").then_some(());
+    let has_failed = || {
+        dagmar(&["show", "r/each[1].work"])
+            .out
+            .contains("✗ failed")
+            .then_some(())
+    };
     wait_until("an item has failed", has_failed);
-    wait_until("another one runs", || project.read("ran").contains("work c").then_some(()));
+    wait_until("another one runs", || {
+        project.read("ran").contains("work c").then_some(())
+    });
     let refused = dagmar(&["retry", "r"]);
-    assert!(refused.err.contains("dagmar retry r --step NAME"), "{refused:?}");
+    assert!(
+        refused.err.contains("dagmar retry r --step NAME"),
+        "{refused:?}"
+    );
     let refused = dagmar(&["retry", "r", "--item", "2"]);
-    assert!(refused.err.contains("the step has not ended"), "{refused:?}");
+    assert!(
+        refused.err.contains("the step has not ended"),
+        "{refused:?}"
+    );
     project.write("ok", "");
     let retried = dagmar(&["retry", "r", "--item", "1"]);
     let expected = format!("retrying r/each[1]{files}\n");
-    assert_eq!((retried.code, retried.out), (Some(0), expected), "{}", retried.err);
-    let has_succeeded = || dagmar(&["show", "r/each[1].work"]).out.contains("✓ done").then_some(());
+    assert_eq!(
+        (retried.code, retried.out),
+        (Some(0), expected),
+        "{}",
+        retried.err
+    );
+    let has_succeeded = || {
+        dagmar(&["show", "r/each[1].work"])
+            .out
+            .contains("✓ done")
+            .then_some(())
+    };
     wait_until("the item has succeeded", has_succeeded);
     project.write("go", "");
 }
@@ -193,9 +243,11 @@ fn an_item_on_a_cluster_runs_again_while_others_still_run() {
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let started = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &dir_param]);
     assert_eq!(started.code, Some(0), "{started:?}");
-    retry_live_item(&cluster.project, " with the original files of r", &|arguments| {
-        cluster.dagmar(arguments)
-    });
+    retry_live_item(
+        &cluster.project,
+        " with the original files of r",
+        &|arguments| cluster.dagmar(arguments),
+    );
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(executed_steps(&cluster.project), LIVE_RETRY_STEPS);
 }
@@ -216,7 +268,11 @@ fn a_retry_replaces_no_file_that_was_edited_since() {
     project.write("data.txt", "by hand\n");
     let refused = project.dagmar(&["retry", "r"]);
     assert_eq!(refused.code, Some(2), "{refused:?}");
-    assert!(refused.err.contains("data.txt has local changes"), "{}", refused.err);
+    assert!(
+        refused.err.contains("data.txt has local changes"),
+        "{}",
+        refused.err
+    );
     assert_eq!(project.read("data.txt"), "by hand\n");
     let moved = std::fs::rename(project.path("data.txt"), project.path("data.txt.mine"));
     moved.expect("the file exists");
@@ -241,11 +297,20 @@ fn an_item_keeps_attempts_of_a_generation_before_the_last() {
     let project = TestProject::with(DYNAMIC_LIST);
     project.write("list", r#"["a","b"]"#);
     let first = project.dagmar(&["run", "--run-id", "r"]).err;
-    assert!(first.contains("work:1 FAILED exit=1") && first.contains(" item=b "), "{first}");
+    assert!(
+        first.contains("work:1 FAILED exit=1") && first.contains(" item=b "),
+        "{first}"
+    );
     project.write("list", r#"["a"]"#);
-    assert_eq!(run_and_list_steps(&project, &["retry", "r", "--step", "plan"]).0, Some(0));
+    assert_eq!(
+        run_and_list_steps(&project, &["retry", "r", "--step", "plan"]).0,
+        Some(0)
+    );
     project.write("list", r#"["a","b"]"#);
-    assert_eq!(run_and_list_steps(&project, &["retry", "r", "--step", "plan"]).0, Some(1));
+    assert_eq!(
+        run_and_list_steps(&project, &["retry", "r", "--step", "plan"]).0,
+        Some(1)
+    );
     let logs = project.dagmar(&["logs", "r/each[1].work:1"]);
     assert_eq!(logs.out, "b of [\"a\",\"b\"]\n", "{logs:?}");
     let item = project.dagmar(&["show", "r/each[1].work"]).out;
@@ -261,11 +326,20 @@ steps:
   handler: {command: 'true'}
 ",
     );
-    assert_eq!(run_and_list_steps(&project, &["run", "--run-id", "r"]).0, Some(0));
+    assert_eq!(
+        run_and_list_steps(&project, &["run", "--run-id", "r"]).0,
+        Some(0)
+    );
     project.write("right", "");
-    assert_eq!(run_and_list_steps(&project, &["retry", "r", "--step", "one"]).0, Some(0));
+    assert_eq!(
+        run_and_list_steps(&project, &["retry", "r", "--step", "one"]).0,
+        Some(0)
+    );
     let shown = project.dagmar(&["show", "r"]).out;
-    assert!(shown.contains("– skipped  -        -         not reached"), "{shown}");
+    assert!(
+        shown.contains("– skipped  -        -         not reached"),
+        "{shown}"
+    );
 }
 
 /// The first step fails; the closing step waits for a file `go`.
@@ -299,12 +373,21 @@ fn a_retry_that_was_never_accepted_leaves_the_run_as_it_was() {
             leave_partial_retry();
             let output = project.dagmar(&[verb, "r"]);
             assert_eq!(output.code, Some(0), "{verb}, {has_log}: {}", output.err);
-            assert!(output.out.contains(part), "{verb}, {has_log}: no {part:?} in {}", output.out);
+            assert!(
+                output.out.contains(part),
+                "{verb}, {has_log}: no {part:?} in {}",
+                output.out
+            );
         }
         leave_partial_retry();
         let output = project.dagmar(&["resume", "r"]);
         assert_ne!(output.code, Some(0));
-        assert_eq!(output.err.contains("try: dagmar retry r"), has_log, "{}", output.err);
+        assert_eq!(
+            output.err.contains("try: dagmar retry r"),
+            has_log,
+            "{}",
+            output.err
+        );
         leave_partial_retry();
         assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1), "{has_log}");
     }
@@ -320,33 +403,56 @@ fn a_retry_that_was_never_accepted_leaves_the_run_as_it_was() {
 fn a_run_that_was_killed_in_its_closing_step_runs_that_step_again() {
     let project = TestProject::with(CLOSING_STEP);
     let owner = project.start_run("r");
-    wait_until("the closing step runs", || (project.read("ran") == "one\nclean\n").then_some(()));
+    wait_until("the closing step runs", || {
+        (project.read("ran") == "one\nclean\n").then_some(())
+    });
     owner.signal(Signal::KILL);
     owner.wait();
     project.wait_until_idle();
-    project.write("pipeline.yaml", "steps: {other: {command: 'echo other >> ran'}}");
+    project.write(
+        "pipeline.yaml",
+        "steps: {other: {command: 'echo other >> ran'}}",
+    );
     project.write("go", "");
     project.write("ran", "");
     let resumed = project.dagmar(&["resume", "r"]);
-    assert_eq!((resumed.code, &*project.read("ran")), (Some(1), "clean\n"), "{}", resumed.err);
-    assert!(resumed.err.contains("pipeline.yaml has changed"), "{}", resumed.err);
+    assert_eq!(
+        (resumed.code, &*project.read("ran")),
+        (Some(1), "clean\n"),
+        "{}",
+        resumed.err
+    );
+    assert!(
+        resumed.err.contains("pipeline.yaml has changed"),
+        "{}",
+        resumed.err
+    );
 }
 
 #[test]
 fn a_retry_uses_a_changed_nested_file() {
     let project = TestProject::with("steps: {d: {type: dag, dag_definition: inner.yaml}}\n");
     project.write("inner.yaml", "steps: {s: {command: 'test -e ok'}}\n");
-    assert_eq!(run_and_list_steps(&project, &["run", "--run-id", "r"]).0, Some(1));
+    assert_eq!(
+        run_and_list_steps(&project, &["run", "--run-id", "r"]).0,
+        Some(1)
+    );
     project.write("inner.yaml", "steps: {s: {command: 'true'}}\n");
     let output = project.dagmar(&["retry", "r"]);
-    assert!(output.code == Some(0) && output.err.contains("inner.yaml has changed"), "{output:?}");
+    assert!(
+        output.code == Some(0) && output.err.contains("inner.yaml has changed"),
+        "{output:?}"
+    );
 }
 
 #[test]
 fn a_retry_keeps_the_number_of_jobs() {
     let step = "command: 'echo in >> t; sleep 0.2; echo out >> t; test -e ok'";
     let project = TestProject::with(&format!("steps: {{a: {{{step}}}, b: {{{step}}}}}\n"));
-    assert_eq!(run_and_list_steps(&project, &["run", "--run-id", "r", "-j", "1"]).0, Some(1));
+    assert_eq!(
+        run_and_list_steps(&project, &["run", "--run-id", "r", "-j", "1"]).0,
+        Some(1)
+    );
     project.write("ok", "");
     assert_eq!(run_and_list_steps(&project, &["retry", "r"]).0, Some(0));
     assert_eq!(project.read("t"), "in\nout\n".repeat(4));
@@ -357,11 +463,16 @@ fn the_hint_after_a_step_with_unknown_outcome_names_that_step() {
     let project =
         TestProject::with("steps: {a: {idempotent: false, command: 'touch ran; sleep 60'}}\n");
     let run = project.start_run("r");
-    wait_until("the step runs", || project.path("ran").exists().then_some(()));
+    wait_until("the step runs", || {
+        project.path("ran").exists().then_some(())
+    });
     run.signal(Signal::KILL);
     run.wait();
     let output = project.dagmar(&["resume", "r"]);
-    assert!(output.err.contains("dagmar retry r --step a "), "{output:?}");
+    assert!(
+        output.err.contains("dagmar retry r --step a "),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -380,15 +491,32 @@ steps:
     assert_eq!(run.code, Some(1), "{run:?}");
     assert!(run.err.contains("dagmar retry r"), "{run:?}");
     let retried = cluster.dagmar(&["retry", "r"]);
-    assert_eq!(retried.code, Some(1), "it fails for the same reason: {retried:?}");
-    assert!(retried.err.contains("1 step keeps its result"), "{retried:?}");
+    assert_eq!(
+        retried.code,
+        Some(1),
+        "it fails for the same reason: {retried:?}"
+    );
+    assert!(
+        retried.err.contains("1 step keeps its result"),
+        "{retried:?}"
+    );
     cluster.project.write("ok", "");
     let retried = cluster.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{retried:?}");
-    assert!(!retried.err.contains("r one:1") && retried.err.contains("r three:1"), "{retried:?}");
-    assert_eq!(cluster.project.read("ran"), "one\ntwo 7\ntwo 7\ntwo 7\nthree\n");
+    assert!(
+        !retried.err.contains("r one:1") && retried.err.contains("r three:1"),
+        "{retried:?}"
+    );
+    assert_eq!(
+        cluster.project.read("ran"),
+        "one\ntwo 7\ntwo 7\ntwo 7\nthree\n"
+    );
     let logs = cluster.dagmar(&["logs", "r/one"]);
-    assert_eq!((logs.code, logs.out.as_str()), (Some(0), "said by one\n"), "{logs:?}");
+    assert_eq!(
+        (logs.code, logs.out.as_str()),
+        (Some(0), "said by one\n"),
+        "{logs:?}"
+    );
     let nothing = cluster.dagmar(&["retry", "r"]);
     assert!(nothing.err.contains("has succeeded"), "{nothing:?}");
     let step = cluster.dagmar(&["retry", "r", "--step", "three"]);
@@ -402,7 +530,10 @@ steps:
 fn a_run_can_be_retried_as_soon_as_it_was_watched_to_its_end() {
     let project = TestProject::with("steps:\n  one: {command: exit 1}\n");
     for run in ["a", "b", "c", "d"] {
-        assert_eq!(project.dagmar(&["run", "--run-id", run, "--detach"]).code, Some(0));
+        assert_eq!(
+            project.dagmar(&["run", "--run-id", run, "--detach"]).code,
+            Some(0)
+        );
         project.dagmar(&["wait", run]);
         let retried = project.dagmar(&["retry", run]);
         assert_eq!(retried.code, Some(1), "{retried:?}");

@@ -16,7 +16,10 @@ fn expect(output: CommandOutput, code: i32) -> CommandOutput {
 
 #[track_caller]
 fn dagmar(project: &TestProject, command: &str, code: i32) -> CommandOutput {
-    expect(project.dagmar(&command.split_whitespace().collect::<Vec<_>>()), code)
+    expect(
+        project.dagmar(&command.split_whitespace().collect::<Vec<_>>()),
+        code,
+    )
 }
 
 /// Runs a test in place, isolated and on a cluster. `run` starts the run `r`.
@@ -26,14 +29,25 @@ fn in_each_mode(pipeline: &str, test: impl Fn(&TestProject, Dagmar<'_>)) {
         let project = TestProject::with(pipeline);
         let run = format!("run --run-id r {flags}");
         test(&project, &|command, code| {
-            dagmar(&project, if command == "run" { &run } else { command }, code)
+            dagmar(
+                &project,
+                if command == "run" { &run } else { command },
+                code,
+            )
         });
     }
     println!("on a cluster:");
     let cluster = Cluster::with(pipeline);
     test(&cluster.project, &|command, code| {
-        let command = if command == "run" { "run --run-id r" } else { command };
-        expect(cluster.dagmar(&command.split_whitespace().collect::<Vec<_>>()), code)
+        let command = if command == "run" {
+            "run --run-id r"
+        } else {
+            command
+        };
+        expect(
+            cluster.dagmar(&command.split_whitespace().collect::<Vec<_>>()),
+            code,
+        )
     });
 }
 
@@ -42,7 +56,9 @@ fn in_each_mode(pipeline: &str, test: impl Fn(&TestProject, Dagmar<'_>)) {
 fn plan(dagmar: Dagmar<'_>, flags: &str) -> Vec<String> {
     let output = dagmar(&format!("retry r --dry-run {flags}"), 0).out;
     let lines = output.lines().filter(|line| !line.starts_with("note: "));
-    lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+    lines
+        .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+        .collect()
 }
 
 #[test]
@@ -58,7 +74,9 @@ steps:
   show: {needs: [each], command: 'echo $text'}
 ";
     in_each_mode(pipeline, |project, dagmar| {
-        ["a", "b", "c"].iter().for_each(|name| project.write(&format!("{name}.csv"), name));
+        ["a", "b", "c"]
+            .iter()
+            .for_each(|name| project.write(&format!("{name}.csv"), name));
         dagmar("run", 0);
         project.write("b.csv", "new");
         let expected = [
@@ -69,7 +87,11 @@ steps:
         assert_eq!(plan(dagmar, ""), expected);
         dagmar("retry r", 0);
         assert_eq!(dagmar("logs r/show:2", 0).out, "[\"a\", \"new\", \"c\"]\n");
-        assert!(dagmar("retry r", 1).err.contains("nothing has changed since"));
+        assert!(
+            dagmar("retry r", 1)
+                .err
+                .contains("nothing has changed since")
+        );
     });
 }
 
@@ -99,7 +121,9 @@ steps:
         project.write("data/raw", "c\n");
         assert!(plan(dagmar, "").contains(&"clean runs: data/raw changed".to_owned()));
         project.write("data/more", "");
-        let look = plan(dagmar, "").into_iter().find(|line| line.starts_with("look "));
+        let look = plan(dagmar, "")
+            .into_iter()
+            .find(|line| line.starts_with("look "));
         assert!(look.is_some_and(|line| line.contains("data/more was added")));
     });
 }
@@ -125,8 +149,16 @@ steps:
             "last runs: failed before",
         ];
         assert_eq!(plan(dagmar, ""), expected);
-        assert!(dagmar("retry r", 1).err.contains("note: 1 kept step without a trace"));
-        assert_eq!(plan(dagmar, ""), expected, "the result is still that of the first version");
+        assert!(
+            dagmar("retry r", 1)
+                .err
+                .contains("note: 1 kept step without a trace")
+        );
+        assert_eq!(
+            plan(dagmar, ""),
+            expected,
+            "the result is still that of the first version"
+        );
     });
 }
 
@@ -150,8 +182,11 @@ steps:
         project.write("steps.py", FUNCTIONS);
         dagmar("run", 0);
         project.write("steps.py", &FUNCTIONS.replace("'fit'", "'fitted'"));
-        let expected =
-            ["changed: steps.py", "load keeps its result", "fit runs: source of steps.fit changed"];
+        let expected = [
+            "changed: steps.py",
+            "load keeps its result",
+            "fit runs: source of steps.fit changed",
+        ];
         assert_eq!(plan(dagmar, ""), expected);
     });
 }
@@ -176,7 +211,10 @@ def plot(): print('plot')
     in_each_mode(pipeline, |project, dagmar| {
         project.write("flow.py", flow);
         dagmar("run", 0);
-        let edited = flow.replace("'fit'", "'fitted'").replace("=2", "=3").replace('\'', "\"");
+        let edited = flow
+            .replace("'fit'", "'fitted'")
+            .replace("=2", "=3")
+            .replace('\'', "\"");
         project.write("flow.py", &edited);
         let expected = [
             "changed: flow.py",
@@ -199,7 +237,11 @@ steps:
     on_each_backend(pipeline, |target| {
         target.project.write("steps.py", FUNCTIONS);
         expect(target.dagmar(&["run", "--run-id", "r"]), 0);
-        let plan = expect(target.dagmar(&["retry", "r", "--dry-run", "-p", "rate=2"]), 0).out;
+        let plan = expect(
+            target.dagmar(&["retry", "r", "--dry-run", "-p", "rate=2"]),
+            0,
+        )
+        .out;
         let expected = "load  keeps its result\nfit   runs: parameter rate changed\n";
         assert!(plan.contains(expected), "{plan}");
     });
@@ -236,7 +278,11 @@ fn a_retargeted_link_is_a_change() {
     dagmar(&project, "run --run-id r", 0);
     project.remove("latest");
     symlink("2", project.path("latest")).expect("the link is new");
-    assert!(dagmar(&project, "retry r", 0).err.contains("runs: latest changed"));
+    assert!(
+        dagmar(&project, "retry r", 0)
+            .err
+            .contains("runs: latest changed")
+    );
 }
 
 #[test]
@@ -253,7 +299,11 @@ steps:
     dagmar(&project, "run --run-id r", 1);
     dagmar(&project, "run --run-id other -p n=2", 1);
     project.write("ok", "");
-    assert!(dagmar(&project, "retry r", 0).err.contains("2 steps keep their results"));
+    assert!(
+        dagmar(&project, "retry r", 0)
+            .err
+            .contains("2 steps keep their results")
+    );
     assert_eq!(dagmar(&project, "logs r/last:2", 0).out, "1\n1\n");
     dagmar(&project, "retry other", 0);
     assert_eq!(dagmar(&project, "logs other/last:2", 0).out, "2\n2\n");
@@ -273,9 +323,15 @@ steps:
     dagmar(&project, "run --run-id other -p n=2", 1);
     project.write("ok", "");
     let refused = dagmar(&project, "retry r", 1).err;
-    assert!(refused.contains("big.txt has been overwritten since r/make wrote it"), "{refused}");
+    assert!(
+        refused.contains("big.txt has been overwritten since r/make wrote it"),
+        "{refused}"
+    );
     let plan = dagmar(&project, "run --use-cached r --dry-run", 0).out;
-    assert!(plan.contains("make  runs: output big.txt changed"), "{plan}");
+    assert!(
+        plan.contains("make  runs: output big.txt changed"),
+        "{plan}"
+    );
     assert_eq!(project.read("big.txt"), "2\n");
     dagmar(&project, "retry r --step make", 0);
     assert_eq!(dagmar(&project, "logs r/last:2", 0).out, "1\n");
@@ -296,6 +352,8 @@ steps:
     project.write("ok", "");
     let retried = dagmar(&project, "retry r", 0).err;
     assert_eq!(project.read("out"), "made\n");
-    let copy = retried.lines().find_map(|line| line.split_once("the replaced version is in "));
+    let copy = retried
+        .lines()
+        .find_map(|line| line.split_once("the replaced version is in "));
     assert_eq!(project.read(copy.expect("the copy is named").1), "edited\n");
 }

@@ -42,7 +42,9 @@ fn project(pipeline: &str) -> TestProject {
 /// Runs the pipeline, and calls `edit` while a step waits.
 fn run_with_edit(project: &TestProject, edit: impl FnOnce()) {
     let run = project.start(&["run", "--run-id", "r", "--jobs", "1"]);
-    wait_until("a step waits", || project.path("waiting").exists().then_some(()));
+    wait_until("a step waits", || {
+        project.path("waiting").exists().then_some(())
+    });
     edit();
     project.write("go", "");
     let run = run.wait();
@@ -83,7 +85,10 @@ steps:
         assert_imported(&project, &format!("each[{item}].work"), "old");
     }
     let log = log(&project, "each[4].work");
-    assert!(log.contains("helper.py has changed since the run was submitted"), "{log}");
+    assert!(
+        log.contains("helper.py has changed since the run was submitted"),
+        "{log}"
+    );
     assert_eq!(project.read("helper.py"), "VERSION = 'new'\n");
 }
 
@@ -127,7 +132,11 @@ fn a_module_that_a_step_has_written_is_imported_from_disk() {
         let log = log(&project, "use");
         assert!(log.lines().any(|line| line == "new"), "{steps}\n{log}");
         let is_certain = steps.contains("trace") || steps.contains("steps.write");
-        assert_eq!(log.contains("may have generated"), !is_certain, "{steps}\n{log}");
+        assert_eq!(
+            log.contains("may have generated"),
+            !is_certain,
+            "{steps}\n{log}"
+        );
     }
 }
 

@@ -17,7 +17,10 @@ fn cold_and_warm_functions_pass_values_and_objects() {
     let project = project();
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{run:?}");
-    assert_eq!(project.dagmar(&["logs", "r/report"]).out, "Model(weight=14) r True\n");
+    assert_eq!(
+        project.dagmar(&["logs", "r/report"]).out,
+        "Model(weight=14) r True\n"
+    );
     let log = project.run_log("r").expect("the run exists");
     assert_eq!(log["steps"]["train"]["user_defined_metrics"]["loss"], 0.5);
     project.wait_until_idle();

@@ -38,7 +38,12 @@ fn project() -> TestProject {
 #[track_caller]
 fn check(dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
     let run = dagmar(&["run", "--run-id", "r"]);
-    assert_eq!(dagmar(&["logs", "r/check"]).out, "[1, 2, 1, 2]\n", "{}", run.out);
+    assert_eq!(
+        dagmar(&["logs", "r/check"]).out,
+        "[1, 2, 1, 2]\n",
+        "{}",
+        run.out
+    );
 }
 
 #[test]

@@ -11,13 +11,19 @@ use crate::support::project::{CommandOutput, RunningCommand, TestProject};
 fn squares(project: &TestProject, numbers: &str, address: Option<&str>) -> CommandOutput {
     let mut command = Command::new(env!("CARGO_BIN_EXE_test-squares"));
     match address {
-        Some(address) => {
-            command.env("DAGMAR_ADDR", address).env_remove("DAGMAR_BIN").env("PATH", "")
-        }
+        Some(address) => command
+            .env("DAGMAR_ADDR", address)
+            .env_remove("DAGMAR_BIN")
+            .env("PATH", ""),
         None => command.env("DAGMAR_BIN", project.command(&[]).get_program()),
     };
-    command.current_dir(project.path("")).env("DAGMAR_PRM_numbers", numbers);
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .current_dir(project.path(""))
+        .env("DAGMAR_PRM_numbers", numbers);
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     RunningCommand::start(command).wait()
 }
 
@@ -29,7 +35,10 @@ fn steps_call_functions_of_the_program() {
     assert_eq!(project.dagmar(&["logs", "@latest/report"]).out, "30\n");
     let failed = squares(&project, "[99999999999]", None);
     assert_eq!(failed.code, Some(1), "{failed:?}");
-    assert!(failed.err.contains("square: this number is too large"), "{failed:?}");
+    assert!(
+        failed.err.contains("square: this number is too large"),
+        "{failed:?}"
+    );
     assert!(failed.err.contains("Error: "), "{failed:?}");
     assert!(failed.err.ends_with(" did not succeed\n"), "{failed:?}");
 }
@@ -42,7 +51,10 @@ fn a_run_on_a_cluster_needs_no_binary() {
     assert_eq!(cluster.dagmar(&["logs", "@latest/report"]).out, "14\n");
     let failed = squares(&cluster.project, "[99999999999]", Some(&cluster.address));
     assert_eq!(failed.code, Some(1), "{failed:?}");
-    assert!(failed.err.contains("square: this number is too large"), "{failed:?}");
+    assert!(
+        failed.err.contains("square: this number is too large"),
+        "{failed:?}"
+    );
     assert!(failed.err.ends_with(" did not succeed\n"), "{failed:?}");
 }
 
@@ -56,7 +68,10 @@ fn compile_writes_a_graph_or_returns_diagnostics() {
         panic!("the pipeline is invalid");
     };
     let first = diagnostics.iter().next().unwrap();
-    assert!(first.severity == Severity::Error && first.message.contains("missing"), "{first:?}");
+    assert!(
+        first.severity == Severity::Error && first.message.contains("missing"),
+        "{first:?}"
+    );
     assert!(!project.path("p.graph").exists());
 
     compile(Step::shell("echo hello")).unwrap();

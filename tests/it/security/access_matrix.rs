@@ -28,8 +28,16 @@ own          other        audit
 ";
 
 /// The services that are not about the contents of one namespace.
-const CLUSTER_SERVICES: [&str; 8] =
-    ["Access", "Audit", "Cluster", "Namespace", "Peer", "Login", "Worker", "WorkerAdmin"];
+const CLUSTER_SERVICES: [&str; 8] = [
+    "Access",
+    "Audit",
+    "Cluster",
+    "Namespace",
+    "Peer",
+    "Login",
+    "Worker",
+    "WorkerAdmin",
+];
 /// The methods of the other services that describe only the caller or the cluster.
 const CLUSTER_METHODS: [&str; 3] = ["GetCaller", "GetSession", "GetStore"];
 /// How the names of methods start that change nothing.
@@ -52,24 +60,35 @@ fn connect_callers(cluster: &Cluster, grpc: &GrpcClient) -> Vec<(char, Connectio
     let addresses = AddressList::parse(&cluster.address).unwrap();
     let connect = |path: &PathBuf| {
         let credentials = Credentials::Certificate(path.clone());
-        grpc.block_on(connection::connect(&addresses, &credentials)).unwrap()
+        grpc.block_on(connection::connect(&addresses, &credentials))
+            .unwrap()
     };
     let mut callers = vec![('n', with_token(&grpc.connect(), "forged"))];
     let path = cluster.project.path("caller.pem");
     for (letters, scope) in [("vsoaw", "--namespace own"), ("VSOAW", "--all-namespaces")] {
         for (letter, role) in letters.chars().zip(Role::ALL) {
             let create = format!("token create {role} --name m{} {scope} -q", callers.len());
-            let token = JoinToken::parse(&succeed(cluster, &create)).unwrap().unwrap();
+            let token = JoinToken::parse(&succeed(cluster, &create))
+                .unwrap()
+                .unwrap();
             let key = MemberKey::generate().unwrap();
-            grpc.block_on(connection::join(&addresses, &token, &key, &path)).unwrap();
+            grpc.block_on(connection::join(&addresses, &token, &key, &path))
+                .unwrap();
             callers.push((letter, connect(&path)));
         }
     }
     let authority = CertificateAuthority::open(&cluster.project.path("c")).unwrap();
     let last = MemberCertificate::read(&path).unwrap();
-    let peer = MemberName { role: Role::Peer, id: None, ..last.claims.member.clone().unwrap() };
-    let signed = authority.sign(&last.signing_request().unwrap(), &peer, clock::wall()).unwrap();
-    last.replace(&path, &addresses, [&signed, authority.pem()]).unwrap();
+    let peer = MemberName {
+        role: Role::Peer,
+        id: None,
+        ..last.claims.member.clone().unwrap()
+    };
+    let signed = authority
+        .sign(&last.signing_request().unwrap(), &peer, clock::wall())
+        .unwrap();
+    last.replace(&path, &addresses, [&signed, authority.pem()])
+        .unwrap();
     callers.push(('P', connect(&path)));
     callers
 }
@@ -77,8 +96,13 @@ fn connect_callers(cluster: &Cluster, grpc: &GrpcClient) -> Vec<(char, Connectio
 /// The reason for a refusal. The call has no message, so it has no effect if it is admitted.
 async fn refusal(mut connection: Connection, path: &str, namespace: &str) -> Option<String> {
     let request = http::Request::post(path).header("content-type", "application/grpc");
-    let request = request.header(NAMESPACE_HEADER, namespace).body(Body::empty()).unwrap();
-    poll_fn(|context| connection.poll_ready(context)).await.unwrap();
+    let request = request
+        .header(NAMESPACE_HEADER, namespace)
+        .body(Body::empty())
+        .unwrap();
+    poll_fn(|context| connection.poll_ready(context))
+        .await
+        .unwrap();
     let status = Status::from_header_map(connection.call(request).await.unwrap().headers())?;
     (status.code() == Code::PermissionDenied).then(|| status.message().replace(namespace, "NAME"))
 }
@@ -99,13 +123,19 @@ fn every_method_admits_exactly_its_callers() {
             let [in_own, in_other, in_missing] = ["own", "foreign", "missing"]
                 .map(|namespace| grpc.block_on(refusal(connection.clone(), rule.path, namespace)));
             if letter.is_lowercase() {
-                assert_eq!(in_other, in_missing, "{name} tells {letter} which namespaces exist");
+                assert_eq!(
+                    in_other, in_missing,
+                    "{name} tells {letter} which namespaces exist"
+                );
             }
             own.push(in_own.map_or(*letter, |_| '.'));
             other.push(in_other.map_or(*letter, |_| '.'));
         }
         if !CLUSTER_SERVICES.contains(&service) && !CLUSTER_METHODS.contains(&method) {
-            assert!(!other.contains(char::is_lowercase), "{name} crosses namespaces: {other}");
+            assert!(
+                !other.contains(char::is_lowercase),
+                "{name} crosses namespaces: {other}"
+            );
         }
         let is_change = !READING_VERBS.iter().any(|verb| method.starts_with(verb));
         // Uploads and steps of signing in change no state; the snapshot has their rules.

@@ -12,7 +12,10 @@ use crate::support::project::{TestProject, wait_until};
 
 #[test]
 fn a_secret_command_gets_no_credentials_of_a_worker_without_a_task_user() {
-    let cluster = cluster(&["--secret", "SHARED"], &[("PRIVATE", "private"), ("SHARED", "shared")]);
+    let cluster = cluster(
+        &["--secret", "SHARED"],
+        &[("PRIVATE", "private"), ("SHARED", "shared")],
+    );
     assert_succeeds(
         &cluster,
         "secrets: {type: command, command: 'echo ${PRIVATE-none} $SHARED | tee HOST/saw'}\n\
@@ -53,12 +56,22 @@ fn a_crafted_region_cannot_leak_worker_credentials() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     listener.set_nonblocking(true).expect("it is ours");
     let host = listener.local_addr().expect("it is bound");
-    for region in [format!("x@{host}/"), format!("eu-west-1@{host}#"), "s3".to_owned()] {
+    for region in [
+        format!("x@{host}/"),
+        format!("eu-west-1@{host}#"),
+        "s3".to_owned(),
+    ] {
         let source = format!("secrets: {{type: aws-secrets-manager, region: '{region}'}}");
         let pipeline = format!("{source}\nsteps: {{a: {{secrets: [KEY], command: 'true'}}}}");
         let output = run(&cluster, &pipeline, &[]);
-        assert!(listener.accept().is_err(), "the worker has connected to {region}");
-        assert!(output.code == Some(1) && output.err.contains("invalid AWS region"), "{output:?}");
+        assert!(
+            listener.accept().is_err(),
+            "the worker has connected to {region}"
+        );
+        assert!(
+            output.code == Some(1) && output.err.contains("invalid AWS region"),
+            "{output:?}"
+        );
     }
 }
 
@@ -66,11 +79,18 @@ fn a_crafted_region_cannot_leak_worker_credentials() {
 fn each_project_gets_its_own_secrets() {
     let cluster = cluster(&[], &[]);
     let response = r#"{"protocol": 1, "result": {"secrets": {"KEY": "%s"}}}"#;
-    install(&cluster, "dagmar-test", &format!("printf '{response}' \"$(cat key)\""));
+    install(
+        &cluster,
+        "dagmar-test",
+        &format!("printf '{response}' \"$(cat key)\""),
+    );
     let command = "{type: command, command: 'echo >>HOST/asked; cat key'}";
     let step = "{secrets: [KEY], command: 'test $KEY = $(cat key)'}";
     for source in [command, "{type: 'exec:test'}"] {
-        let pipeline = expand(&cluster, &format!("secrets: {source}\nsteps: {{a: {step}}}"));
+        let pipeline = expand(
+            &cluster,
+            &format!("secrets: {source}\nsteps: {{a: {step}}}"),
+        );
         for key in ["first-canary", "second-canary"] {
             let project = TestProject::with(&pipeline);
             project.write("key", key);
@@ -115,7 +135,9 @@ fn pipes_devices_and_huge_files_in_a_virtual_environment_block_no_worker() {
         "mkdir -p lib/p/site-packages/a; mkfifo lib/p/site-packages/a/RECORD",
     ];
     for (number, damage) in damages.iter().enumerate() {
-        cluster.project.write("requirements.txt", &format!("# environment {number}\n"));
+        cluster
+            .project
+            .write("requirements.txt", &format!("# environment {number}\n"));
         assert_succeeds(
             &cluster,
             &format!(
@@ -124,7 +146,9 @@ fn pipes_devices_and_huge_files_in_a_virtual_environment_block_no_worker() {
             ),
         );
     }
-    cluster.project.write("requirements.txt", &"-r requirements.txt\n".repeat(100));
+    cluster
+        .project
+        .write("requirements.txt", &"-r requirements.txt\n".repeat(100));
     let pipeline = "python: {requirements: requirements.txt}\nsteps: {a: {command: 'true'}}";
     let output = run(&cluster, pipeline, &[]);
     assert!(
@@ -194,7 +218,11 @@ fn a_secret_that_is_too_large_to_mask_is_refused() {
     let project =
         TestProject::with("secrets: {type: dotenv}\nsteps: {a: {secrets: [A], command: 'true'}}");
     project.write(".env", &format!("A={}\n", "x/".repeat(500_000)));
-    assert_exit(project.dagmar(&["run"]), 1, &["with `A`", "exceed the limit of 128 KiB"]);
+    assert_exit(
+        project.dagmar(&["run"]),
+        1,
+        &["with `A`", "exceed the limit of 128 KiB"],
+    );
 }
 
 #[test]
@@ -220,8 +248,12 @@ fn deeply_nested_directories_are_removed_and_abort_no_worker() {
     let nest = "import os\nfor _ in range(19000): os.mkdir('d'); os.chdir('d')\n";
     cluster.project.write("nest.py", nest);
     assert_succeeds(&cluster, "steps: {a: {command: 'python3 nest.py'}}");
-    let is_nested =
-        |name: &String| cluster.project.path(&format!("w/workspaces/{name}/d")).exists();
+    let is_nested = |name: &String| {
+        cluster
+            .project
+            .path(&format!("w/workspaces/{name}/d"))
+            .exists()
+    };
     let is_clean = || !cluster.project.list("w/workspaces").iter().any(is_nested);
     wait_until("the directories are removed", || is_clean().then_some(()));
     assert_succeeds(&cluster, "steps: {a: {command: 'true'}}");
@@ -231,9 +263,10 @@ fn deeply_nested_directories_are_removed_and_abort_no_worker() {
 fn deeply_nested_directories_are_searched_and_abort_no_worker() {
     let cluster = cluster(&[], &[]);
     // Nearly the longest path that the system allows.
-    cluster
-        .project
-        .write("nest.py", "import os\nfor _ in range(1950): os.mkdir('d'); os.chdir('d')");
+    cluster.project.write(
+        "nest.py",
+        "import os\nfor _ in range(1950): os.mkdir('d'); os.chdir('d')",
+    );
     let catalog = "{put: ['**/*.x'], optional: true}";
     assert_succeeds(
         &cluster,
@@ -245,9 +278,15 @@ fn deeply_nested_directories_are_searched_and_abort_no_worker() {
 fn a_dotenv_file_cannot_expand_without_limit() {
     let project =
         TestProject::with("secrets: {type: dotenv}\nsteps: {a: {secrets: [A], command: 'true'}}");
-    project.write(".env", &format!("A=0123456789\n{}", "A=${A}${A}\n".repeat(22)));
+    project.write(
+        ".env",
+        &format!("A=0123456789\n{}", "A=${A}${A}\n".repeat(22)),
+    );
     let output = project.dagmar(&["run"]);
-    assert!(output.code == Some(1) && output.err.contains("exceeds the size limit"), "{output:?}");
+    assert!(
+        output.code == Some(1) && output.err.contains("exceeds the size limit"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -260,7 +299,10 @@ secrets:
 steps: {a: {secrets: [KEY], command: 'true'}}
 ";
     for id in ["one", "two"] {
-        assert_eq!(run(&cluster, slow, &["--detach", "--run-id", id]).code, Some(0));
+        assert_eq!(
+            run(&cluster, slow, &["--detach", "--run-id", id]).code,
+            Some(0)
+        );
     }
     wait_until("both commands run", || {
         (cluster.project.read("host/asked") == "\n\n").then_some(())

@@ -27,7 +27,15 @@ fn links_in_the_state_directory_are_not_followed() {
     assert_eq!(source.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(source.dagmar(&["export", "r"]).code, Some(0));
     let export = source.sibling_path("r.tar");
-    let links = ["live", "runs", "catalog", "removed", "live/r/logs", "runs/r", "catalog/new-1"];
+    let links = [
+        "live",
+        "runs",
+        "catalog",
+        "removed",
+        "live/r/logs",
+        "runs/r",
+        "catalog/new-1",
+    ];
     for link in links {
         let (project, neighbour) = (TestProject::with(ONE_STEP), TestProject::new());
         write(&neighbour.path("thesis/chapter.tex"), "precious");
@@ -35,7 +43,11 @@ fn links_in_the_state_directory_are_not_followed() {
         fs::create_dir_all(link.parent().unwrap()).unwrap();
         symlink(neighbour.path(""), &link).unwrap();
         assert_refused(&project.dagmar(&["import", &export]), "is a symbolic link");
-        assert_ne!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0), "{link:?}");
+        assert_ne!(
+            project.dagmar(&["run", "--run-id", "r"]).code,
+            Some(0),
+            "{link:?}"
+        );
         assert_eq!(neighbour.read("thesis/chapter.tex"), "precious", "{link:?}");
         assert_eq!(neighbour.list(""), ["thesis"], "{link:?}");
     }
@@ -45,8 +57,15 @@ fn links_in_the_state_directory_are_not_followed() {
 fn an_export_includes_no_file_behind_a_link_in_the_archive() {
     let project = TestProject::with(ONE_STEP);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
-    symlink(project.path("pipeline.yaml"), project.path(".dagmar/runs/r/0/key")).unwrap();
-    assert_refused(&project.dagmar(&["export", "r"]), "runs/r/0/key is a symbolic link");
+    symlink(
+        project.path("pipeline.yaml"),
+        project.path(".dagmar/runs/r/0/key"),
+    )
+    .unwrap();
+    assert_refused(
+        &project.dagmar(&["export", "r"]),
+        "runs/r/0/key is a symbolic link",
+    );
 }
 
 #[test]
@@ -76,9 +95,10 @@ steps:
     let program = env!("CARGO_BIN_EXE_test-dagmar");
     cluster.project.write("inner.yaml", ONE_STEP);
     // The steps of a local run are no cluster steps, wherever that run was started.
-    cluster
-        .project
-        .write("nested.yaml", &format!("steps:\n  a: {{command: {program} run inner.yaml}}"));
+    cluster.project.write(
+        "nested.yaml",
+        &format!("steps:\n  a: {{command: {program} run inner.yaml}}"),
+    );
     let result = cluster.dagmar(&["run", "--run-id", "r", "-p", &format!("program={program}")]);
     assert_eq!(result.code, Some(1), "{result:?}");
     for step in ["r/plain", "r/cleared"] {

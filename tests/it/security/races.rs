@@ -54,7 +54,9 @@ fn a_worker_of_another_namespace_cannot_report_fences_before_they_are_granted() 
     let mut sequences = 0..;
     let mut send = |message| {
         let sequence = sequences.next().expect("it is endless");
-        sender.send(lease_request(Sequenced { sequence, message })).expect("the stream is open");
+        sender
+            .send(lease_request(Sequenced { sequence, message }))
+            .expect("the stream is open");
     };
     send(FromWorker::Hello(Box::new(Hello {
         worker: WorkerId(0xbad),
@@ -70,14 +72,21 @@ fn a_worker_of_another_namespace_cannot_report_fences_before_they_are_granted() 
         let run = scope.spawn(|| cluster.dagmar(&["run", "--run-id", "r"]));
         while !run.is_finished() {
             send(forged_successes());
-            let response = grpc.block_on(responses.message()).expect("the stream stays open");
-            let Some(answer) = response.and_then(|response| response.message) else { break };
+            let response = grpc
+                .block_on(responses.message())
+                .expect("the stream stays open");
+            let Some(answer) = response.and_then(|response| response.message) else {
+                break;
+            };
             assert!(!matches!(answer, Message::Recorded(_)), "{answer:?}");
         }
     });
 
     let shown = cluster.dagmar(&["show", "r", "-o", "json"]).out;
-    assert!(shown.contains("FAIL") && !shown.contains("SUCCESS"), "{shown}");
+    assert!(
+        shown.contains("FAIL") && !shown.contains("SUCCESS"),
+        "{shown}"
+    );
 }
 
 #[test]

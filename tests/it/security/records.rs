@@ -39,12 +39,18 @@ fn with_contexts(
     arguments: &[&str],
 ) -> CommandOutput {
     let mut command = cluster.project.command(arguments);
-    command.env("XDG_CONFIG_HOME", cluster.project.path("home")).envs(variables.iter().copied());
+    command
+        .env("XDG_CONFIG_HOME", cluster.project.path("home"))
+        .envs(variables.iter().copied());
     RunningCommand::start(command).wait()
 }
 
 fn copy_state(from: &TestProject, to: &TestProject) {
-    let copied = Command::new("cp").arg("-a").arg(from.path(".dagmar")).arg(to.path("")).status();
+    let copied = Command::new("cp")
+        .arg("-a")
+        .arg(from.path(".dagmar"))
+        .arg(to.path(""))
+        .status();
     assert!(copied.unwrap().success());
 }
 
@@ -64,9 +70,17 @@ fn the_record_of_another_user_names_no_local_file() {
     // The parameter has become a file.
     let changed = format!("parameters: {{data: {{type: file}}}}\n{ONE_STEP}");
     cluster.project.write("pipeline.yaml", &changed);
-    for command in ["run --from text", "run --from text --dry-run", "reproduce --last 1"] {
+    for command in [
+        "run --from text",
+        "run --from text --dry-run",
+        "reproduce --last 1",
+    ] {
         let arguments: Vec<&str> = command.split(' ').collect();
-        assert_exit(cluster.dagmar(&arguments), 2, &["names a local file", "-p data="]);
+        assert_exit(
+            cluster.dagmar(&arguments),
+            2,
+            &["names a local file", "-p data="],
+        );
     }
     assert!(!cluster.project.contains("", "the-key-canary"));
     assert_success(cluster.dagmar(&["run", "--from", "text", "-p", "data=pipeline.yaml"]));
@@ -76,7 +90,11 @@ fn the_record_of_another_user_names_no_local_file() {
     cluster.project.write("config.yaml", "{}");
     submit(&["other.yaml", "-c", "config.yaml", "--run-id", "files"]);
     cluster.project.write("config.yaml", "[the-config-canary");
-    assert_exit(cluster.dagmar(&["run", "--from", "files"]), 2, &["you must name its pipeline"]);
+    assert_exit(
+        cluster.dagmar(&["run", "--from", "files"]),
+        2,
+        &["you must name its pipeline"],
+    );
     assert_success(cluster.dagmar(&["run", "other.yaml", "--from", "files"]));
 }
 
@@ -86,11 +104,19 @@ fn a_run_is_never_repeated_without_its_configuration() {
     let elsewhere = TestProject::new();
     elsewhere.write("production.yaml", "{}");
     let outside = elsewhere.sibling_path("production.yaml");
-    assert_exit(cluster.dagmar(&["run", "-c", &outside, "--run-id", "r"]), 1, &[]);
+    assert_exit(
+        cluster.dagmar(&["run", "-c", &outside, "--run-id", "r"]),
+        1,
+        &[],
+    );
 
     cluster.project.write("pipeline.yaml", ONE_STEP);
     for again in [&["retry", "r"][..], &["run", "--from", "r"]] {
-        assert_exit(cluster.dagmar(again), 2, &["production.yaml", "--config FILE"]);
+        assert_exit(
+            cluster.dagmar(again),
+            2,
+            &["production.yaml", "--config FILE"],
+        );
         assert_success(cluster.dagmar(&[again, &["-c", &outside]].concat()));
     }
 }
@@ -116,13 +142,25 @@ fn a_run_from_elsewhere_loads_no_program() {
         reader.write("flow.py", PROGRAM);
         let elsewhere = "r was not submitted in this directory";
         assert_exit(reader.dagmar(&["retry", "r", "--dry-run"]), 0, &[elsewhere]);
-        assert_exit(reader.dagmar(&["run", "--from", "r", "--dry-run"]), 2, &[elsewhere]);
-        assert_exit(reader.dagmar(&["reproduce", "r", "--with-changes"]), 2, &[elsewhere]);
+        assert_exit(
+            reader.dagmar(&["run", "--from", "r", "--dry-run"]),
+            2,
+            &[elsewhere],
+        );
+        assert_exit(
+            reader.dagmar(&["reproduce", "r", "--with-changes"]),
+            2,
+            &[elsewhere],
+        );
         assert!(!reader.path("loaded").exists());
     }
 
     // Recorded code runs apart from the project, and running it does not make it the reader's.
-    assert_exit(imported.dagmar(&["retry", "r"]), 1, &["dagmar retry r FILE"]);
+    assert_exit(
+        imported.dagmar(&["retry", "r"]),
+        1,
+        &["dagmar retry r FILE"],
+    );
     assert_success(imported.dagmar(&["retry", "r", "--dry-run"]));
     assert!(!imported.path("loaded").exists());
 
@@ -145,17 +183,31 @@ fn a_dry_run_executes_no_secret_command() {
     for flags in [&[][..], &["--use-cached", "r"], &["--from", "r"]] {
         let plan = project.dagmar(&[&["run", "--dry-run"], flags].concat());
         assert!(!project.path("asked").exists(), "{flags:?}");
-        assert!(plan.out.contains("unknown") && plan.out.contains("secret"), "{plan:?}");
+        assert!(
+            plan.out.contains("unknown") && plan.out.contains("secret"),
+            "{plan:?}"
+        );
     }
-    assert_exit(project.dagmar(&["run", "--use-cached", "r"]), 0, &["reusing 1 result"]);
+    assert_exit(
+        project.dagmar(&["run", "--use-cached", "r"]),
+        0,
+        &["reusing 1 result"],
+    );
 }
 
 #[test]
 fn no_command_writes_through_a_link_in_the_state_directory() {
     let outside = TestProject::new();
     outside.write("file", "precious");
-    let commands =
-        ["doctor", "ls", "pool ls", "dev env", "init new.yaml", "compile -o graph", "run"];
+    let commands = [
+        "doctor",
+        "ls",
+        "pool ls",
+        "dev env",
+        "init new.yaml",
+        "compile -o graph",
+        "run",
+    ];
     for link in ["index", "mutexes/pools/tasks/size"] {
         let project = TestProject::with(ONE_STEP);
         // A run that the index lacks makes every listing write to the index.
@@ -176,7 +228,12 @@ fn no_command_writes_through_a_link_in_the_state_directory() {
     std::fs::create_dir(project.path(".git")).unwrap();
     project.write(".git/index", "precious");
     symlink(".git", project.path(".dagmar")).unwrap();
-    assert!(project.dagmar(&["ls"]).err.contains("other than a state directory"));
+    assert!(
+        project
+            .dagmar(&["ls"])
+            .err
+            .contains("other than a state directory")
+    );
     assert_eq!(project.read(".git/index"), "precious");
 }
 
@@ -189,9 +246,17 @@ fn a_copied_state_directory_runs_nothing_unasked() {
     copy_state(&author, &reader);
 
     let cancelled = reader.dagmar(&["cancel", "r"]);
-    assert!(cancelled.err.contains("r was not started in this directory"), "{cancelled:?}");
+    assert!(
+        cancelled
+            .err
+            .contains("r was not started in this directory"),
+        "{cancelled:?}"
+    );
     let cluster = reader.dagmar(&["dev", "env"]);
-    assert!(cluster.err.contains("was not created in this directory"), "{cluster:?}");
+    assert!(
+        cluster.err.contains("was not created in this directory"),
+        "{cluster:?}"
+    );
 
     reader.write("go", "");
     assert_success(reader.dagmar(&["resume", "r"]));
@@ -207,15 +272,25 @@ fn text_of_a_record_cannot_control_the_terminal() {
     let plain = client.run_log(&RunId::new("plain")).unwrap();
     let mut hostile = Submission::from_record(plain.record, plain.graph, new_request_id().unwrap());
     hostile.run = RunId::new("r");
-    let commit = CodeIdentity { identifier: HOSTILE.to_owned(), ..CodeIdentity::default() };
+    let commit = CodeIdentity {
+        identifier: HOSTILE.to_owned(),
+        ..CodeIdentity::default()
+    };
     hostile.context.code_identities = vec![commit];
-    hostile.parameters =
-        vec![("text".into(), Value::from_raw_json(Json::from(HOSTILE).to_string()))];
+    hostile.parameters = vec![(
+        "text".into(),
+        Value::from_raw_json(Json::from(HOSTILE).to_string()),
+    )];
     client.submit(hostile.into()).unwrap();
     assert_success(cluster.dagmar(&["wait", "r"]));
 
     let is_hostile = |character| matches!(character, '\u{1b}' | '\u{9b}' | '\u{202e}');
-    for command in ["show r", "show r -o json", "diff plain r", "diff plain r -o json"] {
+    for command in [
+        "show r",
+        "show r -o json",
+        "diff plain r",
+        "diff plain r -o json",
+    ] {
         let output = cluster.dagmar(&command.split(' ').collect::<Vec<_>>());
         assert!(output.out.contains("[2J"), "{command}: {output:?}");
         assert!(!output.out.contains(is_hostile), "{command}: {output:?}");
@@ -224,7 +299,10 @@ fn text_of_a_record_cannot_control_the_terminal() {
 
     let json: Json =
         serde_json::from_str(&cluster.dagmar(&["show", "r", "-o", "json"]).out).unwrap();
-    assert!(json.to_string().contains(&Json::from(HOSTILE).to_string()), "{json}");
+    assert!(
+        json.to_string().contains(&Json::from(HOSTILE).to_string()),
+        "{json}"
+    );
 }
 
 #[test]
@@ -233,7 +311,11 @@ fn a_given_token_is_used_or_refused() {
     let created = cluster.dagmar(&["token", "create", "viewer", "--for", "ci", "--quiet"]);
     let token = created.out.trim();
     let run_with = |token, target| {
-        with_contexts(&cluster, &[("DAGMAR_TOKEN", token)], &["run", "--on", target])
+        with_contexts(
+            &cluster,
+            &[("DAGMAR_TOKEN", token)],
+            &["run", "--on", target],
+        )
     };
 
     // On the coordinator's host, the admin's token is within reach.

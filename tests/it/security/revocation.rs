@@ -21,8 +21,17 @@ fn coordinators_cannot_be_revoked() {
 fn the_names_of_coordinators_and_workers_are_reserved() {
     let cluster = Cluster::with(IDLE_PIPELINE);
     let owner = dagmar_daemon::user::name();
-    for name in [owner, "coordinator", "Coordinator", "authority", &"c0ffee00".repeat(4)] {
-        assert_refused(cluster.dagmar(&["token", "create", "viewer", "--name", name]), "reserved");
+    for name in [
+        owner,
+        "coordinator",
+        "Coordinator",
+        "authority",
+        &"c0ffee00".repeat(4),
+    ] {
+        assert_refused(
+            cluster.dagmar(&["token", "create", "viewer", "--name", name]),
+            "reserved",
+        );
     }
 }
 
@@ -39,7 +48,11 @@ fn revocation_ends_exactly_the_streams_of_its_token_on_a_shared_connection() {
         for order in [[&anna, &eve], [&eve, &anna]] {
             let channel = grpc.connect();
             for token in order {
-                let streams = if *token == eve { &mut revoked } else { &mut unaffected };
+                let streams = if *token == eve {
+                    &mut revoked
+                } else {
+                    &mut unaffected
+                };
                 streams.push((grpc, grpc.watch(with_token(&channel, token))));
             }
         }
@@ -52,6 +65,7 @@ fn revocation_ends_exactly_the_streams_of_its_token_on_a_shared_connection() {
     }
     assert_success(dagmar(&["approve", "r/ask"]));
     for (grpc, stream) in unaffected {
-        grpc.drain(stream).expect("the stream has lasted until the end of the run");
+        grpc.drain(stream)
+            .expect("the stream has lasted until the end of the run");
     }
 }

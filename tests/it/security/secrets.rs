@@ -37,13 +37,19 @@ fn a_secret_reaches_its_step_and_nothing_else() {
     assert_eq!(run.code, Some(1), "{}", run.err);
     let logs = project.dagmar(&["logs", "r/use"]);
     assert!(logs.out.starts_with("token ***\n***"), "{}", logs.out);
-    assert_eq!(project.dagmar(&["logs", "r/other"]).out, "API_TOKEN=***\nKEY=***\n*** unset\n");
+    assert_eq!(
+        project.dagmar(&["logs", "r/other"]).out,
+        "API_TOKEN=***\nKEY=***\n*** unset\n"
+    );
     let show = project.dagmar(&["show", "r", "-o", "json"]);
     assert!(show.out.contains("bad ***"), "{}", show.out);
     let forms = [TOKEN, KEY, "YW5hcnkt", "c2Vjb25k"];
     for CommandOutput { out, err, .. } in [run, logs, show, project.dagmar(&["show", "r"])] {
         for form in forms {
-            assert!(!out.contains(form) && !err.contains(form), "{form}: {out}{err}");
+            assert!(
+                !out.contains(form) && !err.contains(form),
+                "{form}: {out}{err}"
+            );
         }
     }
     assert_not_stored(&project.path(".dagmar"), &forms);
@@ -74,7 +80,10 @@ steps:
     run.env("K", "canary of this shell");
     let run = RunningCommand::start(run).wait();
     assert_eq!(run.code, Some(0), "{}", run.err);
-    assert_eq!(project.dagmar(&["logs", "r/made.dag.a"]).out, "prod.env:K=***\n");
+    assert_eq!(
+        project.dagmar(&["logs", "r/made.dag.a"]).out,
+        "prod.env:K=***\n"
+    );
     assert_eq!(project.dagmar(&["logs", "r/after"]).out, "K=***\nK=***\n");
     assert_not_stored(&project.path(".dagmar"), &["canary"]);
 }
@@ -132,16 +141,24 @@ steps:
     let mut second = Some(cluster.spawn_worker(&start));
     let dir_param = format!("dir={}", cluster.project.path("").display());
     assert_eq!(
-        cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]).code,
+        cluster
+            .dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param])
+            .code,
         Some(0)
     );
-    wait_until("the step runs", || cluster.project.path("began").exists().then_some(()));
+    wait_until("the step runs", || {
+        cluster.project.path("began").exists().then_some(())
+    });
     let is_ready = |cluster: &Cluster| {
         let listed = cluster.dagmar(&["worker", "ls"]).out;
-        listed.lines().any(|line| line.contains("second") && line.contains("ready"))
+        listed
+            .lines()
+            .any(|line| line.contains("second") && line.contains("ready"))
     };
     Cluster::kill(&mut second);
-    wait_until("the worker is disconnected", || (!is_ready(&cluster)).then_some(()));
+    wait_until("the worker is disconnected", || {
+        (!is_ready(&cluster)).then_some(())
+    });
     cluster.settings.variables[0].1 = "another value".to_owned();
     let _second = cluster.spawn_worker(&start);
     wait_until("the worker is back", || is_ready(&cluster).then_some(()));
@@ -185,11 +202,20 @@ fn secrets_can_come_from_a_program() {
     let project = TestProject::with(&pipeline_with_secret("{type: 'exec:test'}", "KEY"));
     let response = r#"echo '{"protocol": 1, "result": {"secrets": {"KEY": "a canary"}}}'"#;
     project.write(".gitignore", "dagmar-test");
-    project.write("dagmar-test", &format!("#!/bin/sh\nread question\n{response}\n"));
-    fs::set_permissions(project.path("dagmar-test"), fs::Permissions::from_mode(0o755))
-        .expect("it is ours");
-    let path =
-        format!("{}:{}", project.path("").display(), std::env::var("PATH").expect("it is set"));
+    project.write(
+        "dagmar-test",
+        &format!("#!/bin/sh\nread question\n{response}\n"),
+    );
+    fs::set_permissions(
+        project.path("dagmar-test"),
+        fs::Permissions::from_mode(0o755),
+    )
+    .expect("it is ours");
+    let path = format!(
+        "{}:{}",
+        project.path("").display(),
+        std::env::var("PATH").expect("it is set")
+    );
     assert_secret_is_passed(&project, &[("PATH", &path)]);
 }
 
@@ -220,10 +246,18 @@ steps:
     );
     project.write(".env", QUOTED);
     let run = project.dagmar(&["run", "--run-id", "r"]);
-    assert!(run.err.contains("the value in `.env` has an unmatched quote"), "{}", run.err);
+    assert!(
+        run.err
+            .contains("the value in `.env` has an unmatched quote"),
+        "{}",
+        run.err
+    );
     let expected = "ab\"cd\nef|-----BEGIN\nA=inside\n-----END|canary/81x=Kp77|${PART}\\n|";
     assert_eq!(project.read("got"), expected);
     let logs = project.dagmar(&["logs", "r/a"]);
-    assert!(logs.out.contains("dagmar: `url` contains a secret"), "{logs:?}");
+    assert!(
+        logs.out.contains("dagmar: `url` contains a secret"),
+        "{logs:?}"
+    );
     assert_not_stored(&project.path(".dagmar"), &["canary/81x", "Kp77"]);
 }

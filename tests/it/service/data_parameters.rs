@@ -37,15 +37,33 @@ fn write_inputs(target: &Target<'_>) {
 fn run(target: &Target<'_>, run: &str, arguments: &[&str]) -> String {
     let run = target.start(run, &[&["--isolated"], arguments].concat());
     assert_eq!(target.wait(&run).status, RunStatus::Succeeded);
-    let values = target.service.run_log(&run).unwrap().record.final_parameters;
-    values.iter().find(|(name, _)| &**name == "text").unwrap().1.unquoted()
+    let values = target
+        .service
+        .run_log(&run)
+        .unwrap()
+        .record
+        .final_parameters;
+    values
+        .iter()
+        .find(|(name, _)| &**name == "text")
+        .unwrap()
+        .1
+        .unquoted()
 }
 
 /// The names of the files in the store of a directory, or of a cluster.
 fn stored_blobs(target: &Target<'_>) -> BTreeSet<String> {
-    let dir = if target.address.is_some() { "c/blobs" } else { ".dagmar/catalog" };
-    let entries = std::fs::read_dir(target.project.path(dir)).into_iter().flatten();
-    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+    let dir = if target.address.is_some() {
+        "c/blobs"
+    } else {
+        ".dagmar/catalog"
+    };
+    let entries = std::fs::read_dir(target.project.path(dir))
+        .into_iter()
+        .flatten();
+    entries
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        .collect()
 }
 
 #[test]
@@ -54,7 +72,11 @@ fn data_reaches_steps_once_and_is_reused_by_later_runs() {
         write_inputs(target);
         let first = run(target, "first", &[]);
         assert!(first.starts_with("one-cat raw "), "{first}");
-        assert_eq!(first.matches("raw").count(), 1, "the code snapshot has the data: {first}");
+        assert_eq!(
+            first.matches("raw").count(),
+            1,
+            "the code snapshot has the data: {first}"
+        );
 
         std::fs::create_dir(target.project.path("other")).unwrap();
         target.project.write("other/a", "three");
@@ -62,7 +84,11 @@ fn data_reaches_steps_once_and_is_reused_by_later_runs() {
         target.project.write("other/a", "edited");
         let again = run(target, "again", &["--from", "second"]);
         assert!(again.starts_with("three-cat other "), "{again}");
-        assert_eq!(again.matches("other").count(), 1, "the code snapshot has the data: {again}");
+        assert_eq!(
+            again.matches("other").count(),
+            1,
+            "the code snapshot has the data: {again}"
+        );
     });
 }
 
@@ -71,7 +97,9 @@ fn only_a_changed_file_is_stored_again() {
     on_each_backend(PIPELINE, |target| {
         write_inputs(target);
         for number in 0..50 {
-            target.project.write(&format!("raw/{number}"), &format!("{number:1000}"));
+            target
+                .project
+                .write(&format!("raw/{number}"), &format!("{number:1000}"));
         }
         run(target, "first", &[]);
         let before = stored_blobs(target);
@@ -93,7 +121,10 @@ fn neither_a_wrong_path_nor_a_dry_run_uploads_anything() {
             ("data=labels.txt", "`labels.txt` is a file, not a directory"),
         ] {
             let output = target.dagmar(&["run", "-p", argument]);
-            assert!(output.code != Some(0) && output.err.contains(message), "{output:?}");
+            assert!(
+                output.code != Some(0) && output.err.contains(message),
+                "{output:?}"
+            );
         }
         assert_exit(target.dagmar(&["run", "--dry-run"]), 0, &[]);
         assert_eq!(stored_blobs(target), BTreeSet::new());
@@ -111,13 +142,30 @@ fn a_service_reads_no_path_and_starts_no_run_without_its_data() {
             let request = dagmar_api::new_request_id().unwrap();
             let mut submission = Submission::from_record(run_log.record, graph.into(), request);
             submission.run = RunId::new("forged");
-            submission.parameters.iter_mut().find(|(name, _)| &**name == "data").unwrap().1 = data;
-            target.service.submit(submission.into()).err().map(|error| error.code)
+            submission
+                .parameters
+                .iter_mut()
+                .find(|(name, _)| &**name == "data")
+                .unwrap()
+                .1 = data;
+            target
+                .service
+                .submit(submission.into())
+                .err()
+                .map(|error| error.code)
         };
         assert_eq!(submit_with(Value::text("/etc")), Some(Code::Usage));
         let unknown = Digest::of(b"unknown");
-        let tree = TreeRef { root: unknown, hash: unknown, files: 1, size: 1 };
-        let reference = DataRef::Dir { name: "raw".into(), tree };
+        let tree = TreeRef {
+            root: unknown,
+            hash: unknown,
+            files: 1,
+            size: 1,
+        };
+        let reference = DataRef::Dir {
+            name: "raw".into(),
+            tree,
+        };
         assert_eq!(submit_with(reference.to_value()), Some(Code::FilesMissing));
     });
 }
@@ -136,7 +184,12 @@ fn the_upload_of_a_large_file_continues_even_after_a_corrupt_part() {
         std::fs::write(&path, &content).unwrap();
         let blob = Digest::of(&content);
         let (digest, data) = (blob.0.to_vec(), vec![sent_byte; SENT as usize]);
-        let parts = tokio_stream::iter([v1::BlobPart { digest, offset: 0, data, is_last: false }]);
+        let parts = tokio_stream::iter([v1::BlobPart {
+            digest,
+            offset: 0,
+            data,
+            is_last: false,
+        }]);
         let mut service = BlobServiceClient::new(client.connection());
         assert!(runtime.block_on(service.put_blob_parts(parts)).is_err());
 
@@ -149,7 +202,10 @@ fn the_upload_of_a_large_file_continues_even_after_a_corrupt_part() {
             sink.put_hashed(blob, SIZE, File::open(&path).unwrap(), Path::new("large"))
         })
         .unwrap();
-        assert_eq!((total.into_inner(), skipped.into_inner()), (expected_bytes, 1));
+        assert_eq!(
+            (total.into_inner(), skipped.into_inner()),
+            (expected_bytes, 1)
+        );
         assert!(cluster.project.read_bytes("c/blobs", &blob.to_string()) == content);
         assert_eq!(cluster.project.list("c/uploads"), Vec::<String>::new());
     }

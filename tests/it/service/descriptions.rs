@@ -23,8 +23,14 @@ steps:
         let shown = target.dagmar(&["show", "r/each[0].fit"]).out;
         assert!(shown.contains("\nFits <b>\nin \\u{1b}[31mred\n"), "{shown}");
         let svg = target.dagmar(&["graph", "r", "-o", "svg"]).out;
-        assert!(svg.contains("<title>each: done\nOne for each item</title>"), "{svg}");
-        assert!(svg.contains("\nFits &lt;b&gt;\nin \u{fffd}[31mred</title>"), "{svg}");
+        assert!(
+            svg.contains("<title>each: done\nOne for each item</title>"),
+            "{svg}"
+        );
+        assert!(
+            svg.contains("\nFits &lt;b&gt;\nin \u{fffd}[31mred</title>"),
+            "{svg}"
+        );
 
         let log = target.dagmar(&["show", "r", "-o", "json"]).out;
         let log: Json = serde_json::from_str(&log).unwrap();
@@ -63,7 +69,9 @@ steps:
                 .map(|step| step["attempts"].as_array().unwrap().len())
         };
         assert_success(target.dagmar(&["run", "--run-id", "first"]));
-        target.project.write("pipeline.yaml", &pipeline.replace("Old", "New"));
+        target
+            .project
+            .write("pipeline.yaml", &pipeline.replace("Old", "New"));
 
         assert_success(target.dagmar(&["run", "--run-id", "second"]));
         assert_eq!(steps("second")["cached"]["cache"]["from"], "first/cached");

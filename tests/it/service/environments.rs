@@ -25,12 +25,21 @@ steps:
 fn install(target: &Target<'_>, host: &TestProject) {
     let venv = host.path("venv");
     stdout_of(
-        &Command::new("python3").args(["-m", "venv", "--without-pip"]).arg(&venv).output().unwrap(),
+        &Command::new("python3")
+            .args(["-m", "venv", "--without-pip"])
+            .arg(&venv)
+            .output()
+            .unwrap(),
     );
     let library = host.list("venv/lib").remove(0);
-    fs::create_dir(venv.join(format!("lib/{library}/site-packages/Tiny_Tool-1.0.dist-info")))
-        .unwrap();
-    target.project.write("pipeline.yaml", &PIPELINE.replace("VENV", venv.to_str().unwrap()));
+    fs::create_dir(venv.join(format!(
+        "lib/{library}/site-packages/Tiny_Tool-1.0.dist-info"
+    )))
+    .unwrap();
+    target.project.write(
+        "pipeline.yaml",
+        &PIPELINE.replace("VENV", venv.to_str().unwrap()),
+    );
 }
 
 fn run_log(output: CommandOutput) -> Json {
@@ -50,7 +59,10 @@ fn each_step_names_the_packages_that_were_installed_when_it_started() {
         let log = run_log(target.dagmar(&["show", "r", "-o", "json"]));
         let packages = |log: &Json, step| environment(log, step)["python"]["packages"].clone();
         assert_eq!(packages(&log, "first"), json!({ "tiny-tool": "1.0" }));
-        assert_eq!(log["steps"]["function"]["environment"], log["steps"]["first"]["environment"]);
+        assert_eq!(
+            log["steps"]["function"]["environment"],
+            log["steps"]["first"]["environment"]
+        );
         assert_eq!(packages(&log, "fails"), json!({ "tiny-tool": "2.0" }));
 
         let mut python = Command::new(host.path("venv/bin/python"));
@@ -94,5 +106,8 @@ fn a_lockfile_of_another_tool_is_refused_with_the_command_that_converts_it() {
     let project =
         TestProject::with("python: {lockfile: poetry.lock}\nsteps: {a: {command: 'true'}}");
     let output = project.dagmar(&["run"]);
-    assert!(output.code != Some(0) && output.err.contains("poetry export"), "{output:?}");
+    assert!(
+        output.code != Some(0) && output.err.contains("poetry export"),
+        "{output:?}"
+    );
 }

@@ -38,12 +38,22 @@ fn the_run_log_is_streamed_as_json() {
     on_each_backend(PIPELINE, |target| {
         run(target, "r", 1);
         let run_log = |run: &str, path: &str, attempt| -> Result<Json, Error> {
-            let request = v1::GetRunLogRequest { run_id: run.into(), path: path.into(), attempt };
-            let text: String = target.service.run_log_json(request)?.collect::<Result<_, _>>()?;
+            let request = v1::GetRunLogRequest {
+                run_id: run.into(),
+                path: path.into(),
+                attempt,
+            };
+            let text: String = target
+                .service
+                .run_log_json(request)?
+                .collect::<Result<_, _>>()?;
             Ok(serde_json::from_str(&text).unwrap())
         };
         let full = run_log("r", "", 0).unwrap();
-        assert_eq!((&full["run_id"], &full["status"]), (&json!("r"), &json!("SUCCESS")));
+        assert_eq!(
+            (&full["run_id"], &full["status"]),
+            (&json!("r"), &json!("SUCCESS"))
+        );
         assert_eq!(full, json_of(target, &["show", "r"]));
         let steps = run_log("r", "fit", 1).unwrap()["steps"].clone();
         assert_eq!(steps, json!({ "fit": full["steps"]["fit"] }));
@@ -53,7 +63,11 @@ fn the_run_log_is_streamed_as_json() {
             ("other", "", 0, Code::NotFound),
             ("../r", "", 0, Code::BadRunId),
         ] {
-            assert_eq!(run_log(run, path, attempt).unwrap_err().code, code, "{run}/{path}");
+            assert_eq!(
+                run_log(run, path, attempt).unwrap_err().code,
+                code,
+                "{run}/{path}"
+            );
         }
     });
 }
@@ -66,17 +80,37 @@ fn runs_are_compared() {
         }
         let diff = |right: &str, max_steps| {
             let (left_run_id, right_run_id) = ("a".into(), right.into());
-            target.service.diff(v1::DiffRunsRequest { left_run_id, right_run_id, max_steps })
+            target.service.diff(v1::DiffRunsRequest {
+                left_run_id,
+                right_run_id,
+                max_steps,
+            })
         };
         assert_eq!(diff("b", 0).unwrap().steps, []);
         let changed = diff("c", 1).unwrap();
-        assert_eq!((changed.steps[0].path.as_str(), changed.omitted_step_count), ("load", 1));
+        assert_eq!(
+            (changed.steps[0].path.as_str(), changed.omitted_step_count),
+            ("load", 1)
+        );
         let (left, right) = (Some("1".into()), Some("2".into()));
         let cause = &changed.causes[0];
-        assert_eq!((cause.kind(), &*cause.name), (v1::CauseKind::Parameter, "rate"));
+        assert_eq!(
+            (cause.kind(), &*cause.name),
+            (v1::CauseKind::Parameter, "rate")
+        );
         let subject = "parameter rate".into();
-        assert_eq!(cause.difference, Some(v1::Difference { subject, left, right }));
-        assert_eq!(json_of(target, &["diff", "a", "c"])["steps"][1]["path"], "fit");
+        assert_eq!(
+            cause.difference,
+            Some(v1::Difference {
+                subject,
+                left,
+                right
+            })
+        );
+        assert_eq!(
+            json_of(target, &["diff", "a", "c"])["steps"][1]["path"],
+            "fit"
+        );
         assert_eq!(diff("../c", 0).unwrap_err().code, Code::BadRunId);
     });
 }
@@ -92,14 +126,21 @@ fn artifacts_are_traced_and_downloaded() {
         assert_eq!(find("other.csv").unwrap_err().code, Code::NotFound);
 
         let lineage = |prefix: &str| {
-            let request =
-                v1::GetLineageRequest { sha256_prefix: prefix.into(), ..Default::default() };
+            let request = v1::GetLineageRequest {
+                sha256_prefix: prefix.into(),
+                ..Default::default()
+            };
             service.lineage(request)
         };
         let found = lineage(&raw.sha256[..8].to_uppercase()).unwrap();
         // `model.txt` has the same content.
-        let [fit, load] = &found.steps[..] else { panic!("{found:?}") };
-        assert_eq!((&*fit.run_id, &*fit.step, &*load.step), ("b", "fit", "load"));
+        let [fit, load] = &found.steps[..] else {
+            panic!("{found:?}")
+        };
+        assert_eq!(
+            (&*fit.run_id, &*fit.step, &*load.step),
+            ("b", "fit", "load")
+        );
         assert_eq!(fit.inputs[0].artifact, Some(raw));
         assert_eq!(fit.inputs[0].producers, ["b/load"]);
         assert_eq!(found.other_producers, ["a/fit", "a/load"]);
@@ -128,7 +169,10 @@ fn an_exported_run_can_be_read_without_its_source() {
         assert_eq!(target.dagmar(&["rm", "r"]).code, Some(0));
         assert_eq!(parameters_of(&["show", "r.tar"]), parameters);
         assert_eq!(target.project.dagmar(&["import", "r.tar"]).out, "r\n");
-        let path = target.project.dagmar(&["catalog", "path", "r:model.txt"]).out;
+        let path = target
+            .project
+            .dagmar(&["catalog", "path", "r:model.txt"])
+            .out;
         assert_eq!(std::fs::read_to_string(path.trim_end()).unwrap(), "raw 1\n");
     });
 }

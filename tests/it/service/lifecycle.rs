@@ -26,7 +26,9 @@ fn approve(target: &Target<'_>, run: &RunId) {
         user: "anna".into(),
         comment: String::new(),
     };
-    let path = wait_until("the step asks", || target.service.approve(run, &approval).ok());
+    let path = wait_until("the step asks", || {
+        target.service.approve(run, &approval).ok()
+    });
     assert_eq!(&*path, "gate");
 }
 
@@ -35,7 +37,11 @@ fn runs_are_resolved_and_listed() {
     on_each_backend(EXITS, |target| {
         let service = &*target.service;
         assert_eq!(code(service.resolve("@latest")), Some(Code::NotFound));
-        for (run, exit) in [("etl-1", "code=1"), ("etl-2", "code=0"), ("train", "code=0")] {
+        for (run, exit) in [
+            ("etl-1", "code=1"),
+            ("etl-2", "code=0"),
+            ("train", "code=0"),
+        ] {
             target.wait(&target.start(run, &["-p", exit]));
         }
         let resolve = |reference| service.resolve(reference).unwrap().to_string();
@@ -45,12 +51,20 @@ fn runs_are_resolved_and_listed() {
         );
         assert_eq!(code(service.resolve("etl")), Some(Code::Ambiguous));
         assert_eq!(code(service.resolve("../etl-1")), Some(Code::NotFound));
-        assert_eq!(code(service.summary(&RunId::new("other"))), Some(Code::NotFound));
+        assert_eq!(
+            code(service.summary(&RunId::new("other"))),
+            Some(Code::NotFound)
+        );
 
         let list = |statuses: &[RunStatus], limit| {
-            let query = ListRunsQuery { statuses: statuses.to_vec(), ..ListRunsQuery::default() };
+            let query = ListRunsQuery {
+                statuses: statuses.to_vec(),
+                ..ListRunsQuery::default()
+            };
             let (runs, _) = list_runs(service, query, limit).unwrap();
-            runs.iter().map(|run| run.run_id.to_string()).collect::<Vec<_>>()
+            runs.iter()
+                .map(|run| run.run_id.to_string())
+                .collect::<Vec<_>>()
         };
         assert_eq!(list(&[], 10), ["train", "etl-2", "etl-1"]);
         assert_eq!(list(&[], 2), ["train", "etl-2"]);
@@ -58,7 +72,10 @@ fn runs_are_resolved_and_listed() {
         assert_eq!(list(&[RunStatus::Running], 10), [""; 0]);
 
         let taken = target.dagmar(&["run", "--detach", "--run-id", "train"]);
-        assert!(taken.err.contains(&format!("error[{}]", Code::RunIdTaken)), "{taken:?}");
+        assert!(
+            taken.err.contains(&format!("error[{}]", Code::RunIdTaken)),
+            "{taken:?}"
+        );
         assert_eq!(target.dagmar(&["wait", "etl-2", "etl-1"]).code, Some(1));
     });
 }
@@ -71,11 +88,19 @@ fn a_watcher_sees_the_end_and_the_output_stays_readable() {
         approve(target, &run);
         for changes in [changes, service.watch(&run, WatchDetail::Steps).unwrap()] {
             let last = changes.iter().last();
-            assert!(matches!(last, Some(RunChange::Ended { status: RunStatus::Succeeded, .. })));
+            assert!(matches!(
+                last,
+                Some(RunChange::Ended {
+                    status: RunStatus::Succeeded,
+                    ..
+                })
+            ));
         }
         let fragments = service.logs(&run, LogQuery::default()).unwrap();
-        let output: Vec<u8> =
-            fragments.iter().flat_map(|fragment| fragment.unwrap().bytes).collect();
+        let output: Vec<u8> = fragments
+            .iter()
+            .flat_map(|fragment| fragment.unwrap().bytes)
+            .collect();
         assert_eq!(output, b"hello\n");
         assert_eq!(service.eta(&run), Ok(None));
     });
@@ -87,7 +112,9 @@ fn only_a_paused_run_resumes() {
         let (service, run) = (&target.service, target.start("r", &[]));
         let resume = || service.resume(&run, new_request_id().unwrap(), StartMode::Detached);
         assert_eq!(code(resume()), Some(Code::StillRunning));
-        service.pause(&run, new_request_id().unwrap(), Some("anna")).unwrap();
+        service
+            .pause(&run, new_request_id().unwrap(), Some("anna"))
+            .unwrap();
         assert_eq!(code(resume()), None);
         approve(target, &run);
         assert_eq!(target.wait(&run).status, RunStatus::Succeeded);

@@ -46,8 +46,13 @@ fn rows(output: CommandOutput) -> Vec<Json> {
 
 /// The steps and values of a series in a row.
 fn series(row: &Json, name: &str) -> Json {
-    let points = row["series"][name].as_array().unwrap_or_else(|| panic!("{row}"));
-    points.iter().map(|point| json!([point["step"], point["value"]])).collect()
+    let points = row["series"][name]
+        .as_array()
+        .unwrap_or_else(|| panic!("{row}"));
+    points
+        .iter()
+        .map(|point| json!([point["step"], point["value"]]))
+        .collect()
 }
 
 #[test]
@@ -63,10 +68,23 @@ fn each_item_and_attempt_has_its_own_metrics() {
             })
         };
         let latest = rows(target.dagmar(&["metrics", "r", "-o", "json"]));
-        assert_eq!(latest, [row(0, 1, "succeeded", 10), row(1, 2, "failed", 20)]);
+        assert_eq!(
+            latest,
+            [row(0, 1, "succeeded", 10), row(1, 2, "failed", 20)]
+        );
 
-        let all = ["metrics", "r/each[1]", "--all-attempts", "--series", "-o", "json"];
-        let curves = [json!([[0, 20], [1, 21], [2, 22]]), json!([[0, 40], [1, 41], [2, 42]])];
+        let all = [
+            "metrics",
+            "r/each[1]",
+            "--all-attempts",
+            "--series",
+            "-o",
+            "json",
+        ];
+        let curves = [
+            json!([[0, 20], [1, 21], [2, 22]]),
+            json!([[0, 40], [1, 41], [2, 42]]),
+        ];
         wait_until("the logs of both attempts have arrived", || {
             let all = rows(target.dagmar(&all));
             let is_complete = all.iter().all(|row| row["series"]["worst"].is_array());
@@ -74,19 +92,35 @@ fn each_item_and_attempt_has_its_own_metrics() {
             found.eq(curves.clone()).then_some(())
         });
 
-        let table = target.dagmar(&["metrics", "r", "--sort", "val/Loss", "--desc"]).out;
-        let cells = table.lines().map(|line| line.split_whitespace().take(5).collect::<Vec<_>>());
+        let table = target
+            .dagmar(&["metrics", "r", "--sort", "val/Loss", "--desc"])
+            .out;
+        let cells = table
+            .lines()
+            .map(|line| line.split_whitespace().take(5).collect::<Vec<_>>());
         let expected = [
             "STEP STATUS C label val/Loss",
             "each[1].fit failed 20 svm 42",
             "each[0].fit done 10 svm 12",
         ];
-        assert_eq!(cells.map(|cells| cells.join(" ")).collect::<Vec<_>>(), expected);
-        assert_eq!(target.dagmar(&["metrics", "r", "--sort", "typo"]).code, Some(2));
+        assert_eq!(
+            cells.map(|cells| cells.join(" ")).collect::<Vec<_>>(),
+            expected
+        );
+        assert_eq!(
+            target.dagmar(&["metrics", "r", "--sort", "typo"]).code,
+            Some(2)
+        );
 
-        assert_eq!(target.dagmar(&["logs", "r/each[1].fit:2"]).out, "half a line\n");
+        assert_eq!(
+            target.dagmar(&["logs", "r/each[1].fit:2"]).out,
+            "half a line\n"
+        );
         let shown = target.dagmar(&["show", "r"]).out;
-        assert!(shown.contains("val/Loss=42 (of 3)") && !shown.contains("log\t"), "{shown}");
+        assert!(
+            shown.contains("val/Loss=42 (of 3)") && !shown.contains("log\t"),
+            "{shown}"
+        );
     });
 }
 
@@ -112,30 +146,41 @@ fn metrics_are_visible_while_a_step_runs_and_after_it_is_cancelled() {
 
 #[test]
 fn a_long_series_stays_out_of_the_run_log_and_is_downsampled_on_request() {
-    on_each_backend("steps: {a: {command_type: python, command: steps.long}}", |target| {
-        target.project.write("steps.py", FUNCTIONS);
-        let run = target.start("r", &[]);
-        target.wait(&run);
-        let read = |path: &str, max_points| {
-            let (run_id, path) = ("r".to_owned(), path.to_owned());
-            let request = v1::GetMetricsRequest { run_id, path, max_points, ..Default::default() };
-            let request = v1::GetMetricsRequest { include_series: true, ..request };
-            let mut response = target.service.metrics(&request).and_then(collect_metrics)?;
-            Ok::<_, dagmar_common::error::Error>(response.attempts.remove(0).metrics.remove(0))
-        };
-        let whole = wait_until("the log has arrived", || {
-            read("a", 0).ok().filter(|metric| metric.points.len() > 1)
-        });
-        assert!(whole.points.iter().map(|point| point.index).eq(0..40_000));
-        let sampled = wait_until("the log is readable", || {
-            read("a", 50).ok().filter(|metric| metric.points.len() > 1)
-        });
-        assert_eq!((sampled.count, &*sampled.last_json), (40_000, "39999"));
-        assert!(sampled.points.len() <= 50 && sampled.points.contains(&whole.points[12_345]));
-        assert_eq!(read("typo", 0).unwrap_err().code, Code::NotFound);
-        let entries: Vec<_> = target.service.run_log(&run).unwrap().entries.collect();
-        assert!(format!("{entries:?}").len() < 4_000, "{entries:?}");
-    });
+    on_each_backend(
+        "steps: {a: {command_type: python, command: steps.long}}",
+        |target| {
+            target.project.write("steps.py", FUNCTIONS);
+            let run = target.start("r", &[]);
+            target.wait(&run);
+            let read = |path: &str, max_points| {
+                let (run_id, path) = ("r".to_owned(), path.to_owned());
+                let request = v1::GetMetricsRequest {
+                    run_id,
+                    path,
+                    max_points,
+                    ..Default::default()
+                };
+                let request = v1::GetMetricsRequest {
+                    include_series: true,
+                    ..request
+                };
+                let mut response = target.service.metrics(&request).and_then(collect_metrics)?;
+                Ok::<_, dagmar_common::error::Error>(response.attempts.remove(0).metrics.remove(0))
+            };
+            let whole = wait_until("the log has arrived", || {
+                read("a", 0).ok().filter(|metric| metric.points.len() > 1)
+            });
+            assert!(whole.points.iter().map(|point| point.index).eq(0..40_000));
+            let sampled = wait_until("the log is readable", || {
+                read("a", 50).ok().filter(|metric| metric.points.len() > 1)
+            });
+            assert_eq!((sampled.count, &*sampled.last_json), (40_000, "39999"));
+            assert!(sampled.points.len() <= 50 && sampled.points.contains(&whole.points[12_345]));
+            assert_eq!(read("typo", 0).unwrap_err().code, Code::NotFound);
+            let entries: Vec<_> = target.service.run_log(&run).unwrap().entries.collect();
+            assert!(format!("{entries:?}").len() < 4_000, "{entries:?}");
+        },
+    );
 }
 
 const CURVE: &str = "
@@ -173,10 +218,18 @@ fn series_are_imported_and_exported() {
     wait_until("the series has arrived", || {
         (curve(cluster.dagmar(&read("r"))) == expected).then_some(())
     });
-    assert_eq!(project.dagmar(&["import", "r", "--on", &cluster.address]).code, Some(0));
+    assert_eq!(
+        project
+            .dagmar(&["import", "r", "--on", &cluster.address])
+            .code,
+        Some(0)
+    );
     assert_eq!(curve(project.dagmar(&read("r"))), expected);
     assert_eq!(project.dagmar(&["logs", "r/a"]).out, "");
-    assert_eq!(project.dagmar(&["export", "r", "-o", "r.tar"]).code, Some(0));
+    assert_eq!(
+        project.dagmar(&["export", "r", "-o", "r.tar"]).code,
+        Some(0)
+    );
     assert_eq!(curve(project.dagmar(&read("r.tar"))), expected);
 }
 

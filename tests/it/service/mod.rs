@@ -38,33 +38,52 @@ pub fn on_each_backend(pipeline: &str, test: impl Fn(&Target<'_>)) {
     let service =
         StandaloneBackend::new(Project::at(project.path("")).unwrap(), Notices::default())
             .service();
-    test(&Target { project: &project, service, address: None });
+    test(&Target {
+        project: &project,
+        service,
+        address: None,
+    });
 
     println!("on a cluster:");
     let cluster = Cluster::with(pipeline);
     dagmar_client::connection::install_crypto_provider();
     let (addresses, credentials) = contexts::find(&cluster.address, None).unwrap();
     let service = Arc::new(Client::connect(&addresses, &credentials).unwrap());
-    test(&Target { project: &cluster.project, service, address: Some(&cluster.address) });
+    test(&Target {
+        project: &cluster.project,
+        service,
+        address: Some(&cluster.address),
+    });
 }
 
 impl Target<'_> {
     /// Runs the CLI against the same service.
     pub fn dagmar(&self, arguments: &[&str]) -> CommandOutput {
-        let on = self.address.into_iter().flat_map(|address| ["--on", address]);
-        self.project.dagmar(&on.chain(arguments.iter().copied()).collect::<Vec<_>>())
+        let on = self
+            .address
+            .into_iter()
+            .flat_map(|address| ["--on", address]);
+        self.project
+            .dagmar(&on.chain(arguments.iter().copied()).collect::<Vec<_>>())
     }
 
     /// Starts a detached run. This goes through the CLI, because a local run needs its binary.
     pub fn start(&self, run: &str, arguments: &[&str]) -> RunId {
         let started = self.dagmar(&[&["run", "--detach", "--run-id", run], arguments].concat());
-        assert_eq!((started.code, started.out.trim()), (Some(0), run), "{started:?}");
+        assert_eq!(
+            (started.code, started.out.trim()),
+            (Some(0), run),
+            "{started:?}"
+        );
         RunId::new(run)
     }
 
     pub fn wait(&self, run: &RunId) -> RunSummary {
         wait_until("the run ends", || {
-            self.service.summary(run).ok().filter(|summary| summary.status != RunStatus::Running)
+            self.service
+                .summary(run)
+                .ok()
+                .filter(|summary| summary.status != RunStatus::Running)
         })
     }
 }

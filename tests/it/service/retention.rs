@@ -22,7 +22,10 @@ fn run_ids(target: &Target<'_>) -> Vec<String> {
 
 fn by_id(runs: &[&str]) -> RemoveRunsRequest {
     let run_ids = runs.iter().map(ToString::to_string).collect();
-    RemoveRunsRequest { run_ids, ..Default::default() }
+    RemoveRunsRequest {
+        run_ids,
+        ..Default::default()
+    }
 }
 
 #[test]
@@ -32,24 +35,62 @@ fn a_policy_selects_the_runs_to_remove() {
             target.wait(&target.start(run, &["-p", code]));
         }
         let remove = |policy, dry_run| {
-            let request = RemoveRunsRequest { policy: Some(policy), dry_run, run_ids: Vec::new() };
+            let request = RemoveRunsRequest {
+                policy: Some(policy),
+                dry_run,
+                run_ids: Vec::new(),
+            };
             target.service.remove(request)
         };
         let selected = |policy| remove(policy, true).unwrap().run_ids;
         let any = RetentionPolicy::default;
-        let failed = RetentionPolicy { statuses: vec![RunStatus::Failed.into()], ..any() };
+        let failed = RetentionPolicy {
+            statuses: vec![RunStatus::Failed.into()],
+            ..any()
+        };
         assert_eq!(selected(failed.clone()), ["a", "c"]);
-        assert_eq!(selected(RetentionPolicy { keep_count: Some(1), ..any() }), ["a", "b"]);
-        assert_eq!(selected(RetentionPolicy { tag: Some("other".into()), ..any() }), [""; 0]);
-        assert_eq!(selected(RetentionPolicy { statuses: vec![99], ..any() }), [""; 0]);
+        assert_eq!(
+            selected(RetentionPolicy {
+                keep_count: Some(1),
+                ..any()
+            }),
+            ["a", "b"]
+        );
+        assert_eq!(
+            selected(RetentionPolicy {
+                tag: Some("other".into()),
+                ..any()
+            }),
+            [""; 0]
+        );
+        assert_eq!(
+            selected(RetentionPolicy {
+                statuses: vec![99],
+                ..any()
+            }),
+            [""; 0]
+        );
         assert_eq!(remove(any(), false).unwrap_err().code, Code::Usage);
         assert_eq!(run_ids(target), ["c", "b", "a"]);
 
-        let removed = remove(RetentionPolicy { keep_count: Some(1), ..failed }, false).unwrap();
-        assert_eq!((removed.run_ids, removed.warnings), (vec!["a".to_owned()], Vec::new()));
+        let removed = remove(
+            RetentionPolicy {
+                keep_count: Some(1),
+                ..failed
+            },
+            false,
+        )
+        .unwrap();
+        assert_eq!(
+            (removed.run_ids, removed.warnings),
+            (vec!["a".to_owned()], Vec::new())
+        );
         assert!(removed.deleted_blob_count >= 1);
         assert_eq!(run_ids(target), ["c", "b"]);
-        assert_eq!(target.dagmar(&["catalog", "path", "b:same", "c:own"]).code, Some(0));
+        assert_eq!(
+            target.dagmar(&["catalog", "path", "b:same", "c:own"]).code,
+            Some(0)
+        );
     });
 }
 
@@ -58,12 +99,24 @@ fn nothing_is_removed_if_one_run_cannot_be() {
     on_each_backend(PIPELINE, |target| {
         target.wait(&target.start("ended", &[]));
         let live = target.start("live", &["-p", "pause=600"]);
-        for (other, code) in
-            [("live", Code::StillRunning), ("typo", Code::NotFound), ("..", Code::BadRunId)]
-        {
-            assert_eq!(target.service.remove(by_id(&["ended", other])).unwrap_err().code, code);
+        for (other, code) in [
+            ("live", Code::StillRunning),
+            ("typo", Code::NotFound),
+            ("..", Code::BadRunId),
+        ] {
+            assert_eq!(
+                target
+                    .service
+                    .remove(by_id(&["ended", other]))
+                    .unwrap_err()
+                    .code,
+                code
+            );
         }
-        assert_eq!(target.service.remove(by_id(&[])).unwrap_err().code, Code::Usage);
+        assert_eq!(
+            target.service.remove(by_id(&[])).unwrap_err().code,
+            Code::Usage
+        );
         assert_eq!(run_ids(target), ["live", "ended"]);
         assert_eq!(target.dagmar(&["cancel", "live"]).code, Some(0));
         target.wait(&live);
@@ -75,19 +128,31 @@ fn garbage_collection_deletes_only_unreferenced_blobs() {
     on_each_backend(PIPELINE, |target| {
         target.wait(&target.start("r", &[]));
         let collect = |grace: Option<Span>, dry_run| {
-            let request = CollectGarbageRequest { grace_period: grace.map(duration), dry_run };
-            target.service.collect_garbage(request).map(|response| response.blob_count)
+            let request = CollectGarbageRequest {
+                grace_period: grace.map(duration),
+                dry_run,
+            };
+            target
+                .service
+                .collect_garbage(request)
+                .map(|response| response.blob_count)
         };
         assert_eq!(collect(None, false).unwrap_err().code, Code::Usage);
         // A blob that is never submitted.
         let (blob, content) = (dagmar_common::ids::Digest::of(b"orphan"), b"orphan");
-        target.service.upload(&|_| {}, &mut |sink| sink.put_bytes(blob, content.to_vec())).unwrap();
+        target
+            .service
+            .upload(&|_| {}, &mut |sink| sink.put_bytes(blob, content.to_vec()))
+            .unwrap();
         assert_eq!(collect(Some(Span::from_secs(3600)), false), Ok(0));
         crate::support::project::wait_until("the blob is old enough", || {
             (collect(Some(Span(0)), true) == Ok(1)).then_some(())
         });
         assert_eq!(collect(Some(Span(0)), false), Ok(1));
         assert_eq!(collect(Some(Span(0)), false), Ok(0));
-        assert_eq!(target.dagmar(&["catalog", "path", "r:same", "r:own"]).code, Some(0));
+        assert_eq!(
+            target.dagmar(&["catalog", "path", "r:same", "r:own"]).code,
+            Some(0)
+        );
     });
 }

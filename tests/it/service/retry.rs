@@ -28,7 +28,9 @@ fn dagmar(target: &Target<'_>, command: &str, code: i32) -> CommandOutput {
 #[track_caller]
 fn assert_contains(text: &str, parts: &[&str]) {
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    parts.iter().for_each(|part| assert!(text.contains(part), "no {part:?} in {text}"));
+    parts
+        .iter()
+        .for_each(|part| assert!(text.contains(part), "no {part:?} in {text}"));
 }
 
 /// Runs [`SCRIPTS`] as `r`, in which `b` fails.
@@ -49,9 +51,16 @@ fn a_retry_runs_failed_and_changed_steps_and_says_why() {
         target.project.write("a.sh", "echo a2");
         target.project.write("b.sh", "echo b2");
         let plan = dagmar(target, "retry r --dry-run", 0).out;
-        let reasons = ["changed: a.sh", "a runs: a.sh changed", "b runs: depends on a"];
+        let reasons = [
+            "changed: a.sh",
+            "a runs: a.sh changed",
+            "b runs: depends on a",
+        ];
         assert_contains(&plan, &[&reasons[..], &["other keeps its result"]].concat());
-        assert_eq!(target.service.summary(&RunId::new("r")).unwrap().generation, 0);
+        assert_eq!(
+            target.service.summary(&RunId::new("r")).unwrap().generation,
+            0
+        );
 
         let retried = dagmar(target, "retry r", 0).err;
         assert_contains(
@@ -62,9 +71,14 @@ fn a_retry_runs_failed_and_changed_steps_and_says_why() {
         assert_eq!(outputs, ["a1\na2\n", "b1\nb2\n", "7\n"]);
         assert_contains(&dagmar(target, "retry r", 1).err, &["has changed since"]);
 
-        target.project.write("pipeline.yaml", &SCRIPTS.replace("echo $n", "echo n is $n"));
+        target
+            .project
+            .write("pipeline.yaml", &SCRIPTS.replace("echo $n", "echo n is $n"));
         let retried = dagmar(target, "retry r", 0).err;
-        assert_contains(&retried, &["pipeline.yaml has changed", "other runs: command"]);
+        assert_contains(
+            &retried,
+            &["pipeline.yaml has changed", "other runs: command"],
+        );
         assert_eq!(output_of(target, "other:2"), "n is 7\n");
     });
 }
@@ -89,7 +103,10 @@ fn the_original_code_runs_without_touching_the_working_tree() {
         fail(target, "--isolated");
         target.project.write("b.sh", "echo b2");
         target.project.write("pipeline.yaml", "not a pipeline");
-        assert_contains(&dagmar(target, "retry r", 2).err, &["dagmar retry r --original"]);
+        assert_contains(
+            &dagmar(target, "retry r", 2).err,
+            &["dagmar retry r --original"],
+        );
         dagmar(target, "retry r --original", 1);
         assert_eq!(output_of(target, "b"), "b1\nb1\n");
         assert_eq!(target.project.read("b.sh"), "echo b2");
@@ -107,7 +124,10 @@ fn another_project_with_the_same_file_name_is_not_used() {
     assert_contains(&retried.err, &["r is from another project"]);
     let named = other.dagmar(&["retry", "r", "pipeline.yaml", "--on", &cluster.address]);
     assert_eq!(named.code, Some(0), "{named:?}");
-    assert_eq!(cluster.dagmar(&["logs", "r/a"]).out, "first\nfirst\nsecond\n");
+    assert_eq!(
+        cluster.dagmar(&["logs", "r/a"]).out,
+        "first\nfirst\nsecond\n"
+    );
 }
 
 #[test]
@@ -120,13 +140,19 @@ steps:
 ";
     on_each_backend(pipeline, |target| {
         dagmar(target, "run --run-id r", 1);
-        let fixed = pipeline.replace("echo 1", "echo 2").replace("'false'", "'true'");
+        let fixed = pipeline
+            .replace("echo 1", "echo 2")
+            .replace("'false'", "'true'");
         target.project.write("pipeline.yaml", &fixed);
         for command in ["retry r --dry-run", "retry r", "retry r --step order"] {
             let refused = dagmar(target, command, 1).err;
             assert_contains(
                 &refused,
-                &["would rerun pay", "depends on order (order: command changed)", "--step pay"],
+                &[
+                    "would rerun pay",
+                    "depends on order (order: command changed)",
+                    "--step pay",
+                ],
             );
         }
         let retried = dagmar(target, "retry r --keep-successful", 0).err;
@@ -147,12 +173,23 @@ steps:
 "#;
     on_each_backend(pipeline, |target| {
         let section = r#"{"steps": {"pay": {"command": "echo paid", "idempotent": false}}}"#;
-        target.project.write("write.sh", &format!("echo 'section={section}' >> $DAGMAR_OUTPUT"));
+        target.project.write(
+            "write.sh",
+            &format!("echo 'section={section}' >> $DAGMAR_OUTPUT"),
+        );
         target.project.write("last.sh", "exit 1");
         dagmar(target, "run --run-id r", 1);
-        assert_contains(&dagmar(target, "retry r", 1).err, &["2 steps keep their results"]);
-        target.project.write("pipeline.yaml", &pipeline.replace("sh last.sh", "'true'"));
-        assert_contains(&dagmar(target, "retry r", 1).err, &["would rerun made.dag.pay"]);
+        assert_contains(
+            &dagmar(target, "retry r", 1).err,
+            &["2 steps keep their results"],
+        );
+        target
+            .project
+            .write("pipeline.yaml", &pipeline.replace("sh last.sh", "'true'"));
+        assert_contains(
+            &dagmar(target, "retry r", 1).err,
+            &["would rerun made.dag.pay"],
+        );
         assert_eq!(output_of(target, "made.dag.pay"), "paid\n");
     });
 }
@@ -166,7 +203,11 @@ fn the_service_plans_a_retry_with_the_recorded_code() {
             let selection = RetrySelection::new(steps, false);
             let request = RetryRequest::recorded(RunId::new(run), new_request_id()?, selection);
             let plan = target.service.plan_retry(request)?;
-            Ok(plan.steps.iter().map(|step| step.action()).collect::<Vec<_>>())
+            Ok(plan
+                .steps
+                .iter()
+                .map(|step| step.action())
+                .collect::<Vec<_>>())
         };
         let plan =
             |run, steps| plan(run, steps).map_err(|error: dagmar_common::error::Error| error.code);
@@ -180,12 +221,18 @@ fn the_service_plans_a_retry_with_the_recorded_code() {
 
 #[test]
 fn a_run_from_another_has_its_parameters_and_the_current_pipeline() {
-    on_each_backend("parameters: {n: 1, m: 1, k: 1}\nsteps: {a: {command: echo $n}}", |target| {
-        dagmar(target, "run --run-id first -p n=7", 0);
-        let changed = "parameters: {n: 2, m: 2, k: 2}\nsteps: {a: {command: echo $n $m $k}}";
-        target.project.write("pipeline.yaml", changed);
-        dagmar(target, "run --from first --run-id r -p k=3", 0);
-        assert_eq!(output_of(target, "a"), "7 1 3\n");
-        assert_contains(&dagmar(target, "reproduce r", 0).out, &["have the same results"]);
-    });
+    on_each_backend(
+        "parameters: {n: 1, m: 1, k: 1}\nsteps: {a: {command: echo $n}}",
+        |target| {
+            dagmar(target, "run --run-id first -p n=7", 0);
+            let changed = "parameters: {n: 2, m: 2, k: 2}\nsteps: {a: {command: echo $n $m $k}}";
+            target.project.write("pipeline.yaml", changed);
+            dagmar(target, "run --from first --run-id r -p k=3", 0);
+            assert_eq!(output_of(target, "a"), "7 1 3\n");
+            assert_contains(
+                &dagmar(target, "reproduce r", 0).out,
+                &["have the same results"],
+            );
+        },
+    );
 }

@@ -60,7 +60,10 @@ fn commands_print_items_in_brackets() {
             (&["metrics", "r", "-o", "json"], FAILED),
             (&["run", "--dry-run", "-o", "json"], EVERY),
             (&["retry", "r", "--dry-run"], EVERY),
-            (&["retry", "r", "--step", FAILED, "--dry-run", "-o", "json"], EVERY),
+            (
+                &["retry", "r", "--step", FAILED, "--dry-run", "-o", "json"],
+                EVERY,
+            ),
         ];
         for (arguments, path) in commands {
             let output = target.dagmar(arguments);
@@ -69,7 +72,10 @@ fn commands_print_items_in_brackets() {
                 assert!(!output.out.contains(dotted), "{arguments:?}: {output:?}");
             }
         }
-        assert_eq!(target.dagmar(&["logs", &step]).out, format!("in {FAILED}\n"));
+        assert_eq!(
+            target.dagmar(&["logs", &step]).out,
+            format!("in {FAILED}\n")
+        );
     });
 }
 
@@ -82,7 +88,10 @@ fn only_the_run_log_has_dot_paths() {
         let each = &log["steps"]["both"]["branches"]["both.left"]["steps"]["both.left.each"];
         let again = &each["branches"]["both.left.each.1"]["steps"]["both.left.each.1.again"];
         let fit = &again["branches"]["both.left.each.1.again.0"]["steps"][DOTTED];
-        assert_eq!((&fit["internal_name"], &fit["path"]), (&DOTTED.into(), &FAILED.into()));
+        assert_eq!(
+            (&fit["internal_name"], &fit["path"]),
+            (&DOTTED.into(), &FAILED.into())
+        );
 
         let step = format!("r/{DOTTED}");
         let commands: [&[&str]; 4] = [
@@ -92,9 +101,17 @@ fn only_the_run_log_has_dot_paths() {
             &["run", "--step", DOTTED],
         ];
         for arguments in commands {
-            assert_exit(target.dagmar(arguments), 2, &[&format!("write it as '{FAILED}'")]);
+            assert_exit(
+                target.dagmar(arguments),
+                2,
+                &[&format!("write it as '{FAILED}'")],
+            );
         }
-        let request = v1::GetRunLogRequest { run_id: "r".into(), path: DOTTED.into(), attempt: 0 };
+        let request = v1::GetRunLogRequest {
+            run_id: "r".into(),
+            path: DOTTED.into(),
+            attempt: 0,
+        };
         let chunks = target.service.run_log_json(request);
         let text = chunks.and_then(|chunks| chunks.collect::<Result<String, _>>());
         assert_eq!(text.unwrap_err().code, Code::Usage);

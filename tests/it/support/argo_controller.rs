@@ -74,15 +74,26 @@ impl<'a> FakeArgoController<'a> {
         let spec = self.workflow["spec"].clone();
         let (phase, _) = self.run_template(&text(&spec["entrypoint"]), &Values::new());
         let (end, _) = self.run_template(&text(&spec["onExit"]), &Values::new());
-        if phase == Phase::Succeeded { end } else { phase }
+        if phase == Phase::Succeeded {
+            end
+        } else {
+            phase
+        }
     }
 
     fn run_template(&mut self, name: &str, inputs: &Values) -> (Phase, Values) {
         let templates = list(&self.workflow["spec"]["templates"]);
         let found = templates.iter().find(|template| template["name"] == name);
-        let template = found.unwrap_or_else(|| panic!("there is no template {name}")).clone();
+        let template = found
+            .unwrap_or_else(|| panic!("there is no template {name}"))
+            .clone();
         let declared = list(&template["inputs"]["parameters"]);
-        assert!(declared.iter().all(|it| inputs.contains_key(&text(&it["name"]))), "{name}");
+        assert!(
+            declared
+                .iter()
+                .all(|it| inputs.contains_key(&text(&it["name"]))),
+            "{name}"
+        );
         if template["container"].is_object() {
             let tries = template["retryStrategy"]["limit"]
                 .as_str()
@@ -126,7 +137,10 @@ impl<'a> FakeArgoController<'a> {
                     .filter_map(|word| word.split_once('.'))
                     .all(|(name, _)| ended.contains_key(name))
             };
-            let index = pending.iter().position(is_due).expect("the tasks have an order");
+            let index = pending
+                .iter()
+                .position(is_due)
+                .expect("the tasks have an order");
             let task = pending.remove(index);
             let (name, depends) = (text(&task["name"]), task["depends"].as_str());
             let should_run = depends.is_none_or(|depends| eval_depends(depends, &ended));
@@ -140,9 +154,14 @@ impl<'a> FakeArgoController<'a> {
             }
             ended.insert(name, phase);
         }
-        let has_failed =
-            ended.values().any(|phase| matches!(phase, Phase::Failed | Phase::Errored));
-        if has_failed { Phase::Failed } else { Phase::Succeeded }
+        let has_failed = ended
+            .values()
+            .any(|phase| matches!(phase, Phase::Failed | Phase::Errored));
+        if has_failed {
+            Phase::Failed
+        } else {
+            Phase::Succeeded
+        }
     }
 
     /// Runs one task or step: once, or for each item of its list.
@@ -156,8 +175,14 @@ impl<'a> FakeArgoController<'a> {
             let items = substitute(items, scope);
             serde_json::from_str::<Vec<Json>>(&items).expect("`withParam` is a list")
         });
-        let Some(items) = items else { return self.invoke(task, scope) };
-        let mut phase = if items.is_empty() { Phase::Skipped } else { Phase::Succeeded };
+        let Some(items) = items else {
+            return self.invoke(task, scope);
+        };
+        let mut phase = if items.is_empty() {
+            Phase::Skipped
+        } else {
+            Phase::Succeeded
+        };
         for item in items {
             let mut scope = scope.clone();
             scope.insert("item".to_owned(), item.to_string());
@@ -171,7 +196,10 @@ impl<'a> FakeArgoController<'a> {
     fn invoke(&mut self, task: &Json, scope: &Values) -> (Phase, Values) {
         let arguments = list(&task["arguments"]["parameters"]);
         let inputs = arguments.iter().map(|argument| {
-            (text(&argument["name"]), substitute(&text(&argument["value"]), scope))
+            (
+                text(&argument["name"]),
+                substitute(&text(&argument["value"]), scope),
+            )
         });
         self.run_template(&text(&task["template"]), &inputs.collect())
     }
@@ -181,7 +209,9 @@ impl<'a> FakeArgoController<'a> {
         let copy_binary = json!(["cp", "/usr/bin/dagmar", "/dagmar/dagmar"]);
         assert_eq!(template["initContainers"][0]["command"], copy_binary);
         let (container, scope) = (&template["container"], self.scope(inputs));
-        let argv = list(&container["command"]).into_iter().chain(list(&container["args"]));
+        let argv = list(&container["command"])
+            .into_iter()
+            .chain(list(&container["args"]));
         // Kubernetes unescapes `$$` to `$`.
         let argv = argv.map(|word| substitute(&text(&word), &scope).replace("$$", "$"));
         let argv: Vec<String> = argv.collect();
@@ -195,7 +225,10 @@ impl<'a> FakeArgoController<'a> {
         std::fs::create_dir(&pod_dir).expect("the directory is writable");
         let argv: Vec<&str> = argv[1..].iter().map(String::as_str).collect();
         let mut command = self.project.command(&argv);
-        command.env_clear().current_dir(&pod_dir).stdin(Stdio::null());
+        command
+            .env_clear()
+            .current_dir(&pod_dir)
+            .stdin(Stdio::null());
         command.env("PATH", &self.path);
         for variable in list(&container["env"]) {
             let secret = &variable["valueFrom"]["secretKeyRef"];
@@ -203,19 +236,31 @@ impl<'a> FakeArgoController<'a> {
                 Some(name) => self.secrets[&format!("{name}/{}", text(&secret["key"]))].clone(),
                 None => {
                     let field = text(&variable["valueFrom"]["fieldRef"]["fieldPath"]);
-                    let name = field.split('\'').nth(1).expect("the field is an annotation");
+                    let name = field
+                        .split('\'')
+                        .nth(1)
+                        .expect("the field is an annotation");
                     substitute(&text(&template["metadata"]["annotations"][name]), &scope)
                 }
             };
             command.env(text(&variable["name"]), value);
         }
         let result = RunningCommand::start(command).wait();
-        let phase = if result.code == Some(0) { Phase::Succeeded } else { Phase::Failed };
-        let outputs = list(&template["outputs"]["parameters"]).into_iter().map(|output| {
-            let path = text(&output["valueFrom"]["path"]);
-            let name = path.strip_prefix("/dagmar/").expect("a file of the step");
-            (text(&output["name"]), self.project.read(&format!("{directory}/{name}")))
-        });
+        let phase = if result.code == Some(0) {
+            Phase::Succeeded
+        } else {
+            Phase::Failed
+        };
+        let outputs = list(&template["outputs"]["parameters"])
+            .into_iter()
+            .map(|output| {
+                let path = text(&output["valueFrom"]["path"]);
+                let name = path.strip_prefix("/dagmar/").expect("a file of the step");
+                (
+                    text(&output["name"]),
+                    self.project.read(&format!("{directory}/{name}")),
+                )
+            });
         let outputs = outputs.collect();
         self.pods.push((last, result));
         (phase, outputs)
@@ -224,7 +269,10 @@ impl<'a> FakeArgoController<'a> {
     fn scope(&self, inputs: &Values) -> Values {
         let mut scope = Values::from([("workflow.name".to_owned(), self.run.clone())]);
         // Every time limit is over when the exit handler runs.
-        scope.insert("workflow.creationTimestamp".to_owned(), "2020-01-01T00:00:00Z".to_owned());
+        scope.insert(
+            "workflow.creationTimestamp".to_owned(),
+            "2020-01-01T00:00:00Z".to_owned(),
+        );
         let named = |kind: &str, values: &Values| {
             let qualify = |(name, value): (&String, &String)| {
                 (format!("{kind}.parameters.{name}"), value.clone())
@@ -242,7 +290,9 @@ fn list(json: &Json) -> Vec<Json> {
 }
 
 fn text(json: &Json) -> String {
-    json.as_str().unwrap_or_else(|| panic!("{json} is no text")).to_owned()
+    json.as_str()
+        .unwrap_or_else(|| panic!("{json} is no text"))
+        .to_owned()
 }
 
 /// Replaces each `{{name}}` by its value.
@@ -251,7 +301,9 @@ fn substitute(text: &str, scope: &Values) -> String {
     while let Some((before, tail)) = rest.split_once("{{") {
         let (name, after) = tail.split_once("}}").expect("the name ends");
         out += before;
-        out += scope.get(name).unwrap_or_else(|| panic!("{name} has no value in {text}"));
+        out += scope
+            .get(name)
+            .unwrap_or_else(|| panic!("{name} has no value in {text}"));
         rest = after;
     }
     out + rest

@@ -35,8 +35,14 @@ pub fn check_artifact_flow(dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
     let record: Json = serde_json::from_str(&dagmar(&["show", "r", "-o", "json"]).out)
         .expect("the run log is JSON");
     let data = |step: &str| {
-        let entries = record["steps"][step]["data_catalog"].as_array().cloned().unwrap_or_default();
-        entries.iter().map(|entry| json!([entry["stage"], entry["name"]])).collect::<Vec<_>>()
+        let entries = record["steps"][step]["data_catalog"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
+        entries
+            .iter()
+            .map(|entry| json!([entry["stage"], entry["name"]]))
+            .collect::<Vec<_>>()
     };
     assert_eq!(data("make"), [json!(["put", "data/a.csv"])]);
     let expected = ["bergen.txt", "data/a.csv", "oslo.txt"].map(|name| json!(["get", name]));

@@ -16,14 +16,24 @@ pub fn assert_fails_with(run: impl FnOnce() -> CommandOutput, message: &str, hin
     let started_at = Instant::now();
     let output = run();
     assert_eq!(output.code.map(|code| code != 0), Some(true), "{output:?}");
-    assert!(output.err.contains(message) && output.err.contains(hint), "{output:?}");
-    assert!(started_at.elapsed() < Duration::from_secs(5), "{:?}", started_at.elapsed());
+    assert!(
+        output.err.contains(message) && output.err.contains(hint),
+        "{output:?}"
+    );
+    assert!(
+        started_at.elapsed() < Duration::from_secs(5),
+        "{:?}",
+        started_at.elapsed()
+    );
 }
 
 #[track_caller]
 pub fn assert_exit(output: CommandOutput, code: i32, messages: &[&str]) {
     assert_eq!(output.code, Some(code), "{output:?}");
-    assert!(messages.iter().all(|message| output.err.contains(message)), "{output:?}");
+    assert!(
+        messages.iter().all(|message| output.err.contains(message)),
+        "{output:?}"
+    );
 }
 
 #[track_caller]

@@ -33,42 +33,73 @@ impl<'a> EditedProject<'a> {
     pub fn new(pipeline: &str) -> Self {
         let outside = TestProject::new();
         let project = TestProject::with(&pipeline.replace("$OUT", &directory_of(&outside)));
-        EditedProject { project, outside, cluster: None, run_count: Cell::new(0) }
+        EditedProject {
+            project,
+            outside,
+            cluster: None,
+            run_count: Cell::new(0),
+        }
     }
 
     pub fn on(self, cluster: &'a Cluster) -> Self {
-        EditedProject { cluster: Some(cluster), ..self }
+        EditedProject {
+            cluster: Some(cluster),
+            ..self
+        }
     }
 
     #[track_caller]
     pub fn edit(&self, script: &str) {
         let mut shell = Command::new("sh");
-        shell.args(["-ec", script]).env("OUT", directory_of(&self.outside));
-        let output = shell.current_dir(self.project.path("")).output().expect("sh is installed");
+        shell
+            .args(["-ec", script])
+            .env("OUT", directory_of(&self.outside));
+        let output = shell
+            .current_dir(self.project.path(""))
+            .output()
+            .expect("sh is installed");
         assert!(output.status.success(), "{script}: {output:?}");
     }
 
     pub fn dagmar(&self, arguments: &[&str]) -> CommandOutput {
         let mut command = self.project.command(arguments);
-        command.args(self.cluster.iter().flat_map(|cluster| ["--on", &cluster.address]));
-        let (outside, path) =
-            (directory_of(&self.outside), std::env::var("PATH").expect("it is set"));
+        command.args(
+            self.cluster
+                .iter()
+                .flat_map(|cluster| ["--on", &cluster.address]),
+        );
+        let (outside, path) = (
+            directory_of(&self.outside),
+            std::env::var("PATH").expect("it is set"),
+        );
         command.env("PATH", format!("{outside}/bin:{outside}/usr/bin:{path}"));
         let variables = self.outside.read("variables");
-        command.envs(variables.split_whitespace().filter_map(|it| it.split_once('=')));
+        command.envs(
+            variables
+                .split_whitespace()
+                .filter_map(|it| it.split_once('=')),
+        );
         RunningCommand::start(command).wait()
     }
 
     #[track_caller]
     pub fn run(&self) -> CachedRun {
         self.run_count.set(self.run_count.get() + 1);
-        let (id, flags) = (format!("r{}", self.run_count.get()), self.outside.read("flags"));
-        let arguments =
-            ["run", "-o", "json", "--run-id", &id].into_iter().chain(flags.split_whitespace());
+        let (id, flags) = (
+            format!("r{}", self.run_count.get()),
+            self.outside.read("flags"),
+        );
+        let arguments = ["run", "-o", "json", "--run-id", &id]
+            .into_iter()
+            .chain(flags.split_whitespace());
         let output = self.dagmar(&Vec::from_iter(arguments));
         assert_eq!(output.code, Some(0), "{}", output.err);
         let log = serde_json::from_str(&output.out).expect("stdout is the run log");
-        CachedRun { id, stderr: output.err, log }
+        CachedRun {
+            id,
+            stderr: output.err,
+            log,
+        }
     }
 
     /// Runs the pipeline after each edit.
@@ -106,7 +137,10 @@ impl CachedRun {
 
     /// The sorted paths of the steps that were not cache hits.
     pub fn executed(&self) -> Vec<&str> {
-        let executed = self.tasks().into_iter().filter(|step| step["cache"]["from"].is_null());
+        let executed = self
+            .tasks()
+            .into_iter()
+            .filter(|step| step["cache"]["from"].is_null());
         let mut paths = Vec::from_iter(executed.filter_map(|step| step["path"].as_str()));
         paths.sort_unstable();
         paths
@@ -114,14 +148,25 @@ impl CachedRun {
 }
 
 fn values(object: &Json) -> impl Iterator<Item = &Json> {
-    object.as_object().into_iter().flat_map(|object| object.values())
+    object
+        .as_object()
+        .into_iter()
+        .flat_map(|object| object.values())
 }
 
 fn directory_of(project: &TestProject) -> String {
-    project.path("").display().to_string().trim_end_matches('/').to_owned()
+    project
+        .path("")
+        .display()
+        .to_string()
+        .trim_end_matches('/')
+        .to_owned()
 }
 
 /// A pipeline whose only step, `s`, is this cached script.
 pub fn cached_script(script: &str) -> String {
-    format!("steps: {{s: {{cache: true, command: {}}}}}", Json::from(script))
+    format!(
+        "steps: {{s: {{cache: true, command: {}}}}}",
+        Json::from(script)
+    )
 }

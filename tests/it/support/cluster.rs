@@ -48,7 +48,13 @@ impl Cluster {
 
     pub fn with_settings(project: TestProject, settings: ClusterSettings) -> Cluster {
         let address = "127.0.0.1:0".to_owned();
-        let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
+        let mut cluster = Cluster {
+            project,
+            address,
+            coordinator: None,
+            worker: None,
+            settings,
+        };
         cluster.start_coordinator();
         cluster.start_worker();
         cluster
@@ -68,7 +74,9 @@ impl Cluster {
         self.coordinator = Some(RunningCommand::start(command));
         self.address = wait_until("the coordinator listens", || {
             let address = self.project.read("c/address").trim().to_owned();
-            std::net::TcpStream::connect(&address).is_ok().then_some(address)
+            std::net::TcpStream::connect(&address)
+                .is_ok()
+                .then_some(address)
         });
     }
 
@@ -83,8 +91,11 @@ impl Cluster {
     pub fn spawn_worker(&self, arguments: &[&str]) -> RunningCommand {
         // Steps write to the project directory.
         let user = rustix::process::geteuid().as_raw().to_string();
-        let user: &[&str] =
-            if arguments.contains(&"--task-user") { &[] } else { &["--task-user", &user] };
+        let user: &[&str] = if arguments.contains(&"--task-user") {
+            &[]
+        } else {
+            &["--task-user", &user]
+        };
         let join = ["worker", "--join", &self.address];
         let mut command = self.project.command(&[&join, user, arguments].concat());
         command.envs(self.settings.variables.clone());
@@ -98,7 +109,8 @@ impl Cluster {
     }
 
     pub fn dagmar(&self, arguments: &[&str]) -> CommandOutput {
-        self.project.dagmar(&[arguments, &["--on", &self.address]].concat())
+        self.project
+            .dagmar(&[arguments, &["--on", &self.address]].concat())
     }
 }
 
@@ -112,11 +124,17 @@ pub fn cluster_with_config(
     variables: &[(&str, &str)],
 ) -> Cluster {
     project.write("coordinator.toml", config);
-    let variables = variables.iter().map(|(name, value)| (name.to_string(), value.to_string()));
+    let variables = variables
+        .iter()
+        .map(|(name, value)| (name.to_string(), value.to_string()));
     let (config, variables) = (Some("coordinator.toml".to_owned()), variables.collect());
     Cluster::with_settings(
         project,
-        ClusterSettings { config, variables, ..ClusterSettings::default() },
+        ClusterSettings {
+            config,
+            variables,
+            ..ClusterSettings::default()
+        },
     )
 }
 
@@ -133,9 +151,20 @@ pub fn copy_authority(project: &TestProject, from: &str, to: &str) {
 pub fn join(cluster: &Cluster, role: &str) -> PathBuf {
     let result = cluster.dagmar(&["token", "create", role, "--name", role, "--quiet"]);
     cluster.project.write("join", &result.out);
-    let add = ["context", "add", role, &cluster.address, "--token-file", "join"];
+    let add = [
+        "context",
+        "add",
+        role,
+        &cluster.address,
+        "--token-file",
+        "join",
+    ];
     let home = cluster.project.path("home");
-    let joined = cluster.project.command(&add).env("XDG_CONFIG_HOME", &home).output();
+    let joined = cluster
+        .project
+        .command(&add)
+        .env("XDG_CONFIG_HOME", &home)
+        .output();
     stdout_of(&joined.expect("the program starts"));
     home.join(format!("dagmar/contexts/{role}.pem"))
 }

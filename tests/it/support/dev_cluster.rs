@@ -18,14 +18,18 @@ pub struct DevCluster {
 
 impl DevCluster {
     pub fn with(pipeline: &str) -> DevCluster {
-        let cluster = DevCluster { project: TestProject::with(pipeline) };
+        let cluster = DevCluster {
+            project: TestProject::with(pipeline),
+        };
         let ready = cluster.dev(&["--nodes", "3", "--detach"]);
         assert!(ready.contains("3 coordinators, 1 worker"), "{ready}");
         cluster
     }
 
     pub fn dev(&self, arguments: &[&str]) -> String {
-        let output = self.project.dagmar(&[&["dev"], arguments, &["--data", "d"]].concat());
+        let output = self
+            .project
+            .dagmar(&[&["dev"], arguments, &["--data", "d"]].concat());
         assert_eq!(output.code, Some(0), "{arguments:?}: {output:?}");
         output.out
     }
@@ -40,11 +44,18 @@ impl DevCluster {
         let all = cluster["coordinators"].as_array().expect("a list");
         let found = all.iter().find(|it| it["name"] == name).expect("it exists");
         let pid = found["pid"].as_u64().and_then(|pid| pid.try_into().ok());
-        (found["address"].as_str().expect("a text").to_owned(), pid.expect("a number"))
+        (
+            found["address"].as_str().expect("a text").to_owned(),
+            pid.expect("a number"),
+        )
     }
 
     pub fn arguments<'a>(arguments: &[&'a str], on: &'a str) -> Vec<&'a str> {
-        [arguments, &["--on", on, "--token-file", "d/coordinator-1/token"]].concat()
+        [
+            arguments,
+            &["--on", on, "--token-file", "d/coordinator-1/token"],
+        ]
+        .concat()
     }
 
     /// Runs a command that is given only one coordinator address.
@@ -67,7 +78,10 @@ impl DevCluster {
         let (address, pid) = self.coordinator(name);
         // A failing process closes its port before it exits, and a killed one afterwards.
         wait_until("it has exited", || {
-            fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default().is_empty().then_some(())
+            fs::read(format!("/proc/{pid}/cmdline"))
+                .unwrap_or_default()
+                .is_empty()
+                .then_some(())
         });
         wait_until("its port is closed", || TcpStream::connect(&address).err());
         let data_dir = format!("d/{name}");

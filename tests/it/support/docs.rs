@@ -14,8 +14,12 @@ use crate::support::repository;
 const PROSE: [&str; 2] = ["text", "mermaid"];
 
 /// The first keys of YAML files for Prometheus and Ansible.
-const FOREIGN_KEYS: [&str; 4] =
-    ["images:", "workerPools:", "scrape_configs:", "dagmar_environment:"];
+const FOREIGN_KEYS: [&str; 4] = [
+    "images:",
+    "workerPools:",
+    "scrape_configs:",
+    "dagmar_environment:",
+];
 
 /// The timeout of one command, which may have to install packages.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
@@ -92,13 +96,18 @@ pub fn blocks(page: &str, text: &str) -> Vec<Block> {
             continue;
         };
         let indent = &line[..line.len() - content.len()];
-        let body = lines.by_ref().map(|(_, line)| line.strip_prefix(indent).unwrap_or(line));
+        let body = lines
+            .by_ref()
+            .map(|(_, line)| line.strip_prefix(indent).unwrap_or(line));
         blocks.push(Block {
             location: format!("{page}:{number}"),
             language: info.split(' ').next().unwrap_or_default().to_owned(),
             file_name: info.split('"').nth(1).map(str::to_owned),
             tested_by: std::mem::take(&mut tested_by),
-            text: body.take_while(|line| *line != end).flat_map(|line| [line, "\n"]).collect(),
+            text: body
+                .take_while(|line| *line != end)
+                .flat_map(|line| [line, "\n"])
+                .collect(),
         });
     }
     blocks
@@ -113,10 +122,19 @@ pub struct Terminal {
 
 impl Terminal {
     pub fn new() -> Terminal {
-        let terminal = Terminal { project: TestProject::new(), home: TestProject::new() };
+        let terminal = Terminal {
+            project: TestProject::new(),
+            home: TestProject::new(),
+        };
         let sdk = repository::path("sdk/python/src");
-        terminal.install("dagmar", &format!("exec {} \"$@\"", env!("CARGO_BIN_EXE_test-dagmar")));
-        terminal.install("python", &format!("PYTHONPATH={} exec python3 \"$@\"", sdk.display()));
+        terminal.install(
+            "dagmar",
+            &format!("exec {} \"$@\"", env!("CARGO_BIN_EXE_test-dagmar")),
+        );
+        terminal.install(
+            "python",
+            &format!("PYTHONPATH={} exec python3 \"$@\"", sdk.display()),
+        );
         terminal.home.write("state", "");
         terminal
     }
@@ -138,12 +156,23 @@ impl Terminal {
         let script = format!("exec 2>&1; . {state}; trap '{save_state}' EXIT\n{script}");
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new("/bin/sh");
-        command.args(["-ec", &script]).current_dir(self.project.path(""));
-        command.env("PATH", format!("{}:{path}", self.home.path("bin").display()));
-        command.env("HOME", self.home.path("")).env("COLUMNS", "120").env_remove("DAGMAR_LOG");
+        command
+            .args(["-ec", &script])
+            .current_dir(self.project.path(""));
+        command.env(
+            "PATH",
+            format!("{}:{path}", self.home.path("bin").display()),
+        );
+        command
+            .env("HOME", self.home.path(""))
+            .env("COLUMNS", "120")
+            .env_remove("DAGMAR_LOG");
         // With it, `print` writes a line in pieces, and the engine's progress can come between them.
         command.env_remove("PYTHONUNBUFFERED");
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         RunningCommand::start(command).wait_with_timeout(COMMAND_TIMEOUT)
     }
 
@@ -179,7 +208,12 @@ impl Terminal {
 
     pub fn run_script(&self, location: &str, script: &str) {
         let output = self.run(script);
-        assert_eq!(output.code, Some(0), "{location}:\n{script}\n{}", output.out);
+        assert_eq!(
+            output.code,
+            Some(0),
+            "{location}:\n{script}\n{}",
+            output.out
+        );
     }
 
     /// Runs each line that starts with `$`, and compares its output with the lines that follow. A
@@ -188,8 +222,13 @@ impl Terminal {
         for (command, expected) in exchanges(text) {
             let output = self.run(command);
             assert_output_matches(&format!("{command}    # {location}"), &output.out, expected);
-            let shows_failure = ["error", "✗", "→"].iter().any(|sign| expected.contains(sign));
-            assert!(output.code == Some(0) || shows_failure, "{location}: {command}: {output:?}");
+            let shows_failure = ["error", "✗", "→"]
+                .iter()
+                .any(|sign| expected.contains(sign));
+            assert!(
+                output.code == Some(0) || shows_failure,
+                "{location}: {command}: {output:?}"
+            );
         }
     }
 }
@@ -199,7 +238,11 @@ fn lint(block: &Block) {
     let has_key = |key: &&str| block.text.lines().any(|line| line.starts_with(key));
     if ["steps:", "dag:", "start_at:"].iter().any(has_key) {
         let diagnostics = dagmar_compiler::lint(&block.location, &block.text);
-        assert!(diagnostics.iter().next().is_none(), "{}", diagnostics.render(false));
+        assert!(
+            diagnostics.iter().next().is_none(),
+            "{}",
+            diagnostics.render(false)
+        );
     } else if !FOREIGN_KEYS.iter().any(has_key) {
         let project = TestProject::new();
         project.write("config.yaml", &block.text);
@@ -211,12 +254,17 @@ fn lint(block: &Block) {
 
 fn write_with_parents(path: &std::path::Path, text: &str) {
     let parent = path.parent().expect("the path is absolute");
-    fs::create_dir_all(parent).and_then(|()| fs::write(path, text)).expect("it is writable");
+    fs::create_dir_all(parent)
+        .and_then(|()| fs::write(path, text))
+        .expect("it is writable");
 }
 
 /// The commands of a transcript, each with its expected output.
 pub fn exchanges(text: &str) -> impl Iterator<Item = (&str, &str)> {
-    let exchanges = text.strip_prefix("$ ").expect("a command comes first").split("\n$ ");
+    let exchanges = text
+        .strip_prefix("$ ")
+        .expect("a command comes first")
+        .split("\n$ ");
     exchanges.map(|exchange| exchange.split_once('\n').unwrap_or((exchange, "")))
 }
 
@@ -230,7 +278,10 @@ pub fn assert_output_matches(command: &str, actual: &str, expected: &str) {
 /// the first missing line.
 pub fn match_lines(actual: &str, expected: &str) -> Result<(), String> {
     let mut lines = actual.lines().map(normalize_line);
-    for line in expected.lines().filter(|line| !line.trim().is_empty() && *line != "…") {
+    for line in expected
+        .lines()
+        .filter(|line| !line.trim().is_empty() && *line != "…")
+    {
         let pattern = normalize_line(line);
         if !lines.any(|line| matches_pattern(&line, &pattern)) {
             return Err(line.to_owned());
@@ -241,14 +292,23 @@ pub fn match_lines(actual: &str, expected: &str) -> Result<(), String> {
 
 /// Whether a line matches `pattern`, in which `…` matches any text.
 pub fn matches_pattern(line: &str, pattern: &str) -> bool {
-    let Some((first, later)) = pattern.split_once('…') else { return line == pattern };
-    let Some(rest) = line.strip_prefix(first) else { return false };
-    (0..=rest.len()).filter_map(|at| rest.get(at..)).any(|rest| matches_pattern(rest, later))
+    let Some((first, later)) = pattern.split_once('…') else {
+        return line == pattern;
+    };
+    let Some(rest) = line.strip_prefix(first) else {
+        return false;
+    };
+    (0..=rest.len())
+        .filter_map(|at| rest.get(at..))
+        .any(|rest| matches_pattern(rest, later))
 }
 
 /// Strips what differs from run to run: generated names, times and hashes.
 pub fn normalize_line(line: &str) -> String {
-    line.split_whitespace().map(normalize_word).collect::<Vec<_>>().join(" ")
+    line.split_whitespace()
+        .map(normalize_word)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 pub fn normalize_word(word: &str) -> String {
@@ -256,7 +316,11 @@ pub fn normalize_word(word: &str) -> String {
     let is_hex = |text: &str| text.len() >= 8 && text.bytes().all(|it| it.is_ascii_hexdigit());
     if let Some((run, step)) = word.split_once('/') {
         let run = self::normalize_word(run);
-        return if run == "RUN" { format!("RUN/{step}") } else { word.to_owned() };
+        return if run == "RUN" {
+            format!("RUN/{step}")
+        } else {
+            word.to_owned()
+        };
     }
     let parts: Vec<&str> = word.split('-').collect();
     let [first, second, number] = parts[..] else {
@@ -264,7 +328,9 @@ pub fn normalize_word(word: &str) -> String {
         let number = trimmed.trim_end_matches(|it: char| it.is_ascii_lowercase());
         let is_duration = trimmed.len() > number.len()
             && ["ms", "s", "m", "h", "d"].contains(&&trimmed[number.len()..])
-            && number.bytes().all(|it| it.is_ascii_digit() || b".hm".contains(&it));
+            && number
+                .bytes()
+                .all(|it| it.is_ascii_digit() || b".hm".contains(&it));
         return match () {
             // A random id such as `7866464d` would also pass for a number of days.
             () if is_hex(word) => "HASH".to_owned(),
@@ -292,7 +358,10 @@ pub fn run_in_parallel<T: Sync + RefUnwindSafe>(cases: &[T], run_case: fn(&T)) {
     };
     let failed = std::thread::scope(|scope| {
         let threads = [(); 2].map(|()| scope.spawn(work));
-        threads.map(|thread| thread.join().expect("it catches panics")).iter().sum::<u32>()
+        threads
+            .map(|thread| thread.join().expect("it catches panics"))
+            .iter()
+            .sum::<u32>()
     });
     assert_eq!(failed, 0, "cases whose output differs from the docs");
 }

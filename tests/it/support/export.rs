@@ -17,8 +17,15 @@ pub fn argo_project(pipeline: &str) -> TestProject {
 }
 
 pub fn export(project: &TestProject) {
-    let output =
-        project.dagmar(&["compile", "--to", "argo", "-c", "argo.yaml", "-o", "workflow.yaml"]);
+    let output = project.dagmar(&[
+        "compile",
+        "--to",
+        "argo",
+        "-c",
+        "argo.yaml",
+        "-o",
+        "workflow.yaml",
+    ]);
     assert_eq!(output.code, Some(0), "{}", output.err);
 }
 
@@ -60,14 +67,22 @@ pub fn normalize_run_log(mut record: Json) -> Json {
 pub fn compare_run_logs(project: &TestProject, last: usize, pods: &str) {
     let exported = run_log_of_pod(project, last, pods);
     let local = project.run_log("here").expect("the local run has a log");
-    let (exported, local) =
-        (format!("{:#}", normalize_run_log(exported)), format!("{:#}", normalize_run_log(local)));
-    assert!(exported == local, "{pods}\n{}", diff_lines(&exported, &local));
+    let (exported, local) = (
+        format!("{:#}", normalize_run_log(exported)),
+        format!("{:#}", normalize_run_log(local)),
+    );
+    assert!(
+        exported == local,
+        "{pods}\n{}",
+        diff_lines(&exported, &local)
+    );
 }
 
 pub fn run_log_of_pod(project: &TestProject, last: usize, pods: &str) -> Json {
     let mut show = project.command(&["show", "there", "-o", "json"]);
-    let shown = show.current_dir(project.path(&format!("pod-{last}"))).output();
+    let shown = show
+        .current_dir(project.path(&format!("pod-{last}")))
+        .output();
     let shown = shown.expect("the program starts").stdout;
     serde_json::from_slice(&shown).unwrap_or_else(|_| panic!("{pods}"))
 }
@@ -75,7 +90,9 @@ pub fn run_log_of_pod(project: &TestProject, last: usize, pods: &str) -> Json {
 pub fn run_locally(project: &TestProject, parameters: &[(&str, &str)]) -> CommandOutput {
     let mut arguments = vec!["run".to_owned(), "--run-id".to_owned(), "here".to_owned()];
     arguments.extend(
-        parameters.iter().flat_map(|(name, value)| ["-p".to_owned(), format!("{name}={value}")]),
+        parameters
+            .iter()
+            .flat_map(|(name, value)| ["-p".to_owned(), format!("{name}={value}")]),
     );
     project.dagmar(&arguments.iter().map(String::as_str).collect::<Vec<_>>())
 }
@@ -83,8 +100,12 @@ pub fn run_locally(project: &TestProject, parameters: &[(&str, &str)]) -> Comman
 /// The lines that only one of two texts has.
 pub fn diff_lines(exported: &str, local: &str) -> String {
     let only = |sign: char, text: &str, other: &str| {
-        let lines = text.lines().filter(|line| !other.lines().any(|it| it == *line));
-        lines.map(|line| format!("{sign} {line}\n")).collect::<String>()
+        let lines = text
+            .lines()
+            .filter(|line| !other.lines().any(|it| it == *line));
+        lines
+            .map(|line| format!("{sign} {line}\n"))
+            .collect::<String>()
     };
     only('-', local, exported) + &only('+', exported, local)
 }

@@ -19,10 +19,21 @@ pub fn cluster(flags: &[&str], variables: &[(&str, &str)]) -> Cluster {
     let path = format!("{host}:{}", std::env::var("PATH").expect("PATH is set"));
     let own = [("PATH", &*path), ("HOME", &*host)];
     let variables = own.iter().chain(variables);
-    let variables = variables.map(|(name, value)| (name.to_string(), value.to_string())).collect();
-    let settings = ClusterSettings { variables, ..ClusterSettings::default() };
+    let variables = variables
+        .map(|(name, value)| (name.to_string(), value.to_string()))
+        .collect();
+    let settings = ClusterSettings {
+        variables,
+        ..ClusterSettings::default()
+    };
     let address = "127.0.0.1:0".to_owned();
-    let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
+    let mut cluster = Cluster {
+        project,
+        address,
+        coordinator: None,
+        worker: None,
+        settings,
+    };
     cluster.start_coordinator();
     start_worker(&mut cluster, flags);
     cluster
@@ -46,12 +57,16 @@ pub fn expand(cluster: &Cluster, text: &str) -> String {
 
 pub fn install(cluster: &Cluster, program: &str, script: &str) {
     let name = format!("host/{program}");
-    cluster.project.write(&name, &format!("#!/bin/sh\n{}\n", expand(cluster, script)));
+    cluster
+        .project
+        .write(&name, &format!("#!/bin/sh\n{}\n", expand(cluster, script)));
     set_mode(&cluster.project.path(&name), 0o755);
 }
 
 pub fn run(cluster: &Cluster, pipeline: &str, flags: &[&str]) -> CommandOutput {
-    cluster.project.write("pipeline.yaml", &expand(cluster, pipeline));
+    cluster
+        .project
+        .write("pipeline.yaml", &expand(cluster, pipeline));
     cluster.dagmar(&[&["run"], flags].concat())
 }
 

@@ -19,12 +19,18 @@ pub struct Endpoint {
 
 impl Endpoint {
     pub fn of(cluster: &Cluster) -> Endpoint {
-        Endpoint { address: cluster.address.clone(), token: cluster.project.read("c/token") }
+        Endpoint {
+            address: cluster.address.clone(),
+            token: cluster.project.read("c/token"),
+        }
     }
 
     pub fn of_member(cluster: &DevCluster, name: &str) -> Endpoint {
         let token = cluster.project.read("d/coordinator-1/token");
-        Endpoint { address: cluster.coordinator(name).0, token }
+        Endpoint {
+            address: cluster.coordinator(name).0,
+            token,
+        }
     }
 
     /// Returns the status and the body.
@@ -32,11 +38,20 @@ impl Endpoint {
         let mut stream = TcpStream::connect(&self.address).expect("the daemon listens");
         let token = self.token.trim();
         let request = format!("GET {path} HTTP/1.0\r\nAuthorization: Bearer {token}\r\n\r\n");
-        stream.write_all(request.as_bytes()).expect("the daemon reads");
+        stream
+            .write_all(request.as_bytes())
+            .expect("the daemon reads");
         let mut response = String::new();
-        stream.read_to_string(&mut response).expect("the daemon responds");
-        let (head, body) = response.split_once("\r\n\r\n").expect("a response has a head");
-        let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
+        stream
+            .read_to_string(&mut response)
+            .expect("the daemon responds");
+        let (head, body) = response
+            .split_once("\r\n\r\n")
+            .expect("a response has a head");
+        let status = head
+            .split(' ')
+            .nth(1)
+            .and_then(|status| status.parse().ok());
         (status.expect("a response has a status"), body.to_owned())
     }
 
@@ -66,17 +81,35 @@ pub fn monitored_worker(
     flags: &[&str],
 ) -> (RunningCommand, Endpoint) {
     let user = rustix::process::geteuid().as_raw().to_string();
-    let mut command = cluster.project.command(&["worker", "--join", &cluster.address]);
-    command.args(["--data", name, "--name", name, "--task-user", &user]).args(flags);
+    let mut command = cluster
+        .project
+        .command(&["worker", "--join", &cluster.address]);
+    command
+        .args(["--data", name, "--name", name, "--task-user", &user])
+        .args(flags);
     let log = format!("{name}.log");
-    command.args(["--metrics-listen", "127.0.0.1:0"]).env("DAGMAR_LOG", "info");
+    command
+        .args(["--metrics-listen", "127.0.0.1:0"])
+        .env("DAGMAR_LOG", "info");
     command.stderr(File::create(cluster.project.path(&log)).expect("the project is writable"));
     let worker = RunningCommand::start(command);
     let address = wait_until("the worker serves metrics", || {
         let log = cluster.project.read(&log);
-        Some(log.split_once("health checks address=")?.1.split_once('\n')?.0.to_owned())
+        Some(
+            log.split_once("health checks address=")?
+                .1
+                .split_once('\n')?
+                .0
+                .to_owned(),
+        )
     });
-    (worker, Endpoint { address, token: String::new() })
+    (
+        worker,
+        Endpoint {
+            address,
+            token: String::new(),
+        },
+    )
 }
 
 /// A coordinator with the store `store`, and no worker.
@@ -86,8 +119,17 @@ pub fn cluster_with_store(pipeline: &str) -> Cluster {
     std::fs::create_dir(&store).expect("the project is writable");
     project.write(".gitignore", "store\n*.log\n");
     let store = Some(format!("file://{}", store.display()));
-    let settings = ClusterSettings { store, ..ClusterSettings::default() };
-    let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
+    let settings = ClusterSettings {
+        store,
+        ..ClusterSettings::default()
+    };
+    let mut cluster = Cluster {
+        project,
+        address,
+        coordinator: None,
+        worker: None,
+        settings,
+    };
     cluster.start_coordinator();
     cluster
 }
@@ -112,7 +154,10 @@ fn items(list: &Json) -> impl Iterator<Item = &Json> {
 pub fn alert_rules() -> Vec<Json> {
     let text = repository::text("deploy/monitoring/alerts.yml");
     let file: Json = serde_saphyr::from_str(text).expect("it is YAML");
-    items(&file["groups"]).flat_map(|group| items(&group["rules"])).cloned().collect()
+    items(&file["groups"])
+        .flat_map(|group| items(&group["rules"]))
+        .cloned()
+        .collect()
 }
 
 pub fn dashboard_panels() -> Vec<Json> {
@@ -124,5 +169,7 @@ pub fn dashboard_panels() -> Vec<Json> {
 pub fn dashboard_queries() -> Vec<String> {
     let panels = dashboard_panels();
     let targets = panels.iter().flat_map(|panel| items(&panel["targets"]));
-    targets.map(|target| target["expr"].as_str().expect("it has a query").to_owned()).collect()
+    targets
+        .map(|target| target["expr"].as_str().expect("it has a query").to_owned())
+        .collect()
 }

@@ -48,7 +48,10 @@ pub struct RunningCommand {
 impl TestProject {
     pub fn new() -> TestProject {
         let temp = TempDir::with_prefix("dagmar-it-").expect("a temporary directory");
-        TestProject { dir: temp.path().canonicalize().expect("it exists"), _temp: temp }
+        TestProject {
+            dir: temp.path().canonicalize().expect("it exists"),
+            _temp: temp,
+        }
     }
 
     /// Creates a directory with one file, `pipeline.yaml`.
@@ -67,7 +70,9 @@ impl TestProject {
         project.remove("go");
         project.remove("ran");
         let owner = project.start_run("r");
-        wait_until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
+        wait_until("the second step runs", || {
+            (project.read("ran") == "two\n").then_some(())
+        });
         owner.signal(Signal::KILL);
         owner.wait();
         project.wait_until_idle();
@@ -77,7 +82,11 @@ impl TestProject {
 
     /// The path of a file as seen from another test project.
     pub fn sibling_path(&self, name: &str) -> String {
-        let project = self.dir.file_name().expect("it has a name").to_string_lossy();
+        let project = self
+            .dir
+            .file_name()
+            .expect("it has a name")
+            .to_string_lossy();
         format!("../{project}/{name}")
     }
 
@@ -115,12 +124,18 @@ impl TestProject {
     /// The runs that have a live directory.
     /// Whether a file below a directory contains the text.
     pub fn contains(&self, dir: &str, text: &str) -> bool {
-        let entries =
-            walkdir::WalkDir::new(self.path(dir)).follow_links(true).into_iter().flatten();
+        let entries = walkdir::WalkDir::new(self.path(dir))
+            .follow_links(true)
+            .into_iter()
+            .flatten();
         // A name with `#` is an object that is still being written.
         let complete = entries.filter(|entry| !entry.file_name().to_string_lossy().contains('#'));
         let mut contents = complete.filter_map(|entry| fs::read(entry.path()).ok());
-        contents.any(|bytes| bytes.windows(text.len()).any(|part| part == text.as_bytes()))
+        contents.any(|bytes| {
+            bytes
+                .windows(text.len())
+                .any(|part| part == text.as_bytes())
+        })
     }
 
     pub fn live_runs(&self) -> Vec<String> {
@@ -186,7 +201,9 @@ impl TestProject {
     }
 
     pub fn wait_until_idle(&self) {
-        wait_until("no process is left", || self.processes().is_empty().then_some(()));
+        wait_until("no process is left", || {
+            self.processes().is_empty().then_some(())
+        });
     }
 }
 
@@ -199,7 +216,9 @@ impl Drop for TestProject {
             if remaining.is_empty() {
                 break;
             }
-            remaining.into_iter().for_each(|pid| signal(pid, Signal::KILL));
+            remaining
+                .into_iter()
+                .for_each(|pid| signal(pid, Signal::KILL));
             sleep(POLL_INTERVAL);
         }
     }
@@ -212,7 +231,11 @@ impl RunningCommand {
 
     pub fn from_child(mut child: Child) -> RunningCommand {
         let (out, err) = (child.stdout.take(), child.stderr.take());
-        RunningCommand { child, out: out.map(spawn_reader), err: err.map(spawn_reader) }
+        RunningCommand {
+            child,
+            out: out.map(spawn_reader),
+            err: err.map(spawn_reader),
+        }
     }
 
     pub fn id(&self) -> u32 {
@@ -238,7 +261,11 @@ impl RunningCommand {
             reader.map_or_else(String::new, |reader| reader.join().expect("a reader reads"))
         };
         let (out, err) = (text(self.out.take()), text(self.err.take()));
-        CommandOutput { code: status.code(), out, err }
+        CommandOutput {
+            code: status.code(),
+            out,
+            err,
+        }
     }
 }
 
@@ -262,7 +289,10 @@ pub fn poll_until<T>(condition: &str, timeout: Duration, mut poll: impl FnMut() 
         if let Some(value) = poll() {
             return value;
         }
-        assert!(started_at.elapsed() < timeout, "timed out waiting until {condition}");
+        assert!(
+            started_at.elapsed() < timeout,
+            "timed out waiting until {condition}"
+        );
         sleep(POLL_INTERVAL);
     }
 }
@@ -282,8 +312,11 @@ fn spawn_reader(mut pipe: impl Read + Send + 'static) -> JoinHandle<String> {
 
 /// Runs a command that starts a shell, with `text` as its input.
 pub fn run_with_input(mut command: Command, text: &str) -> CommandOutput {
-    let mut child =
-        command.env("SHELL", "/bin/sh").stdin(Stdio::piped()).spawn().expect("it starts");
+    let mut child = command
+        .env("SHELL", "/bin/sh")
+        .stdin(Stdio::piped())
+        .spawn()
+        .expect("it starts");
     let mut input = child.stdin.take().expect("it is piped");
     input.write_all(text.as_bytes()).expect("it reads");
     drop(input);

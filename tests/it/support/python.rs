@@ -11,6 +11,9 @@ pub fn interpreter() -> String {
 
 pub fn python(project: &TestProject, arguments: &[&str]) -> Command {
     let mut command = Command::new(interpreter());
-    command.args(arguments).current_dir(project.path("")).env("PYTHONPATH", project.path(""));
+    command
+        .args(arguments)
+        .current_dir(project.path(""))
+        .env("PYTHONPATH", project.path(""));
     command
 }

@@ -13,12 +13,17 @@ static FILES: LazyLock<BTreeMap<String, String>> = LazyLock::new(read_all);
 /// The absolute path of a file in the repository.
 pub fn path(name: &str) -> PathBuf {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    tests.parent().expect("the tests crate is in the repository").join(name)
+    tests
+        .parent()
+        .expect("the tests crate is in the repository")
+        .join(name)
 }
 
 /// Path and text of the files whose path starts with `prefix`, sorted by path.
 pub fn files(prefix: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
-    let files = FILES.iter().filter(move |(path, _)| path.starts_with(prefix));
+    let files = FILES
+        .iter()
+        .filter(move |(path, _)| path.starts_with(prefix));
     files.map(|(path, text)| (path.as_str(), text.as_str()))
 }
 
@@ -29,13 +34,25 @@ pub fn text(path: &str) -> &'static str {
 
 fn read_all() -> BTreeMap<String, String> {
     let root = path("");
-    let entries = WalkDir::new(&root).min_depth(1).into_iter().filter_entry(is_source);
+    let entries = WalkDir::new(&root)
+        .min_depth(1)
+        .into_iter()
+        .filter_entry(is_source);
     let entries = entries.map(|entry| entry.expect("the repository is readable"));
     let read = |entry: DirEntry| {
-        let path = entry.path().strip_prefix(&root).expect("it is below the root");
-        (path.display().to_string(), fs::read_to_string(entry.path()).unwrap_or_default())
+        let path = entry
+            .path()
+            .strip_prefix(&root)
+            .expect("it is below the root");
+        (
+            path.display().to_string(),
+            fs::read_to_string(entry.path()).unwrap_or_default(),
+        )
     };
-    entries.filter(|entry| entry.file_type().is_file()).map(read).collect()
+    entries
+        .filter(|entry| entry.file_type().is_file())
+        .map(read)
+        .collect()
 }
 
 /// False for build output, tool caches and the files of runs.
@@ -46,6 +63,8 @@ fn is_source(entry: &DirEntry) -> bool {
     }
     let is_hidden = name.starts_with('.') && name != ".ci" && name != ".github";
     let is_generated = ["target", "node_modules", "__pycache__"].contains(&&*name)
-        || ["CACHEDIR.TAG", "pyvenv.cfg"].iter().any(|marker| entry.path().join(marker).exists());
+        || ["CACHEDIR.TAG", "pyvenv.cfg"]
+            .iter()
+            .any(|marker| entry.path().join(marker).exists());
     !is_hidden && !is_generated
 }

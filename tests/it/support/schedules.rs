@@ -29,6 +29,8 @@ pub fn dagmar(project: &TestProject, arguments: &[&str]) -> CommandOutput {
     let path = std::env::var("PATH").unwrap_or_default();
     let mut command = project.command(arguments);
     command.env("PATH", format!("{}:{path}", project.path("bin").display()));
-    command.env("HOME", project.path("")).env_remove("XDG_CONFIG_HOME");
+    command
+        .env("HOME", project.path(""))
+        .env_remove("XDG_CONFIG_HOME");
     RunningCommand::start(command).wait()
 }

@@ -17,7 +17,9 @@ pub fn assert_not_stored(dir: &Path, forms: &[&str]) {
         }
         let bytes = fs::read(&path).expect("a file can be read");
         for form in forms {
-            let is_present = bytes.windows(form.len()).any(|part| part == form.as_bytes());
+            let is_present = bytes
+                .windows(form.len())
+                .any(|part| part == form.as_bytes());
             assert!(!is_present, "found {form} in {}", path.display());
         }
     }

@@ -17,9 +17,18 @@ steps:
 
 /// Queries on the tables of docs/guides/integrations.md, and their results (`|` separates columns).
 pub const QUERIES: [(&str, &str); 7] = [
-    ("SELECT run, pipeline, status, ended >= started FROM runs", "r|pipeline.yaml|FAIL|1"),
-    ("SELECT step, attempts FROM steps WHERE status = 'FAIL'", "last|2"),
-    ("SELECT attempt, reason FROM attempts WHERE step = 'last' ORDER BY 1", "1|exit 3\n2|exit 3"),
+    (
+        "SELECT run, pipeline, status, ended >= started FROM runs",
+        "r|pipeline.yaml|FAIL|1",
+    ),
+    (
+        "SELECT step, attempts FROM steps WHERE status = 'FAIL'",
+        "last|2",
+    ),
+    (
+        "SELECT attempt, reason FROM attempts WHERE step = 'last' ORDER BY 1",
+        "1|exit 3\n2|exit 3",
+    ),
     (
         "SELECT step, value FROM metrics WHERE name = 'score' ORDER BY 2",
         "each[1].fit|0.25\neach[0].fit|0.5",
@@ -30,5 +39,8 @@ pub const QUERIES: [(&str, &str); 7] = [
         "1|0|number\n1|1|NaN\n2|0|number\n2|1|NaN",
     ),
     ("SELECT path, bytes FROM files", "out.txt|2"),
-    ("SELECT at_start FROM parameters WHERE name = 'note'", "tab\tand\nline"),
+    (
+        "SELECT at_start FROM parameters WHERE name = 'note'",
+        "tab\tand\nline",
+    ),
 ];

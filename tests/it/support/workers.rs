@@ -8,7 +8,13 @@ use crate::support::project::{RunningCommand, TestProject, wait_until};
 pub fn without_workers(pipeline: &str) -> Cluster {
     let (project, address) = (TestProject::with(pipeline), "127.0.0.1:0".to_owned());
     let settings = ClusterSettings::default();
-    let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
+    let mut cluster = Cluster {
+        project,
+        address,
+        coordinator: None,
+        worker: None,
+        settings,
+    };
     cluster.start_coordinator();
     cluster
 }
@@ -17,7 +23,10 @@ pub fn without_workers(pipeline: &str) -> Cluster {
 pub fn worker_entry(cluster: &Cluster, name: &str) -> Json {
     let workers = serde_json::from_str(&cluster.dagmar(&["worker", "ls", "-o", "json"]).out);
     let workers: Vec<Json> = workers.unwrap_or_default();
-    workers.into_iter().find(|worker| worker["name"] == name).unwrap_or_default()
+    workers
+        .into_iter()
+        .find(|worker| worker["name"] == name)
+        .unwrap_or_default()
 }
 
 pub fn wait_for_status(cluster: &Cluster, name: &str, status: &str) {
@@ -37,9 +46,15 @@ pub fn ready_worker(cluster: &Cluster, name: &str) -> RunningCommand {
 pub fn attempts(cluster: &Cluster, run: &str) -> Vec<Json> {
     let log = cluster.dagmar(&["show", run, "-o", "json"]).out;
     let log: Json = serde_json::from_str(&log).expect("it is JSON");
-    log["steps"]["a"]["attempts"].as_array().expect("it is a list").clone()
+    log["steps"]["a"]["attempts"]
+        .as_array()
+        .expect("it is a list")
+        .clone()
 }
 
 pub fn workers_of(cluster: &Cluster, run: &str) -> Vec<Json> {
-    attempts(cluster, run).iter().map(|attempt| attempt["worker"].clone()).collect()
+    attempts(cluster, run)
+        .iter()
+        .map(|attempt| attempt["worker"].clone())
+        .collect()
 }

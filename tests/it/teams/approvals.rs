@@ -7,7 +7,10 @@ use crate::support::project::{CommandOutput, TestProject, wait_until};
 
 #[track_caller]
 fn assert_refused(output: CommandOutput, reason: &str) {
-    assert!(output.code != Some(0) && output.err.contains(reason), "{output:?}");
+    assert!(
+        output.code != Some(0) && output.err.contains(reason),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -30,9 +33,17 @@ fn only_an_uninvolved_member_with_the_role_approves() {
     assert_refused(dagmar("anna", "approve r/gate"), "by a second person");
     assert_success(dagmar("anna", "cancel r"));
     dagmar("anna", "wait r");
-    assert_refused(dagmar("anna", "retry r --mark-succeeded gate -m ok"), "not a task");
+    assert_refused(
+        dagmar("anna", "retry r --mark-succeeded gate -m ok"),
+        "not a task",
+    );
 
-    let asks = || dagmar("sam", "why r/gate").out.contains("dagmar approve").then_some(());
+    let asks = || {
+        dagmar("sam", "why r/gate")
+            .out
+            .contains("dagmar approve")
+            .then_some(())
+    };
     let _retry = start_as_member(&cluster, "bob", "retry r");
     wait_until("the next generation asks", asks);
     assert_success(dagmar("bob", "approve r/gate --reject"));
@@ -52,7 +63,13 @@ fn a_local_approval_does_not_count_on_a_cluster() {
   deploy: {needs: [gate], command: 'false'}",
     );
     let local = project.start_run("r");
-    wait_until("it asks", || project.dagmar(&["why", "r"]).out.contains("approve").then_some(()));
+    wait_until("it asks", || {
+        project
+            .dagmar(&["why", "r"])
+            .out
+            .contains("approve")
+            .then_some(())
+    });
     assert_success(project.dagmar(&["approve", "r"]));
     assert_exit(local.wait(), 1, &["deploy"]);
 
@@ -64,7 +81,9 @@ fn a_local_approval_does_not_count_on_a_cluster() {
 #[test]
 fn a_child_of_a_deployed_run_and_its_reproduction_need_a_second_person() {
     let cluster = Cluster::with("steps: {gate: {type: approval, second_person: true}}");
-    cluster.project.write("outer.yaml", "steps: {call: {type: run, pipeline: inner}}");
+    cluster
+        .project
+        .write("outer.yaml", "steps: {call: {type: run, pipeline: inner}}");
     assert_success(cluster.dagmar(&["deploy", "pipeline.yaml", "--name", "inner"]));
     assert_success(cluster.dagmar(&["deploy", "outer.yaml"]));
     for name in ["anna", "bob"] {
@@ -73,9 +92,16 @@ fn a_child_of_a_deployed_run_and_its_reproduction_need_a_second_person() {
     for line in ["run outer", "reproduce @latest"] {
         let started = start_as_member(&cluster, "anna", line);
         wait_until("the step asks", || {
-            cluster.dagmar(&["why", "@latest"]).out.contains("dagmar approve").then_some(())
+            cluster
+                .dagmar(&["why", "@latest"])
+                .out
+                .contains("dagmar approve")
+                .then_some(())
         });
-        assert_refused(as_member(&cluster, "anna", "approve @latest"), "by a second person");
+        assert_refused(
+            as_member(&cluster, "anna", "approve @latest"),
+            "by a second person",
+        );
         assert_success(as_member(&cluster, "bob", "approve @latest"));
         assert_success(started.wait());
     }

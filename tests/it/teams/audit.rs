@@ -14,23 +14,44 @@ use crate::support::project::{CommandOutput, TestProject, wait_until};
 const AUDIT: [&str; 5] = ["cluster", "audit", "--all", "-o", "json"];
 
 fn records(list: impl Fn() -> CommandOutput) -> Vec<Json> {
-    wait_until("the audit log is readable", || serde_json::from_str(&list().out).ok())
+    wait_until("the audit log is readable", || {
+        serde_json::from_str(&list().out).ok()
+    })
 }
 
 fn summaries(records: &[Json]) -> Vec<String> {
     let fields = ["caller", "method", "outcome"];
-    records.iter().map(|it| fields.map(|name| it[name].as_str().unwrap_or("-")).join(" ")).collect()
+    records
+        .iter()
+        .map(|it| {
+            fields
+                .map(|name| it[name].as_str().unwrap_or("-"))
+                .join(" ")
+        })
+        .collect()
 }
 
 fn cancel(grpc: &GrpcClient, token: &str, run: &str) -> bool {
-    let request =
-        v1::CancelRunRequest { request_id: vec![7; 16], run_id: run.into(), ..<_>::default() };
+    let request = v1::CancelRunRequest {
+        request_id: vec![7; 16],
+        run_id: run.into(),
+        ..<_>::default()
+    };
     let mut service = RunServiceClient::new(with_token(&grpc.connect(), token));
     grpc.block_on(service.cancel_run(request)).is_ok()
 }
 
 fn api_token(cluster: &Cluster, role: &str, name: &str, namespace: &str) -> String {
-    let create = ["token", "create", role, "--for", name, "--namespace", namespace, "-q"];
+    let create = [
+        "token",
+        "create",
+        role,
+        "--for",
+        name,
+        "--namespace",
+        namespace,
+        "-q",
+    ];
     cluster.dagmar(&create).out.trim().to_owned()
 }
 
@@ -72,14 +93,26 @@ fn the_admin_of_a_namespace_pages_through_its_records_only() {
     for (pool, namespace) in [("a", "ml"), ("b", "default"), ("c", "ml")] {
         assert_success(cluster.dagmar(&["pool", "set", pool, "1", "--namespace", namespace]));
     }
-    let (grpc, token) =
-        (GrpcClient::new(&cluster.address), api_token(&cluster, "admin", "mia", "ml"));
+    let (grpc, token) = (
+        GrpcClient::new(&cluster.address),
+        api_token(&cluster, "admin", "mia", "ml"),
+    );
     let mut service = AuditServiceClient::new(with_token(&grpc.connect(), &token));
     let mut page_token = String::new();
     for name in ["mia", "c", "a"] {
-        let request = v1::ListAuditRecordsRequest { page_size: 1, page_token, ..<_>::default() };
-        let page = grpc.block_on(service.list_audit_records(request)).unwrap().into_inner();
-        assert_eq!(Vec::from_iter(page.records.iter().map(|it| &it.details["name"])), [name]);
+        let request = v1::ListAuditRecordsRequest {
+            page_size: 1,
+            page_token,
+            ..<_>::default()
+        };
+        let page = grpc
+            .block_on(service.list_audit_records(request))
+            .unwrap()
+            .into_inner();
+        assert_eq!(
+            Vec::from_iter(page.records.iter().map(|it| &it.details["name"])),
+            [name]
+        );
         page_token = page.next_page_token;
     }
     assert_eq!(page_token, "");
@@ -92,7 +125,10 @@ fn unauthenticated_calls_are_counted() {
     assert!((0..200).all(|_| !cancel(&grpc, "forged", "r")));
     let records = wait_until("all calls are counted", || {
         let records = records(|| cluster.dagmar(&AUDIT));
-        let calls: u64 = records.iter().filter_map(|record| record["count"].as_u64()).sum();
+        let calls: u64 = records
+            .iter()
+            .filter_map(|record| record["count"].as_u64())
+            .sum();
         (calls == 200).then_some(records)
     });
     assert!(records.len() < 20, "{records:?}");
@@ -103,7 +139,9 @@ fn unauthenticated_calls_are_counted() {
 fn records_expire() {
     let cluster = cluster_with_config(TestProject::new(), "keep_audit = '1s'", &[]);
     assert_success(cluster.dagmar(&["pool", "set", "warehouse", "1"]));
-    wait_until("it expires", || records(|| cluster.dagmar(&AUDIT)).is_empty().then_some(()));
+    wait_until("it expires", || {
+        records(|| cluster.dagmar(&AUDIT)).is_empty().then_some(())
+    });
 }
 
 #[test]
@@ -120,8 +158,9 @@ fn records_survive_a_failover_and_a_restore_from_an_older_backup() {
     assert_success(dagmar(&["pool", "set", "warehouse", "1"]));
 
     let leader = address_of(&cluster, "leader");
-    let (lost, others): (Vec<_>, Vec<_>) =
-        names.into_iter().partition(|name| cluster.coordinator(name).0 == leader);
+    let (lost, others): (Vec<_>, Vec<_>) = names
+        .into_iter()
+        .partition(|name| cluster.coordinator(name).0 == leader);
     cluster.destroy(lost[0]);
     let before = records(|| cluster.dagmar(&AUDIT, &cluster.coordinator(others[0]).0));
     let expected = ["bob CancelRun denied", "(local token) SetPool succeeded"].map(String::from);
@@ -134,7 +173,13 @@ fn records_survive_a_failover_and_a_restore_from_an_older_backup() {
         (is_stored && !files.iter().any(|name| name.contains('#'))).then_some(())
     });
     others.iter().for_each(|name| cluster.destroy(name));
-    let restore = ["coordinator", "restore", "file", "--data", "d/coordinator-1"];
+    let restore = [
+        "coordinator",
+        "restore",
+        "file",
+        "--data",
+        "d/coordinator-1",
+    ];
     assert_success(cluster.project.dagmar(&restore));
     cluster.dev(&["start", names[0]]);
     assert_eq!(records(|| cluster.dagmar(&AUDIT, &first)), before);

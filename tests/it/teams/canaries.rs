@@ -25,8 +25,12 @@ steps:
 ";
 
 /// Requests that fit most methods. None contains a canary, which an error might repeat.
-const REQUESTS: [&str; 4] =
-    ["{}", r#"{"runId": "r"}"#, r#"{"reference": "@latest"}"#, r#"{"runIds": ["r"]}"#];
+const REQUESTS: [&str; 4] = [
+    "{}",
+    r#"{"runId": "r"}"#,
+    r#"{"reference": "@latest"}"#,
+    r#"{"runIds": ["r"]}"#,
+];
 
 #[track_caller]
 fn succeed(cluster: &Cluster, line: &str) -> String {
@@ -40,7 +44,10 @@ fn cluster_with_canaries() -> Cluster {
     let cluster = Cluster::with(PIPELINE);
     succeed(&cluster, "namespace create canary-team");
     succeed(&cluster, "namespace create etl");
-    cluster.project.write("join", &succeed(&cluster, "token create worker --name canary-fleet -q"));
+    cluster.project.write(
+        "join",
+        &succeed(&cluster, "token create worker --name canary-fleet -q"),
+    );
     let worker = "--data w2 --name canary-worker --namespace canary-team --token-file join";
     cluster.spawn_worker(&Vec::from_iter(worker.split(' ')));
     let in_team = |line| succeed(&cluster, &format!("{line} --namespace canary-team"));
@@ -48,7 +55,9 @@ fn cluster_with_canaries() -> Cluster {
     in_team("pool set canary-pool 1");
     in_team("deploy pipeline.yaml");
     in_team("run pipeline.yaml --run-id r --tag canary-tag --detach");
-    wait_until("a step runs", || in_team("logs r").contains("started").then_some(()));
+    wait_until("a step runs", || {
+        in_team("logs r").contains("started").then_some(())
+    });
     cluster
 }
 
@@ -70,17 +79,31 @@ fn call(cluster: &Cluster, token: &str, namespace: &str, path: &str, body: &str)
 fn no_method_shows_or_changes_another_namespace() {
     let cluster = cluster_with_canaries();
     let token = succeed(&cluster, "token create admin --for eve --namespace etl -q");
-    for (rule, body) in METHODS.iter().flat_map(|rule| REQUESTS.map(|body| (rule, body))) {
+    for (rule, body) in METHODS
+        .iter()
+        .flat_map(|rule| REQUESTS.map(|body| (rule, body)))
+    {
         let at_home = call(&cluster, &token, "etl", rule.path, body);
-        assert!(!at_home.contains("canary"), "{} {body}: {at_home}", rule.path);
+        assert!(
+            !at_home.contains("canary"),
+            "{} {body}: {at_home}",
+            rule.path
+        );
         let abroad = call(&cluster, &token, "canary-team", rule.path, body);
-        assert!(!abroad.replace("canary-team", "").contains("canary"), "{}: {abroad}", rule.path);
+        assert!(
+            !abroad.replace("canary-team", "").contains("canary"),
+            "{}: {abroad}",
+            rule.path
+        );
     }
     // The same calls do find the canaries with a role.
     succeed(&cluster, "member set eve viewer --namespace canary-team");
     let path = "/dagmar.v1.RunService/GetProgress";
     let progress = call(&cluster, &token, "canary-team", path, REQUESTS[1]);
-    assert!(progress.contains("canary-tag") && progress.contains("RUNNING"), "{progress}");
+    assert!(
+        progress.contains("canary-tag") && progress.contains("RUNNING"),
+        "{progress}"
+    );
 }
 
 #[test]
@@ -89,13 +112,23 @@ fn a_worker_reaches_a_namespace_only_while_it_has_a_lease_there() {
     let grpc = GrpcClient::new(&cluster.address);
     let credentials = Credentials::Certificate(cluster.project.path("w2/certificate.pem"));
     let addresses = AddressList::parse(&cluster.address).unwrap();
-    let connection = grpc.block_on(connection::connect(&addresses, &credentials)).unwrap();
+    let connection = grpc
+        .block_on(connection::connect(&addresses, &credentials))
+        .unwrap();
     let reaches = |namespace| {
-        let connection = connection.clone().in_namespace(&Namespace::parse(namespace).unwrap());
+        let connection = connection
+            .clone()
+            .in_namespace(&Namespace::parse(namespace).unwrap());
         let mut blobs = BlobServiceClient::new(connection);
-        grpc.block_on(blobs.get_cache_salt(v1::GetCacheSaltRequest {})).is_ok()
+        grpc.block_on(blobs.get_cache_salt(v1::GetCacheSaltRequest {}))
+            .is_ok()
     };
-    assert_eq!(["canary-team", "etl", "default"].map(reaches), [true, false, false]);
+    assert_eq!(
+        ["canary-team", "etl", "default"].map(reaches),
+        [true, false, false]
+    );
     assert_success(cluster.dagmar(&["cancel", "r", "--namespace", "canary-team"]));
-    wait_until("its access ends", || (!reaches("canary-team")).then_some(()));
+    wait_until("its access ends", || {
+        (!reaches("canary-team")).then_some(())
+    });
 }

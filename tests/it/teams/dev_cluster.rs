@@ -35,15 +35,27 @@ fn roles_and_revocations_apply_on_a_follower_and_after_a_restore() {
     succeed("token revoke revoked");
     let who_sees_the_run = |address: &str| {
         let list = |token: &str| read_to_string(post(address, token, "RunService/ListRuns", "{}"));
-        tokens.each_ref().map(|token| list(token).unwrap().contains("canary"))
+        tokens
+            .each_ref()
+            .map(|token| list(token).unwrap().contains("canary"))
     };
     assert_eq!(who_sees_the_run(&follower), [true, false, false]);
 
     succeed("cluster backup file");
-    ["coordinator-1", "coordinator-2", "coordinator-3"].iter().for_each(|it| cluster.destroy(it));
-    let restore = ["coordinator", "restore", "file", "--data", "d/coordinator-1"];
+    ["coordinator-1", "coordinator-2", "coordinator-3"]
+        .iter()
+        .for_each(|it| cluster.destroy(it));
+    let restore = [
+        "coordinator",
+        "restore",
+        "file",
+        "--data",
+        "d/coordinator-1",
+    ];
     assert_success(cluster.project.dagmar(&restore));
     cluster.dev(&["start", "coordinator-1"]);
-    wait_until("it serves", || cluster.dagmar(&["ls"], &first).out.find("canary"));
+    wait_until("it serves", || {
+        cluster.dagmar(&["ls"], &first).out.find("canary")
+    });
     assert_eq!(who_sees_the_run(&first), [true, false, false]);
 }

@@ -41,12 +41,24 @@ fn with_store(pipeline: &str) -> Cluster {
     fs::create_dir(project.path("store")).unwrap();
     project.write("store/.gitignore", "*");
     let store = Some(format!("file://{}", project.path("store").display()));
-    with_teams(Cluster::with_settings(project, ClusterSettings { store, ..Default::default() }))
+    with_teams(Cluster::with_settings(
+        project,
+        ClusterSettings {
+            store,
+            ..Default::default()
+        },
+    ))
 }
 
 fn attempt(cluster: &Cluster, team: &str, line: &str) -> Result<String, String> {
-    let output = cluster.dagmar(&Vec::from_iter(line.split(' ').chain(["--namespace", team])));
-    if output.code == Some(0) { Ok(output.out) } else { Err(output.err + &output.out) }
+    let output = cluster.dagmar(&Vec::from_iter(
+        line.split(' ').chain(["--namespace", team]),
+    ));
+    if output.code == Some(0) {
+        Ok(output.out)
+    } else {
+        Err(output.err + &output.out)
+    }
 }
 
 #[track_caller]
@@ -61,7 +73,9 @@ fn assert_refused(cluster: &Cluster, team: &str, line: &str, message: &str) {
 }
 
 fn wait_until_stored(cluster: &Cluster, dir: &str, text: &str) {
-    wait_until(&format!("{dir} has {text}"), || cluster.project.contains(dir, text).then_some(()));
+    wait_until(&format!("{dir} has {text}"), || {
+        cluster.project.contains(dir, text).then_some(())
+    });
 }
 
 #[test]
@@ -76,9 +90,17 @@ fn runs_with_one_id_stay_separate_across_a_restart() {
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
     for team in TEAMS {
-        assert_eq!(ok(&cluster, team, "catalog cat twin out.txt"), format!("{team}-text\n"));
+        assert_eq!(
+            ok(&cluster, team, "catalog cat twin out.txt"),
+            format!("{team}-text\n")
+        );
         assert!(ok(&cluster, team, "logs twin").contains(&format!("{team}-text")));
-        assert_refused(&cluster, team, "run --run-id twin -p word=x", "already in use");
+        assert_refused(
+            &cluster,
+            team,
+            "run --run-id twin -p word=x",
+            "already in use",
+        );
     }
 }
 
@@ -99,7 +121,11 @@ fn files_are_neither_found_by_their_hash_nor_collected_in_another_namespace() {
         ok(&cluster, team, "catalog gc --older-than 0s");
     }
     assert!(is_missing());
-    assert!(cluster.project.contains("store/namespaces/ml/blobs", "same-text"));
+    assert!(
+        cluster
+            .project
+            .contains("store/namespaces/ml/blobs", "same-text")
+    );
     assert!(ok(&cluster, "ml", "logs r").contains("same-text"));
 }
 
@@ -110,14 +136,24 @@ fn cached_results_are_reused_only_in_their_namespace() {
         ok(&cluster, team, &format!("run --run-id {run}"));
         ok(&cluster, team, &format!("show {run}")).contains("cached")
     };
-    assert_eq!([("ml", "a"), ("ml", "b"), ("default", "c")].map(is_cached), [false, true, false]);
+    assert_eq!(
+        [("ml", "a"), ("ml", "b"), ("default", "c")].map(is_cached),
+        [false, true, false]
+    );
 }
 
 #[test]
 fn pipelines_start_and_trigger_those_of_their_namespace() {
-    let cluster = with_teams(Cluster::with("steps: {c: {type: run, pipeline: load, when: 1 < 2}}"));
-    cluster.project.write("load.yaml", "steps: {a: {command: 'true', pool: db}}");
-    cluster.project.write("report.yaml", "on: {success: [load]}\nsteps: {a: {type: stub}}");
+    let cluster = with_teams(Cluster::with(
+        "steps: {c: {type: run, pipeline: load, when: 1 < 2}}",
+    ));
+    cluster
+        .project
+        .write("load.yaml", "steps: {a: {command: 'true', pool: db}}");
+    cluster.project.write(
+        "report.yaml",
+        "on: {success: [load]}\nsteps: {a: {type: stub}}",
+    );
     ok(&cluster, "ml", "pool set db 1");
     assert_refused(&cluster, "default", "pool rm db", "db");
     for team in TEAMS {
@@ -127,7 +163,9 @@ fn pipelines_start_and_trigger_those_of_their_namespace() {
     }
     ok(&cluster, "ml", "run pipeline.yaml");
     wait_until("the trigger fires", || {
-        ok(&cluster, "ml", "ls --all").contains("report-").then_some(())
+        ok(&cluster, "ml", "ls --all")
+            .contains("report-")
+            .then_some(())
     });
     let runs = ok(&cluster, "default", "ls --all");
     assert!(!runs.contains("load") && !runs.contains("report"), "{runs}");
@@ -141,17 +179,31 @@ fn a_submission_reaches_neither_another_namespace_nor_its_logs() {
     dagmar_client::connection::install_crypto_provider();
     let (addresses, credentials) = contexts::find(&cluster.address, None).unwrap();
     let connect = || Client::connect(&addresses, &credentials).unwrap();
-    let original = connect().in_namespace("ml".parse().unwrap()).run_log(&RunId::new("r")).unwrap();
+    let original = connect()
+        .in_namespace("ml".parse().unwrap())
+        .run_log(&RunId::new("r"))
+        .unwrap();
     let steps = original.entries.filter_map(|entry| match entry.unwrap() {
         RunLogEntry::Node(node) => Some(node),
         _ => None,
     });
-    let forged = TransferredSteps { generation: 0, steps: steps.collect() };
+    let forged = TransferredSteps {
+        generation: 0,
+        steps: steps.collect(),
+    };
     let mut submission = Submission::from_record(original.record, original.graph, RequestId(1));
     assert!(forged.steps[0].attempts[0].log.is_some());
-    submission.context = RunContext { namespace: "ml".into(), ..Default::default() };
+    submission.context = RunContext {
+        namespace: "ml".into(),
+        ..Default::default()
+    };
     let reuse = Some(ResultReuse::Transferred(forged));
-    connect().submit(SubmitRequest { reuse, ..submission.into() }).unwrap();
+    connect()
+        .submit(SubmitRequest {
+            reuse,
+            ..submission.into()
+        })
+        .unwrap();
     ok(&cluster, "default", "wait r");
     assert!(!ok(&cluster, "default", "logs r").contains("canary-text"));
 }
@@ -159,13 +211,18 @@ fn a_submission_reaches_neither_another_namespace_nor_its_logs() {
 #[test]
 fn a_notifier_exists_only_for_the_namespaces_that_it_is_granted_to() {
     let server = RecordingServer::start();
-    let config =
-        format!("notifier = ['ml:team={0}/ml', 'team={0}/default', 'hidden={0}']", server.url);
+    let config = format!(
+        "notifier = ['ml:team={0}/ml', 'team={0}/default', 'hidden={0}']",
+        server.url
+    );
     let notifying =
         |name| format!("notify: [{{on: [success], to: {name}}}]\nsteps: {{a: {{type: stub}}}}");
     let project = TestProject::with(&notifying("team"));
-    let cluster =
-        with_teams(cluster_with_config(project, &config, &[("DAGMAR_NOTIFIER_ENV", &server.url)]));
+    let cluster = with_teams(cluster_with_config(
+        project,
+        &config,
+        &[("DAGMAR_NOTIFIER_ENV", &server.url)],
+    ));
     ok(&cluster, "ml", "run --run-id r");
     server.wait_for(&["POST /ml ", "/?namespace=ml#/run/r", r#""namespace":"ml""#]);
     for name in ["hidden", "env"] {
@@ -198,8 +255,11 @@ fn a_prefix_is_watched_only_by_the_namespaces_that_it_is_granted_to() {
 fn removing_a_run_withdraws_its_undelivered_alerts() {
     let project =
         TestProject::with("notify: [{on: [success], to: down}]\nsteps: {a: {type: stub}}");
-    let cluster =
-        with_teams(cluster_with_config(project, "notifier = ['*:down=http://127.0.0.1:1']", &[]));
+    let cluster = with_teams(cluster_with_config(
+        project,
+        "notifier = ['*:down=http://127.0.0.1:1']",
+        &[],
+    ));
     for team in TEAMS {
         ok(&cluster, team, &format!("run --run-id r --tag {team}-tag"));
         ok(&cluster, team, "rm r --dry-run");
@@ -224,7 +284,11 @@ fn a_restore_ends_only_the_run_whose_own_history_has_it() {
     Cluster::kill(&mut cluster.coordinator);
     fs::rename(cluster.project.path("c"), cluster.project.path("lost")).unwrap();
     copy_authority(&cluster.project, "lost", "c");
-    assert_success(cluster.project.dagmar(&["coordinator", "restore", "file", "--data", "c"]));
+    assert_success(
+        cluster
+            .project
+            .dagmar(&["coordinator", "restore", "file", "--data", "c"]),
+    );
     cluster.start_coordinator();
     ok(&cluster, "ml", "wait twin");
     ok(&cluster, "default", "approve twin");
@@ -249,7 +313,11 @@ fn only_an_empty_namespace_is_removed_and_its_files_go_with_it() {
     assert!(has_files());
     ok(&cluster, "default", "namespace rm ml");
     wait_until("its files are gone", || {
-        cluster.project.list("c/namespaces").is_empty().then_some(())
+        cluster
+            .project
+            .list("c/namespaces")
+            .is_empty()
+            .then_some(())
     });
     assert!(!has_files());
     assert_refused(&cluster, "ml", "ls", "ml");

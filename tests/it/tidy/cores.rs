@@ -5,8 +5,12 @@ use std::path::Path;
 use super::assert_none;
 use crate::support::repository;
 
-pub const CORES: [&str; 4] =
-    ["coordinator/core", "coordinator/replica", "coordinator/member", "worker/core"];
+pub const CORES: [&str; 4] = [
+    "coordinator/core",
+    "coordinator/replica",
+    "coordinator/member",
+    "worker/core",
+];
 
 /// The directories in which `apply` runs.
 const APPLY: [&str; 4] = [
@@ -18,15 +22,30 @@ const APPLY: [&str; 4] = [
 
 /// Words, the directories whose code may not contain them, and the reason.
 const BANNED: [(&[&str], &[&str], &str); 3] = [
-    (&["async", "await"], &CORES, "a core never waits; return an effect"),
-    (&["f32", "f64"], &["coordinator/core"], "floats may differ between replicas; use integers"),
-    (&["limits"], &APPLY, "`apply` may only read constants from the log's rule set"),
+    (
+        &["async", "await"],
+        &CORES,
+        "a core never waits; return an effect",
+    ),
+    (
+        &["f32", "f64"],
+        &["coordinator/core"],
+        "floats may differ between replicas; use integers",
+    ),
+    (
+        &["limits"],
+        &APPLY,
+        "`apply` may only read constants from the log's rule set",
+    ),
 ];
 
 fn banned_words(path: &str, text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (banned, directories, reason) in BANNED {
-        if !directories.iter().any(|directory| Path::new(path).starts_with(directory)) {
+        if !directories
+            .iter()
+            .any(|directory| Path::new(path).starts_with(directory))
+        {
             continue;
         }
         for (number, line) in (1..).zip(text.lines()) {
@@ -53,7 +72,14 @@ fn cores_use_no_banned_words() {
 fn cores_share_one_list_of_clippy_bans() {
     let [first, others @ ..] = CORES.map(|core| format!("{core}/clippy.toml"));
     let bans = repository::text(&first);
-    for ban in ["HashMap", "Instant", "SystemTime", "fs::File", "TcpStream", "thread::spawn"] {
+    for ban in [
+        "HashMap",
+        "Instant",
+        "SystemTime",
+        "fs::File",
+        "TcpStream",
+        "thread::spawn",
+    ] {
         assert!(bans.contains(ban), "{first} must ban {ban}");
     }
     let different = others.iter().filter(|path| repository::text(path) != bans);

@@ -18,8 +18,14 @@ const LAYERS: &[(&str, &str)] = &[
     ("proto", "common"),
     ("common/api common/client", "common/* proto"),
     ("common/*", "common/*"),
-    ("coordinator/core coordinator/replica worker/core worker/supervisor", "common"),
-    ("coordinator/member", "common coordinator/core coordinator/replica"),
+    (
+        "coordinator/core coordinator/replica worker/core worker/supervisor",
+        "common",
+    ),
+    (
+        "coordinator/member",
+        "common coordinator/core coordinator/replica",
+    ),
     ("coordinator/*", "common/* proto coordinator/*"),
     ("worker/autoscaler", "common/* proto"),
     ("worker/tracer", "common common/storage worker/supervisor"),
@@ -27,7 +33,10 @@ const LAYERS: &[(&str, &str)] = &[
     ("standalone", "common/* proto coordinator/* worker/*"),
     ("cli", "common/* proto coordinator/* worker/* standalone"),
     ("sdk/rust", "common/* proto"),
-    ("tests/*", "common/* proto coordinator/* worker/* standalone cli sdk/rust"),
+    (
+        "tests/*",
+        "common/* proto coordinator/* worker/* standalone cli sdk/rust",
+    ),
 ];
 
 /// Libraries, and the only crates that may use them, so that replacing one stays a local change.
@@ -50,20 +59,30 @@ const OWNERS: &[(&str, &str)] = &[
 const PURE: &str = "bincode bytes crc32c protobuf raft serde serde_json sha2 slog thiserror";
 
 fn matches(patterns: &str, name: &str) -> bool {
-    patterns.split_whitespace().any(|pattern| match pattern.strip_suffix("/*") {
-        Some(parent) => name.split('/').next() == Some(parent),
-        None => name == pattern,
-    })
+    patterns
+        .split_whitespace()
+        .any(|pattern| match pattern.strip_suffix("/*") {
+            Some(parent) => name.split('/').next() == Some(parent),
+            None => name == pattern,
+        })
 }
 
 fn manifest(path: &str) -> Table {
-    repository::text(path).parse().unwrap_or_else(|error| panic!("{path}: {error}"))
+    repository::text(path)
+        .parse()
+        .unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
 /// The packages in the normal and build dependencies of a manifest, for all platforms.
 fn dependencies(manifest: &Table) -> impl Iterator<Item = &str> {
-    let platforms = manifest.get("target").and_then(Value::as_table).into_iter().flatten();
-    let sections = platforms.filter_map(|(_, platform)| platform.as_table()).chain([manifest]);
+    let platforms = manifest
+        .get("target")
+        .and_then(Value::as_table)
+        .into_iter()
+        .flatten();
+    let sections = platforms
+        .filter_map(|(_, platform)| platform.as_table())
+        .chain([manifest]);
     sections
         .flat_map(|section| ["dependencies", "build-dependencies"].map(|kind| section.get(kind)))
         .filter_map(|table| table?.as_table())
@@ -76,16 +95,25 @@ fn violations(member: &str, crate_manifest: &Table) -> Vec<String> {
         return vec![format!("{member} has no row in {}", file!())];
     };
     let root = manifest("Cargo.toml");
-    let directory = |name| root["workspace"]["dependencies"].get(name)?.get("path")?.as_str();
+    let directory = |name| {
+        root["workspace"]["dependencies"]
+            .get(name)?
+            .get("path")?
+            .as_str()
+    };
     let violation = |name| {
         if let Some(directory) = directory(name) {
             return (!matches(allowed, directory))
                 .then(|| format!("{member} may not depend on {directory}, only on: {allowed}"));
         }
-        if let Some((_, owners)) = OWNERS.iter().find(|(libraries, _)| matches(libraries, name))
+        if let Some((_, owners)) = OWNERS
+            .iter()
+            .find(|(libraries, _)| matches(libraries, name))
             && !matches(owners, member)
         {
-            return Some(format!("{member} may not use {name}, which is reserved for: {owners}"));
+            return Some(format!(
+                "{member} may not use {name}, which is reserved for: {owners}"
+            ));
         }
         (CORES.contains(&member) && !matches(PURE, name))
             .then(|| format!("{member} is sans-I/O, and {name} is not listed as free of I/O"))
@@ -95,14 +123,22 @@ fn violations(member: &str, crate_manifest: &Table) -> Vec<String> {
 
 fn members() -> Vec<(String, Table)> {
     let root = manifest("Cargo.toml");
-    let members = root["workspace"]["members"].as_array().expect("the workspace has members");
+    let members = root["workspace"]["members"]
+        .as_array()
+        .expect("the workspace has members");
     let members = members.iter().filter_map(Value::as_str);
-    members.map(|member| (member.to_owned(), manifest(&format!("{member}/Cargo.toml")))).collect()
+    members
+        .map(|member| (member.to_owned(), manifest(&format!("{member}/Cargo.toml"))))
+        .collect()
 }
 
 #[test]
 fn crates_follow_the_dependency_rules() {
-    assert_none(members().iter().flat_map(|(member, manifest)| violations(member, manifest)));
+    assert_none(
+        members()
+            .iter()
+            .flat_map(|(member, manifest)| violations(member, manifest)),
+    );
 }
 
 #[test]
@@ -116,31 +152,72 @@ fn crates_inherit_the_workspace_lints() {
 /// Each package of a build, with its features.
 fn resolved(selection: &[&str]) -> BTreeSet<String> {
     let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["tree", "--frozen", "--prefix=none", "--format={p} {f}"]).args(selection);
-    let output = cargo.current_dir(repository::path("")).output().expect("cargo starts");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    cargo
+        .args(["tree", "--frozen", "--prefix=none", "--format={p} {f}"])
+        .args(selection);
+    let output = cargo
+        .current_dir(repository::path(""))
+        .output()
+        .expect("cargo starts");
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let tree = String::from_utf8_lossy(&output.stdout);
-    tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+    tree.lines()
+        .map(|line| line.trim_end_matches(" (*)").to_owned())
+        .collect()
 }
 
 /// Otherwise `cargo test` would compile dependencies again that `cargo run` has just compiled.
 #[test]
 fn tests_enable_no_other_features_than_the_binary() {
     let (binary, tests) = (resolved(&["--edges=no-dev"]), resolved(&["--workspace"]));
-    assert_none(binary.difference(&tests).map(|it| format!("tests add features to: {it}")));
+    assert_none(
+        binary
+            .difference(&tests)
+            .map(|it| format!("tests add features to: {it}")),
+    );
 }
 
 #[test]
 fn forbidden_dependencies_are_found() {
     let check = |member, manifest: &str| violations(member, &manifest.parse().unwrap()).join("\n");
-    assert_eq!(check("coordinator/core", "dependencies.dagmar-common.workspace = true"), "");
+    assert_eq!(
+        check(
+            "coordinator/core",
+            "dependencies.dagmar-common.workspace = true"
+        ),
+        ""
+    );
     assert_eq!(check("worker/core", "dev-dependencies.tokio = '1'"), "");
     for (member, manifest, expected) in [
-        ("common", "dependencies.dagmar-cli.workspace = true", "may not depend on cli"),
-        ("worker", "dependencies.raft.workspace = true", "reserved for: coordinator/replica"),
-        ("cli", "dependencies.yaml.package = 'serde-saphyr'", "may not use serde-saphyr"),
-        ("worker/supervisor", "build-dependencies.tokio = '1'", "may not use tokio"),
-        ("coordinator/core", "target.'cfg(unix)'.dependencies.rustix = '1'", "is sans-I/O"),
+        (
+            "common",
+            "dependencies.dagmar-cli.workspace = true",
+            "may not depend on cli",
+        ),
+        (
+            "worker",
+            "dependencies.raft.workspace = true",
+            "reserved for: coordinator/replica",
+        ),
+        (
+            "cli",
+            "dependencies.yaml.package = 'serde-saphyr'",
+            "may not use serde-saphyr",
+        ),
+        (
+            "worker/supervisor",
+            "build-dependencies.tokio = '1'",
+            "may not use tokio",
+        ),
+        (
+            "coordinator/core",
+            "target.'cfg(unix)'.dependencies.rustix = '1'",
+            "is sans-I/O",
+        ),
         ("attic", "", "has no row"),
     ] {
         let found = check(member, manifest);

@@ -8,12 +8,14 @@ const DIRECTORIES: &str =
     ".ci/ cli/ common/ coordinator/ deploy/ docs/ examples/ proto/ standalone/ tests/ worker/";
 
 fn code_spans(text: &str) -> impl Iterator<Item = &str> {
-    text.lines().flat_map(|line| line.split('`').skip(1).step_by(2))
+    text.lines()
+        .flat_map(|line| line.split('`').skip(1).step_by(2))
 }
 
 /// Splits `file.rs::name` or `file.py::name`.
 fn as_test(span: &str) -> Option<(&str, &str)> {
-    span.split_once("::").filter(|(file, _)| file.ends_with(".rs") || file.ends_with(".py"))
+    span.split_once("::")
+        .filter(|(file, _)| file.ends_with(".rs") || file.ends_with(".py"))
 }
 
 pub fn test_exists(test: &str) -> bool {
@@ -28,7 +30,9 @@ fn is_broken(span: &str) -> bool {
         return !test_exists(span);
     }
     let is_path = !span.contains([' ', ':'])
-        && DIRECTORIES.split(' ').any(|directory| span.starts_with(directory));
+        && DIRECTORIES
+            .split(' ')
+            .any(|directory| span.starts_with(directory));
     let path = span.trim_end_matches('/');
     let is_at_or_below = |file: &str| file == path || file[path.len()..].starts_with('/');
     is_path && !repository::files(path).any(|(file, _)| is_at_or_below(file))
@@ -46,7 +50,13 @@ fn cited_paths_and_tests_exist() {
 #[test]
 fn broken_citations_are_found() {
     let this_test = "tests/it/tidy/docs.rs::broken_citations_are_found";
-    for span in ["tests/it", "tests/it/", "tests/it/main.rs", this_test, "Type::method"] {
+    for span in [
+        "tests/it",
+        "tests/it/",
+        "tests/it/main.rs",
+        this_test,
+        "Type::method",
+    ] {
         assert!(!is_broken(span), "{span}");
     }
     for span in ["tests/i", "tests/it/none.rs", "tests/it/main.rs::none"] {
@@ -61,7 +71,9 @@ fn every_guarantee_cites_a_test() {
         assert_none((1..=count).filter_map(|number| {
             let heading = format!("{letter}{number}. ");
             let mut sections = repository::text(page).split("\n## ");
-            let section = sections.find(|it| it.starts_with(&heading)).unwrap_or_default();
+            let section = sections
+                .find(|it| it.starts_with(&heading))
+                .unwrap_or_default();
             let (_, tests) = section.split_once("\nTested by").unwrap_or_default();
             let cites_test = code_spans(tests).any(|span| as_test(span).is_some());
             (!cites_test).then(|| format!("{page}: {letter}{number} is missing or cites no test"))

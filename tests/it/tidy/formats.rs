@@ -14,7 +14,9 @@ const EXEMPT: [(&str, &str); 2] = [
 ];
 
 fn golden_files() -> impl Iterator<Item = fs::DirEntry> {
-    fs::read_dir(dagmar_golden::DIRECTORY).expect("the directory exists").flatten()
+    fs::read_dir(dagmar_golden::DIRECTORY)
+        .expect("the directory exists")
+        .flatten()
 }
 
 #[test]
@@ -23,12 +25,21 @@ fn every_kind_of_envelope_is_frozen_or_exempt() {
         .lines()
         .skip_while(|line| !line.starts_with("pub enum EnvelopeKind"))
         .take_while(|line| *line != "}")
-        .filter_map(|line| line.trim().strip_suffix(',').filter(|it| !it.starts_with("//")))
-        .map(|variant| variant.split_once(" = ").expect("each kind has an explicit number"))
+        .filter_map(|line| {
+            line.trim()
+                .strip_suffix(',')
+                .filter(|it| !it.starts_with("//"))
+        })
+        .map(|variant| {
+            variant
+                .split_once(" = ")
+                .expect("each kind has an explicit number")
+        })
         .map(|(name, number)| (name, number.parse().unwrap()))
         .collect();
-    let (exempt, frozen): (Vec<_>, Vec<_>) =
-        kinds.into_iter().partition(|kind| EXEMPT.iter().any(|(name, _)| *name == kind.0));
+    let (exempt, frozen): (Vec<_>, Vec<_>) = kinds
+        .into_iter()
+        .partition(|kind| EXEMPT.iter().any(|(name, _)| *name == kind.0));
     assert_eq!(exempt.len(), EXEMPT.len(), "an exempt kind does not exist");
 
     let bytes = Vec::from_iter(golden_files().flat_map(|file| fs::read(file.path()).unwrap()));

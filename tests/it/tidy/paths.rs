@@ -4,14 +4,20 @@ use super::assert_none;
 use crate::support::repository;
 
 /// Split, so that this file passes its own check.
-const LOCAL_PATHS: [&str; 4] =
-    [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/var", "/tmp/"), concat!("/ho", "me/")];
+const LOCAL_PATHS: [&str; 4] = [
+    concat!("/wo", "rk/"),
+    concat!("/ro", "ot/"),
+    concat!("/var", "/tmp/"),
+    concat!("/ho", "me/"),
+];
 
 /// Ignores matches inside a longer path.
 fn local_path(line: &str) -> Option<&'static str> {
     let continues_path = |c: char| c.is_alphanumeric() || "._-}".contains(c);
     let starts_path = |(at, _): (usize, &str)| !line[..at].ends_with(continues_path);
-    LOCAL_PATHS.into_iter().find(|path| line.match_indices(path).any(starts_path))
+    LOCAL_PATHS
+        .into_iter()
+        .find(|path| line.match_indices(path).any(starts_path))
 }
 
 #[test]

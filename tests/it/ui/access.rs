@@ -55,8 +55,15 @@ fn the_browser_gets_the_token_through_a_private_file() {
     let (link, file) = (project.read("address"), arguments.trim());
     let (_, token) = link.split_once("#token=").expect("the link has a token");
     assert!(!arguments.contains(&token[..32]), "{arguments}");
-    assert!(fs::read_to_string(file).expect("it is a file").contains(link.trim()));
-    assert_eq!(fs::metadata(file).expect("it exists").permissions().mode() & 0o077, 0);
+    assert!(
+        fs::read_to_string(file)
+            .expect("it is a file")
+            .contains(link.trim())
+    );
+    assert_eq!(
+        fs::metadata(file).expect("it exists").permissions().mode() & 0o077,
+        0
+    );
     ui.signal(Signal::INT);
     assert_success(ui.wait());
     assert!(fs::metadata(file).is_err(), "the file is removed");

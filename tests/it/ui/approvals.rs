@@ -41,12 +41,21 @@ fn check(project: &TestProject, flags: &[&str], dagmar: &dyn Fn(&[&str]) -> Comm
     });
     for command in ["why", "show"] {
         let output = dagmar(&[command, "r"]).out;
-        assert!(output.contains("dagmar catalog get 'r/each[1].review' out/plot.txt"), "{output}");
+        assert!(
+            output.contains("dagmar catalog get 'r/each[1].review' out/plot.txt"),
+            "{output}"
+        );
     }
     for (step, city) in [("r/each[0].review", "Oslo"), ("r/each[1].review", "Rome")] {
         assert_eq!(dagmar(&["catalog", "cat", step, "out/plot.txt"]).out, city);
     }
-    assert_success(dagmar(&["catalog", "get", "r/each[0].review", "--to", "review"]));
+    assert_success(dagmar(&[
+        "catalog",
+        "get",
+        "r/each[0].review",
+        "--to",
+        "review",
+    ]));
     assert_eq!(project.read("review/model/model.bin"), "weights");
 
     let (_ui, link) = start_ui(project, flags);
@@ -55,17 +64,28 @@ fn check(project: &TestProject, flags: &[&str], dagmar: &dyn Fn(&[&str]) -> Comm
     let call = |method, request: Json| -> Json {
         let response = std::io::read_to_string(post(address, token, method, &request.to_string()));
         let response = response.expect("an answer");
-        let body = response.lines().find(|line| line.starts_with('{')).expect(&response);
+        let body = response
+            .lines()
+            .find(|line| line.starts_with('{'))
+            .expect(&response);
         serde_json::from_str(body).expect(&response)
     };
     for path in ["", "each[1].review"] {
-        let response = call("RunService/ExplainRun", json!({ "runId": "r", "path": path }));
+        let response = call(
+            "RunService/ExplainRun",
+            json!({ "runId": "r", "path": path }),
+        );
         let mut explanations = response["explanations"].as_array().expect("a list").iter();
-        let step = explanations.find(|it| it["path"] == "each[1].review").expect("it waits");
+        let step = explanations
+            .find(|it| it["path"] == "each[1].review")
+            .expect("it waits");
         let (prompt, shown) = (&step["approval"], &step["approval"]["artifacts"][0]);
         assert_eq!(prompt["message"], "Publish Rome?");
         assert_eq!(prompt["missing"], json!(["maps/Rome.png"]));
-        assert_eq!(prompt["artifacts"][1]["artifact"]["path"], "model/model.bin");
+        assert_eq!(
+            prompt["artifacts"][1]["artifact"]["path"],
+            "model/model.bin"
+        );
         let selector = json!({ "runId": "r", "step": "each[1].review", "path": "out/plot.txt" });
         assert_eq!(shown["selector"], selector);
         let found = call("RunService/GetArtifact", json!({ "selector": selector }));
@@ -86,5 +106,9 @@ fn each_item_shows_its_own_files_in_a_directory() {
 fn each_item_shows_its_own_files_on_a_cluster() {
     let cluster = Cluster::with(PIPELINE);
     assert_success(cluster.dagmar(&["run", "--run-id", "r", "--detach"]));
-    check(&cluster.project, &["--on", &cluster.address], &|arguments| cluster.dagmar(arguments));
+    check(
+        &cluster.project,
+        &["--on", &cluster.address],
+        &|arguments| cluster.dagmar(arguments),
+    );
 }

@@ -44,7 +44,9 @@ impl Api {
 /// One text field of each element of a list.
 fn column<'a>(list: &'a Json, field: &str) -> Vec<&'a str> {
     let elements = list.as_array().into_iter().flatten();
-    elements.map(|element| element[field].as_str().unwrap_or_default()).collect()
+    elements
+        .map(|element| element[field].as_str().unwrap_or_default())
+        .collect()
 }
 
 #[test]
@@ -55,7 +57,12 @@ fn runs_are_grouped_filtered_and_brought_to_attention() {
     project.write("release.yaml", RELEASE);
     for flags in [&["--on", &cluster.address][..], &[]] {
         let dagmar = |line: &str| {
-            project.dagmar(&line.split(' ').chain(flags.iter().copied()).collect::<Vec<_>>())
+            project.dagmar(
+                &line
+                    .split(' ')
+                    .chain(flags.iter().copied())
+                    .collect::<Vec<_>>(),
+            )
         };
         let api = Api::start(project, flags);
         assert_success(dagmar("run etl.yaml --run-id good"));
@@ -64,12 +71,19 @@ fn runs_are_grouped_filtered_and_brought_to_attention() {
 
         let attention =
             || api.call("OverviewService/ListAttentionItems", json!({}))["items"].take();
-        let kinds = ["ATTENTION_KIND_APPROVAL", "ATTENTION_KIND_FAILURE", "ATTENTION_KIND_LATE"];
+        let kinds = [
+            "ATTENTION_KIND_APPROVAL",
+            "ATTENTION_KIND_FAILURE",
+            "ATTENTION_KIND_LATE",
+        ];
         let items = wait_until("the run is late", || {
             Some(attention()).filter(|items| column(items, "kind") == kinds)
         });
         assert_eq!(column(&items, "step"), ["sure", "load", ""]);
-        assert_eq!(column(&items, "message")[..2], ["Ship it?", "too many rows"]);
+        assert_eq!(
+            column(&items, "message")[..2],
+            ["Ship it?", "too many rows"]
+        );
 
         let mut token = json!("");
         for (name, runs) in [("etl", &["ask"][..]), ("etl.yaml", &["bad", "good"])] {
@@ -86,22 +100,28 @@ fn runs_are_grouped_filtered_and_brought_to_attention() {
         let request = json!({"states": ["RUN_STATE_FAILED"], "includeParameters": true});
         let listed = api.call("RunService/ListRuns", request);
         assert_eq!(column(&listed["runs"], "runId"), ["bad"]);
-        assert_eq!(column(&listed["parameters"]["bad"]["values"], "json"), ["7"]);
+        assert_eq!(
+            column(&listed["parameters"]["bad"]["values"], "json"),
+            ["7"]
+        );
         assert_eq!(dagmar("ls -q -p rows=1").out, "good\n");
         assert_eq!(dagmar("ls -q --search BA --pipeline etl").out, "bad\n");
         assert_eq!(dagmar("ls -q --state running").out, "ask\n");
 
         assert_success(dagmar("cancel ask"));
         assert_success(dagmar("run etl.yaml --run-id fixed"));
-        wait_until("nothing is left", || column(&attention(), "kind").is_empty().then_some(()));
+        wait_until("nothing is left", || {
+            column(&attention(), "kind").is_empty().then_some(())
+        });
     }
 }
 
 #[test]
 fn a_deployed_pipeline_has_parameters_pages_of_partitions_and_diffs() {
     let cluster = Cluster::in_project(TestProject::new());
-    let checkout =
-        TestProject::with(&format!("partition: {{day: {{every: day, from: 2026-01-01}}}}{ETL}"));
+    let checkout = TestProject::with(&format!(
+        "partition: {{day: {{every: day, from: 2026-01-01}}}}{ETL}"
+    ));
     for (code, password) in [("old\n", "hunter2"), ("new\n", "hunter3")] {
         checkout.write("code.txt", code);
         checkout.write("db.yaml", &format!("password: {password}\n"));
@@ -124,6 +144,12 @@ fn a_deployed_pipeline_has_parameters_pages_of_partitions_and_diffs() {
     assert_eq!(names, ["day", "rows"]);
 
     let diff = cluster.dagmar(&["pipeline", "diff", "daily", "1"]).out;
-    assert!(diff.contains("changed file code.txt") && diff.contains("+new"), "{diff}");
-    assert!(diff.contains("db.yaml") && !diff.contains("hunter"), "{diff}");
+    assert!(
+        diff.contains("changed file code.txt") && diff.contains("+new"),
+        "{diff}"
+    );
+    assert!(
+        diff.contains("db.yaml") && !diff.contains("hunter"),
+        "{diff}"
+    );
 }

@@ -11,7 +11,10 @@ fn less_than_a_minute_is_refused() {
     let project = TestProject::new();
     for daemon in [&["coordinator"][..], &["worker", "--join", "127.0.0.1:1"]] {
         let output = project.dagmar(&[daemon, &["--lost-after", "59s"]].concat());
-        assert!(output.code == Some(2) && output.err.contains("at least 60s"), "{output:?}");
+        assert!(
+            output.code == Some(2) && output.err.contains("at least 60s"),
+            "{output:?}"
+        );
     }
 }
 
@@ -42,16 +45,27 @@ fn the_retry_of_an_exclusive_step_waits_for_the_process_on_a_removed_worker() {
         "steps:\n  pay: {command: 'echo started; sleep 60', exclusive: true, idempotent: false}\n",
     );
     let _first = ready_worker(&cluster, "first");
-    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
+        Some(0)
+    );
     wait_until("the step has started", || {
-        cluster.dagmar(&["logs", "r/pay"]).out.contains("started").then_some(())
+        cluster
+            .dagmar(&["logs", "r/pay"])
+            .out
+            .contains("started")
+            .then_some(())
     });
     let _second = ready_worker(&cluster, "second");
     assert_eq!(cluster.dagmar(&["worker", "remove", "first"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(1));
-    let _retry = cluster.project.start(&["retry", "r", "--step", "pay", "--on", &cluster.address]);
+    let _retry = cluster
+        .project
+        .start(&["retry", "r", "--step", "pay", "--on", &cluster.address]);
     wait_until("the retry waits", || {
         let why = cluster.dagmar(&["why", "r"]);
-        why.out.contains("its lost process may still be running").then_some(())
+        why.out
+            .contains("its lost process may still be running")
+            .then_some(())
     });
 }

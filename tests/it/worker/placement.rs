@@ -47,9 +47,15 @@ fn a_step_runs_where_its_large_files_are() {
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let output = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
     assert_eq!(output.code, Some(0), "{output:?}");
-    wait_until("the second step runs", || cluster.project.path("began").exists().then_some(()));
+    wait_until("the second step runs", || {
+        cluster.project.path("began").exists().then_some(())
+    });
     let why = cluster.dagmar(&["why", "r/use"]);
-    assert!(why.out.contains("second already had 3.0 MB of the input files"), "{why:?}");
+    assert!(
+        why.out
+            .contains("second already had 3.0 MB of the input files"),
+        "{why:?}"
+    );
     cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/use"]).out, "3000000\n");
@@ -64,12 +70,21 @@ fn each_step_is_placed_on_a_worker_that_meets_its_requirements() {
     assert_eq!(cluster.dagmar(&["cancel", "early"]).code, Some(0));
     cluster.start_worker();
     wait_until("the worker has joined", || {
-        cluster.dagmar(&["worker", "ls"]).out.contains("ready").then_some(())
+        cluster
+            .dagmar(&["worker", "ls"])
+            .out
+            .contains("ready")
+            .then_some(())
     });
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let output = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert!(output.err.contains("no worker can run one (needs 0.1 CPUs and 1 GPU"), "{output:?}");
+    assert!(
+        output
+            .err
+            .contains("no worker can run one (needs 0.1 CPUs and 1 GPU"),
+        "{output:?}"
+    );
     let why = cluster.dagmar(&["why", "r/four"]);
     assert!(why.out.contains("has no label `zone`"), "{why:?}");
     let _worker = cluster.spawn_worker(&[
@@ -83,19 +98,29 @@ fn each_step_is_placed_on_a_worker_that_meets_its_requirements() {
         "gpus=2",
     ]);
     let seen = wait_until("three steps have started", || {
-        let mut seen: Vec<String> =
-            cluster.project.read("seen").lines().map(str::to_owned).collect();
+        let mut seen: Vec<String> = cluster
+            .project
+            .read("seen")
+            .lines()
+            .map(str::to_owned)
+            .collect();
         seen.sort();
         (seen.len() == 3).then_some(seen)
     });
-    let devices: Vec<&str> = seen[1..].iter().map(|line| &line[line.len() - 1..]).collect();
+    let devices: Vec<&str> = seen[1..]
+        .iter()
+        .map(|line| &line[line.len() - 1..])
+        .collect();
     assert_eq!(seen[0], "four sees ", "it asked for none");
     assert!(devices == ["0", "1"] || devices == ["1", "0"], "{seen:?}");
     let why = cluster.dagmar(&["why", "r/three"]);
     assert!(why.out.contains("big: has 0 GPUs free"), "{why:?}");
     let queue = cluster.dagmar(&["top"]);
     let row = "1      0.1 CPUs and 1 GPU";
-    assert!(queue.out.contains(row) && queue.out.contains("1 busy, 1 too small"), "{queue:?}");
+    assert!(
+        queue.out.contains(row) && queue.out.contains("1 busy, 1 too small"),
+        "{queue:?}"
+    );
     cluster.project.write("go", "");
     let followed = cluster.dagmar(&["logs", "-f", "r"]);
     assert_eq!(followed.code, Some(0), "{followed:?}");
@@ -110,10 +135,19 @@ fn a_step_runs_where_its_secrets_are() {
     let pipeline = "steps: {a: {secrets: [API_TOKEN], command: 'echo ${#API_TOKEN}'}}\n";
     let cluster = Cluster::with_settings(TestProject::with(pipeline), settings);
     wait_until("the worker has joined", || {
-        cluster.dagmar(&["worker", "ls"]).out.contains("ready").then_some(())
+        cluster
+            .dagmar(&["worker", "ls"])
+            .out
+            .contains("ready")
+            .then_some(())
     });
     let output = cluster.dagmar(&["run", "--run-id", "r", "--detach"]);
-    assert!(output.err.contains("needs 1 CPU and the secret `API_TOKEN`"), "{output:?}");
+    assert!(
+        output
+            .err
+            .contains("needs 1 CPU and the secret `API_TOKEN`"),
+        "{output:?}"
+    );
     let why = cluster.dagmar(&["why", "r"]);
     assert!(why.out.contains("with `--secret API_TOKEN`"), "{why:?}");
     let _second =
@@ -137,23 +171,34 @@ fn workers(cluster: &Cluster) -> Vec<Json> {
 fn a_worker_is_drained_and_removed() {
     let cluster = Cluster::with("steps:\n  one: {command: 'true'}\n");
     let other = cluster.spawn_worker(&["--data", "o", "--name", "a", "--resource", "licences=3"]);
-    let listed =
-        wait_until("both have joined", || Some(workers(&cluster)).filter(|all| all.len() == 2));
+    let listed = wait_until("both have joined", || {
+        Some(workers(&cluster)).filter(|all| all.len() == 2)
+    });
     assert_eq!(listed[0]["resources"]["licences"], 3, "{listed:?}");
     let table = cluster.dagmar(&["worker", "ls"]);
     assert!(table.out.contains("licences 0/3"), "{table:?}");
     let drained = cluster.dagmar(&["worker", "drain", "a"]);
     assert_eq!(drained.out, "a is drained\n", "{drained:?}");
     assert_eq!(workers(&cluster)[0]["drains"], true);
-    assert_eq!(cluster.dagmar(&["worker", "drain", "a", "--undo"]).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["worker", "drain", "a", "--undo"]).code,
+        Some(0)
+    );
     assert_eq!(workers(&cluster)[0]["drains"], false);
     assert_eq!(cluster.dagmar(&["worker", "remove", "a"]).code, Some(0));
     let ended = other.wait();
-    assert!(ended.err.contains("the coordinator rejected this worker"), "{ended:?}");
+    assert!(
+        ended.err.contains("the coordinator rejected this worker"),
+        "{ended:?}"
+    );
     assert_eq!(workers(&cluster).len(), 1);
     let unknown = cluster.dagmar(&["worker", "drain", "a"]);
     assert!(unknown.err.contains("not found"), "{unknown:?}");
-    assert_eq!(cluster.dagmar(&["run"]).code, Some(0), "the other one takes steps");
+    assert_eq!(
+        cluster.dagmar(&["run"]).code,
+        Some(0),
+        "the other one takes steps"
+    );
 }
 
 #[test]
@@ -161,7 +206,11 @@ fn a_local_run_is_limited_to_the_gpus_of_its_host() {
     let project = TestProject::with("steps:\n  s: {command: echo, resources: {gpus: 99}}\n");
     let run = project.start_run("r");
     wait_until("the reason is known", || {
-        project.dagmar(&["why", "r"]).out.contains("local: has no `gpus` resource").then_some(())
+        project
+            .dagmar(&["why", "r"])
+            .out
+            .contains("local: has no `gpus` resource")
+            .then_some(())
     });
     assert_eq!(project.dagmar(&["cancel", "r"]).code, Some(0));
     assert!(run.wait().err.contains("E0217"));

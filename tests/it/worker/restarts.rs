@@ -27,7 +27,9 @@ fn start_run(cluster: &Cluster) {
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let output = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
     assert_eq!(output.code, Some(0), "{output:?}");
-    wait_until("the step runs", || (cluster.project.read("marks") == "began\n").then_some(()));
+    wait_until("the step runs", || {
+        (cluster.project.read("marks") == "began\n").then_some(())
+    });
 }
 
 #[track_caller]
@@ -36,7 +38,11 @@ fn assert_completes_once(cluster: &Cluster) {
     assert_eq!(followed.code, Some(0), "{followed:?}");
     assert_eq!(cluster.dagmar(&["logs", "r/long"]).out, "before\nafter\n");
     assert_eq!(cluster.dagmar(&["logs", "r/next"]).out, "7 8 9\n");
-    assert_eq!(cluster.project.read("marks"), "began\n", "the step ran once");
+    assert_eq!(
+        cluster.project.read("marks"),
+        "began\n",
+        "the step ran once"
+    );
 }
 
 #[test]
@@ -48,7 +54,9 @@ fn a_killed_worker_continues_its_steps_after_a_restart() {
     cluster.project.write("go", "");
     assert_completes_once(&cluster);
     let workspaces = || cluster.project.list("w/workspaces");
-    wait_until("no workspace is left", || workspaces().is_empty().then_some(()));
+    wait_until("no workspace is left", || {
+        workspaces().is_empty().then_some(())
+    });
 }
 
 #[test]
@@ -59,7 +67,9 @@ fn a_step_may_end_while_its_worker_is_restarted() {
     worker.signal(Signal::TERM);
     assert_eq!(worker.wait().code, Some(0));
     cluster.project.write("go", "");
-    wait_until("the step is over", || cluster.project.path("over").exists().then_some(()));
+    wait_until("the step is over", || {
+        cluster.project.path("over").exists().then_some(())
+    });
     cluster.start_worker();
     assert_completes_once(&cluster);
 }
@@ -69,8 +79,17 @@ fn an_at_most_once_step_survives_a_worker_that_had_not_started_it() {
     let mut cluster =
         Cluster::with("steps: {once: {command: 'echo began >> $dir/marks', idempotent: false}}");
     // Without its first answer, a worker has no steps to forget.
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "first", "-p", "dir=."]).code, Some(0));
-    cluster.worker.as_ref().expect("it runs").signal(Signal::STOP);
+    assert_eq!(
+        cluster
+            .dagmar(&["run", "--run-id", "first", "-p", "dir=."])
+            .code,
+        Some(0)
+    );
+    cluster
+        .worker
+        .as_ref()
+        .expect("it runs")
+        .signal(Signal::STOP);
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let result = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
     assert_eq!(result.code, Some(0), "{result:?}");
@@ -81,7 +100,12 @@ fn an_at_most_once_step_survives_a_worker_that_had_not_started_it() {
     Cluster::kill(&mut cluster.worker);
     cluster.start_worker();
     let output = cluster.dagmar(&["wait", "r"]);
-    assert_eq!(output.code, Some(0), "{output:?} {:?}", cluster.dagmar(&["why", "r"]));
+    assert_eq!(
+        output.code,
+        Some(0),
+        "{output:?} {:?}",
+        cluster.dagmar(&["why", "r"])
+    );
     assert_eq!(cluster.project.read("marks"), "began\n");
 }
 
@@ -94,8 +118,15 @@ fn a_step_on_a_silent_worker_is_shown_as_running_by_a_new_coordinator() {
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
     let why = cluster.dagmar(&["why", "r/long"]);
-    assert!(why.out.contains("attempt 1 is running on worker"), "{why:?}");
-    cluster.worker.as_ref().expect("it exists").signal(Signal::CONT);
+    assert!(
+        why.out.contains("attempt 1 is running on worker"),
+        "{why:?}"
+    );
+    cluster
+        .worker
+        .as_ref()
+        .expect("it exists")
+        .signal(Signal::CONT);
     cluster.project.write("go", "");
     assert_completes_once(&cluster);
 }
@@ -121,13 +152,18 @@ fn dev_stop_ends_the_steps_of_a_killed_worker_too() {
     };
     dev(&["--detach"]);
     let environment = dev(&["env"]);
-    let address = environment.lines().next().and_then(|line| line.split_once('='));
+    let address = environment
+        .lines()
+        .next()
+        .and_then(|line| line.split_once('='));
     let (_, address) = address.expect("the first line is the address");
     let dir_param = format!("dir={}", project.path("").display());
     let token = ["--on", address, "--token-file", "d/coordinator-1/token"];
     let result = project.dagmar(&[&["run", "--detach", "-p", &dir_param], &token[..]].concat());
     assert_eq!(result.code, Some(0), "{result:?}");
-    wait_until("the step runs", || (project.read("marks") == "began\n").then_some(()));
+    wait_until("the step runs", || {
+        (project.read("marks") == "began\n").then_some(())
+    });
     dev(&["kill", "worker-1"]);
     dev(&["stop"]);
     project.wait_until_idle();

@@ -42,16 +42,23 @@ pub fn install(project: &TestProject, name: &str, text: &str) {
 
 /// Starts an autoscaler with the project's programs in its PATH.
 fn scale(cluster: &Cluster, flags: &[&str]) -> RunningCommand {
-    let mut command =
-        cluster.project.command(&[&["worker", "scale", "--on", &cluster.address], flags].concat());
+    let mut command = cluster
+        .project
+        .command(&[&["worker", "scale", "--on", &cluster.address], flags].concat());
     let path = std::env::var("PATH").unwrap_or_default();
-    command.env("PATH", format!("{}:{path}", cluster.project.path("").display()));
+    command.env(
+        "PATH",
+        format!("{}:{path}", cluster.project.path("").display()),
+    );
     command.env("EXAMPLE", example("plugins/dagmar-background"));
     RunningCommand::start(command)
 }
 
 fn has_jobs(project: &TestProject) -> bool {
-    project.list("jobs").iter().any(|name| name.ends_with(".sh"))
+    project
+        .list("jobs")
+        .iter()
+        .any(|name| name.ends_with(".sh"))
 }
 
 #[test]
@@ -60,17 +67,31 @@ fn a_job_that_does_not_start_is_cancelled() {
     install(&project, "dagmar-here", PLUGIN);
     let mut cluster = Cluster::in_project(project);
     Cluster::kill(&mut cluster.worker);
-    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
-    let full =
-        ["--with", r#"exec:here {"full": true}"#, "--every", "100ms", "--start-within", "300ms"];
+    assert_eq!(
+        cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
+        Some(0)
+    );
+    let full = [
+        "--with",
+        r#"exec:here {"full": true}"#,
+        "--every",
+        "100ms",
+        "--start-within",
+        "300ms",
+    ];
     let scaler = scale(&cluster, &full);
     wait_until("the job is cancelled", || {
         (cluster.project.read("ended").lines().count() == 1).then_some(())
     });
-    wait_until("its process has ended", || (!has_jobs(&cluster.project)).then_some(()));
+    wait_until("its process has ended", || {
+        (!has_jobs(&cluster.project)).then_some(())
+    });
     scaler.signal(Signal::TERM);
     let output = scaler.wait();
-    assert!(output.err.contains("because it did not start within 0.3s"), "{output:?}");
+    assert!(
+        output.err.contains("because it did not start within 0.3s"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -79,12 +100,21 @@ fn workers_scale_up_for_queued_steps_and_exit_when_idle() {
     install(&project, "dagmar-here", PLUGIN);
     let mut cluster = Cluster::in_project(project);
     Cluster::kill(&mut cluster.worker);
-    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
+        Some(0)
+    );
     let scale = |flags: &[&str]| {
-        scale(&cluster, &[&["--with", "exec:here", "--idle", "1s"], flags].concat())
+        scale(
+            &cluster,
+            &[&["--with", "exec:here", "--idle", "1s"], flags].concat(),
+        )
     };
     let output = scale(&["--once", "--", "--queue=long"]).wait();
-    assert!(output.err.contains("for steps that need 1 CPU and zone=a"), "{output:?}");
+    assert!(
+        output.err.contains("for steps that need 1 CPU and zone=a"),
+        "{output:?}"
+    );
     assert_eq!(
         cluster.project.read("asked"),
         "3 cpus, 1 gpus, 3730 s, --queue=long\n",
@@ -94,11 +124,18 @@ fn workers_scale_up_for_queued_steps_and_exit_when_idle() {
         let shown = cluster.dagmar(&["show", "r/one"]).out;
         shown.contains("✓ done").then_some(())
     });
-    wait_until("its worker has gone", || (!has_jobs(&cluster.project)).then_some(()));
+    wait_until("its worker has gone", || {
+        (!has_jobs(&cluster.project)).then_some(())
+    });
     let scaler = scale(&["--label", "zone=a", "--every", "100ms"]);
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     wait_until("no worker is left", || {
-        (cluster.dagmar(&["worker", "ls", "-o", "json"]).out.matches("dagmar-").count() == 0)
+        (cluster
+            .dagmar(&["worker", "ls", "-o", "json"])
+            .out
+            .matches("dagmar-")
+            .count()
+            == 0)
             .then_some(())
     });
     scaler.signal(Signal::TERM);
@@ -121,10 +158,18 @@ fn a_rejected_job_blocks_no_other_and_an_unusable_worker_is_not_duplicated() {
     wait_until("the worker is disconnected", || {
         (!cluster.dagmar(&["worker", "ls"]).out.contains("ready")).then_some(())
     });
-    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
+    assert_eq!(
+        cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
+        Some(0)
+    );
     check_secret_names_reach_jobs(&cluster);
     // The worker's wrapper records its process id, so that the test can kill it.
-    let dagmar = cluster.project.command(&[]).get_program().to_string_lossy().into_owned();
+    let dagmar = cluster
+        .project
+        .command(&[])
+        .get_program()
+        .to_string_lossy()
+        .into_owned();
     install(
         &cluster.project,
         "noted",
@@ -140,17 +185,33 @@ fn a_rejected_job_blocks_no_other_and_an_unusable_worker_is_not_duplicated() {
         "./noted",
     ];
     let output = scale(&cluster, &once).wait();
-    assert!(output.err.contains("cannot submit a job with 1 CPU for 10h02m"), "{output:?}");
+    assert!(
+        output
+            .err
+            .contains("cannot submit a job with 1 CPU for 10h02m"),
+        "{output:?}"
+    );
     assert_ne!(output.code, Some(0));
     wait_until("the scaler reports what the worker lacks", || {
         let output = scale(&cluster, &once).wait();
-        output.err.contains("it was started for: the job ends in").then_some(())
+        output
+            .err
+            .contains("it was started for: the job ends in")
+            .then_some(())
     });
-    let worker = cluster.project.read("pid").trim().parse().ok().and_then(Pid::from_raw);
+    let worker = cluster
+        .project
+        .read("pid")
+        .trim()
+        .parse()
+        .ok()
+        .and_then(Pid::from_raw);
     kill_process(worker.expect("the worker has started"), Signal::TERM)
         .expect("the worker is ours");
     assert_eq!(cluster.project.read("asked"), "1 cpus, 0 gpus, 7320 s, \n");
-    wait_until("the worker has gone", || (!has_jobs(&cluster.project)).then_some(()));
+    wait_until("the worker has gone", || {
+        (!has_jobs(&cluster.project)).then_some(())
+    });
 }
 
 fn check_secret_names_reach_jobs(cluster: &Cluster) {
@@ -160,8 +221,19 @@ fn check_secret_names_reach_jobs(cluster: &Cluster) {
         ("slurm", "KEY=hush", "without a value"),
     ] {
         let mut command =
-            cluster.project.command(&["worker", "scale", "--on", &cluster.address, "--dry-run"]);
-        command.args(["--with", with, "--secret", secret, "--image", "i", "--worker-token", "t"]);
+            cluster
+                .project
+                .command(&["worker", "scale", "--on", &cluster.address, "--dry-run"]);
+        command.args([
+            "--with",
+            with,
+            "--secret",
+            secret,
+            "--image",
+            "i",
+            "--worker-token",
+            "t",
+        ]);
         command.env("KEY", "hush");
         let output = RunningCommand::start(command).wait();
         let all = output.out + &output.err;

@@ -39,8 +39,11 @@ fn run(pipeline: &str) -> (TestProject, Json) {
 /// CPU seconds and peak MiB.
 fn used(step: &Json) -> (f64, u64) {
     let usage = &step["attempts"][0]["usage"];
-    let used = usage["cpu_seconds"].as_f64().zip(usage["peak_memory_bytes"].as_u64());
-    used.map(|(seconds, bytes)| (seconds, bytes / MIB)).unwrap_or_else(|| panic!("{step:#}"))
+    let used = usage["cpu_seconds"]
+        .as_f64()
+        .zip(usage["peak_memory_bytes"].as_u64());
+    used.map(|(seconds, bytes)| (seconds, bytes / MIB))
+        .unwrap_or_else(|| panic!("{step:#}"))
 }
 
 #[test]
@@ -59,7 +62,10 @@ steps:
     assert_eq!(usage["requested_cpus"], 0.5);
     assert_eq!(usage["requested_memory_bytes"], 20_000_000);
     let shown = project.dagmar(&["show", "r/heavy"]).out;
-    for part in ["CPUs on average (0.5 CPUs requested)\n", " MB at peak (20.0 MB requested)\n"] {
+    for part in [
+        "CPUs on average (0.5 CPUs requested)\n",
+        " MB at peak (20.0 MB requested)\n",
+    ] {
         assert!(shown.contains(part), "{shown}");
     }
 }
@@ -76,7 +82,10 @@ steps:
 ");
     let (heavy, light) = (used(&steps["third"]), used(&steps["last"]));
     assert!(heavy.0 >= 0.2 && heavy.1 >= 64, "{heavy:?}");
-    assert!(light.0 > 0.0 && light.0 < heavy.0 && (1..64).contains(&light.1), "{light:?}");
+    assert!(
+        light.0 > 0.0 && light.0 < heavy.0 && (1..64).contains(&light.1),
+        "{light:?}"
+    );
 }
 
 #[test]
@@ -90,5 +99,8 @@ steps:
     assert_eq!(pid("r/first"), pid("r/second"));
     let (first, second) = (used(&steps["first"]), used(&steps["second"]));
     assert!(first.0 >= 0.3 && first.1 >= 64, "{first:?}");
-    assert!(second.0 > 0.0 && second.0 < first.0 && second.1 >= 64, "{second:?}");
+    assert!(
+        second.0 > 0.0 && second.0 < first.0 && second.1 >= 64,
+        "{second:?}"
+    );
 }

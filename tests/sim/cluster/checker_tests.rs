@@ -38,9 +38,19 @@ struct CheckerFixture {
 
 impl CheckerFixture {
     fn new() -> Self {
-        let (position, bytes) = (LogPosition { index: BOOTSTRAP.0, term: Term(1) }, None);
-        let batch =
-            CommandBatch { term: Term(1), at: LogTime(0), wall: WallTime(0), commands: Vec::new() };
+        let (position, bytes) = (
+            LogPosition {
+                index: BOOTSTRAP.0,
+                term: Term(1),
+            },
+            None,
+        );
+        let batch = CommandBatch {
+            term: Term(1),
+            at: LogTime(0),
+            wall: WallTime(0),
+            commands: Vec::new(),
+        };
         let mut fixture = CheckerFixture {
             state: State::new(),
             replication_checker: ReplicationChecker::default(),
@@ -52,8 +62,10 @@ impl CheckerFixture {
         };
         let worker = Worker::new(0, 1_000).hello(Span::from_secs(60));
         let born_ready = Some(Default::default());
-        let hello =
-            dagmar_coordinator_core::command::WorkerHello { local_session: born_ready, ..worker };
+        let hello = dagmar_coordinator_core::command::WorkerHello {
+            local_session: born_ready,
+            ..worker
+        };
         fixture.apply(vec![Command::leader_up(), Command::Hello(hello)]);
         fixture
     }
@@ -61,27 +73,43 @@ impl CheckerFixture {
     fn apply(&mut self, commands: Vec<Command>) {
         self.entry.position.index.0 += 1;
         let at = LogTime(self.entry.position.index.0);
-        self.batch = CommandBatch { term: Term(1), at, wall: WallTime(0), commands };
+        self.batch = CommandBatch {
+            term: Term(1),
+            at,
+            wall: WallTime(0),
+            commands,
+        };
         let mut bytes = Vec::new();
         stored::encode_batch(&self.batch, &mut bytes);
         self.entry.bytes = Some(bytes.into());
         self.applied.clear();
-        self.state.apply(self.entry.position, self.batch.clone(), &mut self.applied);
+        self.state
+            .apply(self.entry.position, self.batch.clone(), &mut self.applied);
         let effects = &self.applied.effects;
-        self.lease_checker.on_applied(&lease_checker::Entry { batch: &self.batch, effects });
+        self.lease_checker.on_applied(&lease_checker::Entry {
+            batch: &self.batch,
+            effects,
+        });
         self.check_last_entry();
     }
 
     /// Passes the last entry to the replication checker; true if the entry is new to it.
     fn check_last_entry(&mut self) -> bool {
-        let ApplyOutput { replies, effects, .. } = &self.applied;
-        self.replication_checker.on_applied(&self.entry, replies, effects).is_some()
+        let ApplyOutput {
+            replies, effects, ..
+        } = &self.applied;
+        self.replication_checker
+            .on_applied(&self.entry, replies, effects)
+            .is_some()
     }
 
     /// Submits a run with one process, and starts it.
     fn submit(&mut self) -> Fence {
         let run = RunId::new("run");
-        let submit = SubmitRun { run, ..submission(1, 1, ExecutionGuarantees::default(), 1_000) };
+        let submit = SubmitRun {
+            run,
+            ..submission(1, 1, ExecutionGuarantees::default(), 1_000)
+        };
         self.apply(vec![Command::Submit(submit)]);
         let start = self.applied.effects.iter().find_map(|effect| match effect {
             Effect::Start { worker, fence } => self.state.start_message(*worker, *fence),
@@ -89,7 +117,8 @@ impl CheckerFixture {
         });
         let start = start.expect("a lease is granted");
         self.lease_checker.on_start_sent(&start);
-        self.guarantee_checker.on_response(RequestId(1), &self.applied.replies[0]);
+        self.guarantee_checker
+            .on_response(RequestId(1), &self.applied.replies[0]);
         start.fence
     }
 
@@ -108,13 +137,23 @@ impl CheckerFixture {
             commands: vec![Command::Outcomes { worker, outcomes }],
             ..self.batch.clone()
         };
-        let effects = [Effect::Recorded { worker: Default::default(), fence }];
-        self.lease_checker.on_applied(&lease_checker::Entry { batch: &batch, effects: &effects });
+        let effects = [Effect::Recorded {
+            worker: Default::default(),
+            fence,
+        }];
+        self.lease_checker.on_applied(&lease_checker::Entry {
+            batch: &batch,
+            effects: &effects,
+        });
     }
 
     fn archive(&mut self) {
-        self.guarantee_checker.check_record(&self.state, RunNo(1), &self.lease_checker);
-        self.apply(vec![Command::Archived { namespace: Namespace::DEFAULT, runs: vec![RunNo(1)] }]);
+        self.guarantee_checker
+            .check_record(&self.state, RunNo(1), &self.lease_checker);
+        self.apply(vec![Command::Archived {
+            namespace: Namespace::DEFAULT,
+            runs: vec![RunNo(1)],
+        }]);
     }
 }
 
@@ -124,13 +163,18 @@ fn a_correct_history_passes() {
     let fence = fixture.submit();
     fixture.report_outcome(fence, TrialStatus::Succeeded);
     assert!(!fixture.check_last_entry(), "applied again after a restart");
-    fixture.guarantee_checker.check_record(&fixture.state, RunNo(1), &fixture.lease_checker);
+    fixture
+        .guarantee_checker
+        .check_record(&fixture.state, RunNo(1), &fixture.lease_checker);
     fixture.archive();
+    fixture.replication_checker.check_recovery(
+        fixture.replication_checker.last_index(),
+        fixture.entry.position.index,
+    );
+    fixture.guarantee_checker.finish(&fixture.state);
     fixture
         .replication_checker
-        .check_recovery(fixture.replication_checker.last_index(), fixture.entry.position.index);
-    fixture.guarantee_checker.finish(&fixture.state);
-    fixture.replication_checker.finish(fixture.entry.position.index, &fixture.state.freeze());
+        .finish(fixture.entry.position.index, &fixture.state.freeze());
 }
 
 #[test]
@@ -138,7 +182,9 @@ fn a_correct_history_passes() {
 fn detects_the_loss_of_an_applied_entry() {
     let mut fixture = CheckerFixture::new();
     fixture.submit();
-    fixture.replication_checker.check_recovery(fixture.entry.position.index, LogIndex(1));
+    fixture
+        .replication_checker
+        .check_recovery(fixture.entry.position.index, LogIndex(1));
 }
 
 #[test]
@@ -194,7 +240,9 @@ fn detects_diverging_states_with_equal_effects() {
     fixture
         .replication_checker
         .compare_state(fixture.entry.position.index, &fixture.state.freeze());
-    fixture.replication_checker.compare_state(fixture.entry.position.index, &State::new().freeze());
+    fixture
+        .replication_checker
+        .compare_state(fixture.entry.position.index, &State::new().freeze());
 }
 
 #[test]
@@ -210,7 +258,9 @@ fn detects_the_replay_of_a_compacted_entry() {
 #[should_panic(expected = "a replica has not caught up")]
 fn detects_a_replica_that_never_catches_up() {
     let mut fixture = CheckerFixture::new();
-    fixture.replication_checker.finish(LogIndex(1), &fixture.state.freeze());
+    fixture
+        .replication_checker
+        .finish(LogIndex(1), &fixture.state.freeze());
 }
 
 #[test]
@@ -224,7 +274,10 @@ fn detects_a_skipped_entry() {
 #[test]
 #[should_panic(expected = "fence 3 after 3")]
 fn detects_a_non_increasing_fence() {
-    let start = Effect::Start { worker: Default::default(), fence: Fence(3) };
+    let start = Effect::Start {
+        worker: Default::default(),
+        fence: Fence(3),
+    };
     ReplicationChecker::default().check_fences(&[start.clone(), start]);
 }
 
@@ -233,7 +286,9 @@ fn detects_a_non_increasing_fence() {
 fn detects_conflicting_responses_to_a_request() {
     let mut fixture = CheckerFixture::new();
     fixture.submit();
-    fixture.guarantee_checker.on_response(RequestId(1), &Reply::Done);
+    fixture
+        .guarantee_checker
+        .on_response(RequestId(1), &Reply::Done);
 }
 
 /// Checks the response to a client that queries an acknowledged run.
@@ -242,7 +297,11 @@ fn check_query(state: &State, fixture: &CheckerFixture) {
     let invocation = history.invoke_submit(&run);
     history.complete(invocation, &run, ObservedResult::Created);
     let invocation = history.invoke();
-    history.complete(invocation, &run, query_status(state, &StatusQuery(run.clone())));
+    history.complete(
+        invocation,
+        &run,
+        query_status(state, &StatusQuery(run.clone())),
+    );
     assert_eq!(fixture.guarantee_checker.accepted_count(), 1);
     history.assert_linearizable();
 }
@@ -303,7 +362,9 @@ fn detects_a_leaked_lease() {
 #[should_panic(expected = "final state differs from the reference")]
 fn detects_a_diverging_final_state() {
     let mut fixture = CheckerFixture::new();
-    fixture.replication_checker.finish(fixture.entry.position.index, &State::new().freeze());
+    fixture
+        .replication_checker
+        .finish(fixture.entry.position.index, &State::new().freeze());
 }
 
 #[test]
@@ -312,7 +373,10 @@ fn detects_the_restart_of_a_succeeded_step() {
     let mut fixture = CheckerFixture::new();
     let worker = Default::default();
     let fence = fixture.submit();
-    let start = fixture.state.start_message(worker, fence).expect("the trial is leased");
+    let start = fixture
+        .state
+        .start_message(worker, fence)
+        .expect("the trial is leased");
     fixture.report_outcome(fence, TrialStatus::Succeeded);
     fixture.lease_checker.on_start_sent(&start);
 }
@@ -321,7 +385,9 @@ fn detects_the_restart_of_a_succeeded_step() {
 fn check_acknowledgement(fence_of: impl FnOnce(&mut CheckerFixture) -> Fence) {
     let mut fixture = CheckerFixture::new();
     let fence = fence_of(&mut fixture);
-    fixture.lease_checker.check_delivery(&ToWorker::Recorded(vec![fence]));
+    fixture
+        .lease_checker
+        .check_delivery(&ToWorker::Recorded(vec![fence]));
 }
 
 #[test]
@@ -356,12 +422,18 @@ fn detects_outcomes_under_two_fences_of_one_attempt() {
     let mut fixture = CheckerFixture::new();
     let worker = Default::default();
     let fence = fixture.submit();
-    let mut start = fixture.state.start_message(worker, fence).expect("the trial is leased");
+    let mut start = fixture
+        .state
+        .start_message(worker, fence)
+        .expect("the trial is leased");
     fixture.report_outcome(fence, TrialStatus::Succeeded);
     // This checker has seen the step start a second time before it ended.
     start.fence = Fence(fence.0 + 1);
     let mut lease_checker = LeaseChecker::default();
-    lease_checker.on_start_sent(&StartTrial { fence, ..start.clone() });
+    lease_checker.on_start_sent(&StartTrial {
+        fence,
+        ..start.clone()
+    });
     lease_checker.on_start_sent(&start);
     fixture.lease_checker = lease_checker;
     fixture.forge_recorded_outcome(fence, TrialStatus::Succeeded);
@@ -376,7 +448,13 @@ fn detects_a_record_with_two_outcomes_for_one_attempt() {
     fixture.report_outcome(fence, TrialStatus::Succeeded);
     let mut nodes = node_records(&fixture.state, RunNo(1));
     let attempts = &mut nodes[0].attempts;
-    attempts.insert(0, AttemptRecord { status: AttemptStatus::Failed, ..attempts[0].clone() });
+    attempts.insert(
+        0,
+        AttemptRecord {
+            status: AttemptStatus::Failed,
+            ..attempts[0].clone()
+        },
+    );
     assert_outcomes_recorded(RunNo(1), &nodes, &fixture.lease_checker);
 }
 
@@ -402,8 +480,10 @@ fn detects_a_kill_by_the_worker_recorded_as_an_outcome() {
 fn detects_a_fence_shared_by_two_trials() {
     let mut fixture = CheckerFixture::new();
     let fence = fixture.submit();
-    let mut start =
-        fixture.state.start_message(Default::default(), fence).expect("the trial is leased");
+    let mut start = fixture
+        .state
+        .start_message(Default::default(), fence)
+        .expect("the trial is leased");
     start.name.path = "another".into();
     fixture.lease_checker.on_start_sent(&start);
 }
@@ -424,7 +504,12 @@ fn check_stop(fixture: CheckerFixture, restarts: u64) {
     let mut worker = Worker::new(0, 1_000);
     worker.incarnation.number += restarts;
     env.replication_checker = fixture.replication_checker;
-    env.check_stop(worker.id, worker.incarnation, Fence(1), StopCause::NotLeased);
+    env.check_stop(
+        worker.id,
+        worker.incarnation,
+        Fence(1),
+        StopCause::NotLeased,
+    );
 }
 
 #[test]
@@ -472,7 +557,10 @@ fn detects_the_kill_of_a_waiting_trial() {
 fn detects_a_duplicate_run_id() {
     let mut fixture = CheckerFixture::new();
     fixture.submit();
-    let reply = Reply::Submitted { run: RunId::new("run"), number: RunNo(2) };
+    let reply = Reply::Submitted {
+        run: RunId::new("run"),
+        number: RunNo(2),
+    };
     fixture.guarantee_checker.on_response(RequestId(2), &reply);
 }
 
@@ -482,9 +570,13 @@ fn detects_a_changed_record() {
     let mut fixture = CheckerFixture::new();
     let fence = fixture.submit();
     fixture.report_outcome(fence, TrialStatus::Succeeded);
-    fixture.guarantee_checker.check_record(&fixture.state, RunNo(1), &fixture.lease_checker);
+    fixture
+        .guarantee_checker
+        .check_record(&fixture.state, RunNo(1), &fixture.lease_checker);
     let mut other = CheckerFixture::new();
     let fence = other.submit();
     other.report_outcome(fence, TrialStatus::Cancelled);
-    fixture.guarantee_checker.check_record(&other.state, RunNo(1), &LeaseChecker::default());
+    fixture
+        .guarantee_checker
+        .check_record(&other.state, RunNo(1), &LeaseChecker::default());
 }

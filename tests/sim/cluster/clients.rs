@@ -107,7 +107,11 @@ impl Client {
     }
 
     pub fn wakes_at(&self) -> BootTime {
-        if self.is_done() { BootTime(u64::MAX) } else { self.due }
+        if self.is_done() {
+            BootTime(u64::MAX)
+        } else {
+            self.due
+        }
     }
 
     pub fn step(&mut self, graphs: &mut GraphPool, env: &mut SimEnvironment) {
@@ -119,8 +123,12 @@ impl Client {
             None => self.draw_operation(graphs, env),
         }
         let timeout = Span::from_millis(env.random.pick(&[500, 2_000, 10_000]));
-        self.due =
-            env.now + if self.pending.is_some() { timeout } else { self.draw_think_time(env) };
+        self.due = env.now
+            + if self.pending.is_some() {
+                timeout
+            } else {
+                self.draw_think_time(env)
+            };
         self.send_pending(env);
     }
 
@@ -131,15 +139,23 @@ impl Client {
     fn draw_operation(&mut self, graphs: &mut GraphPool, env: &mut SimEnvironment) {
         let live_runs = env.replication_checker.state.runs().count();
         let (operation, invocation) = match env.random.below(8) {
-            0 | 1 => (Operation::Query(draw_query(env)), Some(env.history.invoke())),
-            2 => match self.last_completed.take_if(|(at, _)| env.now < *at + REPEAT_WINDOW) {
+            0 | 1 => (
+                Operation::Query(draw_query(env)),
+                Some(env.history.invoke()),
+            ),
+            2 => match self
+                .last_completed
+                .take_if(|(at, _)| env.now < *at + REPEAT_WINDOW)
+            {
                 // A client that missed the answer would do the same.
                 Some((_, request)) => (Operation::Request(request), None),
                 None => return,
             },
             3 => {
                 let nth = env.random.below(live_runs);
-                let Some(run) = env.replication_checker.state.runs().nth(nth) else { return };
+                let Some(run) = env.replication_checker.state.runs().nth(nth) else {
+                    return;
+                };
                 // The history that must be linearizable has only the runs of clients.
                 if env.event_checker.is_deployed(run.number()) {
                     return;
@@ -149,7 +165,10 @@ impl Client {
                     Some(path) => Request::retry(self.next_request_id(), run, path),
                     None => Request::cancel(self.next_request_id(), run),
                 };
-                (Operation::Request(Box::new(request)), Some(env.history.invoke()))
+                (
+                    Operation::Request(Box::new(request)),
+                    Some(env.history.invoke()),
+                )
             }
             _ if live_runs >= LIVE_RUNS_MAX => return,
             _ => {
@@ -175,21 +194,38 @@ impl Client {
 
     /// Sends the chunks first, and the request itself when all chunks are confirmed.
     fn send_pending(&mut self, env: &mut SimEnvironment) {
-        let Some(pending) = &mut self.pending else { return };
+        let Some(pending) = &mut self.pending else {
+            return;
+        };
         let (client, serial) = (self.index, pending.serial);
         let is_staged = pending.first_ticket.is_some() && pending.unconfirmed_chunks == 0;
         let mut first = None;
         let mut send = |part, request, request_body| {
             self.last_ticket += 1;
             first = first.or(Some(self.last_ticket));
-            let ticket = Ticket { client, serial, number: self.last_ticket, part, request };
-            let payload = NetworkMessage::Request { ticket, request: request_body };
-            env.send(Endpoint::Client(client), Endpoint::Node(self.target), payload);
+            let ticket = Ticket {
+                client,
+                serial,
+                number: self.last_ticket,
+                part,
+                request,
+            };
+            let payload = NetworkMessage::Request {
+                ticket,
+                request: request_body,
+            };
+            env.send(
+                Endpoint::Client(client),
+                Endpoint::Node(self.target),
+                payload,
+            );
         };
         match &pending.operation {
-            Operation::Query(query) => {
-                send(RequestPart::Whole, None, ClientRequest::Query(query.clone()))
-            }
+            Operation::Query(query) => send(
+                RequestPart::Whole,
+                None,
+                ClientRequest::Query(query.clone()),
+            ),
             Operation::Request(request) if request.chunks.is_empty() || is_staged => {
                 let id = Some(request.id);
                 send(
@@ -238,7 +274,8 @@ impl Client {
                 self.on_reply(ticket, &reply, env, counters)
             }
             (ClientResponse::Status(observed), _) => {
-                env.trace.record(env.now, format!("{observed:?}").as_bytes());
+                env.trace
+                    .record(env.now, format!("{observed:?}").as_bytes());
                 let Some(PendingRequest {
                     operation: Operation::Query(StatusQuery(run)),
                     invocation,
@@ -258,13 +295,20 @@ impl Client {
 
     /// Completes the request that the ticket belongs to, if it is still open.
     fn take_pending(&mut self, ticket: Ticket) -> Option<PendingRequest> {
-        self.pending.take_if(|pending| pending.serial == ticket.serial)
+        self.pending
+            .take_if(|pending| pending.serial == ticket.serial)
     }
 
     fn is_latest_try(&self, ticket: Ticket) -> bool {
-        let pending = self.pending.as_ref().filter(|pending| pending.serial == ticket.serial);
-        pending
-            .is_some_and(|pending| pending.first_ticket.is_some_and(|first| first <= ticket.number))
+        let pending = self
+            .pending
+            .as_ref()
+            .filter(|pending| pending.serial == ticket.serial);
+        pending.is_some_and(|pending| {
+            pending
+                .first_ticket
+                .is_some_and(|first| first <= ticket.number)
+        })
     }
 
     fn on_reply(
@@ -281,8 +325,11 @@ impl Client {
         env.trace.record(env.now, format!("{reply:?}").as_bytes());
         env.guarantee_checker.on_response(id, reply);
         counters.responses += 1;
-        let Some(PendingRequest { operation: Operation::Request(request), invocation, .. }) =
-            self.take_pending(ticket)
+        let Some(PendingRequest {
+            operation: Operation::Request(request),
+            invocation,
+            ..
+        }) = self.take_pending(ticket)
         else {
             return;
         };
@@ -304,7 +351,9 @@ impl Client {
         if *reply != Reply::Done {
             return self.schedule_retry(ticket, env);
         }
-        let Some(pending) = &mut self.pending else { return };
+        let Some(pending) = &mut self.pending else {
+            return;
+        };
         pending.unconfirmed_chunks = pending.unconfirmed_chunks.saturating_sub(1);
         if pending.unconfirmed_chunks == 0 {
             self.due = env.now;
@@ -334,19 +383,34 @@ fn draw_query(env: &mut SimEnvironment) -> StatusQuery {
         env.random.below(count)
     };
     let fallback = || RunId::new("wanted-1");
-    StatusQuery(env.guarantee_checker.accepted_run(index).cloned().unwrap_or_else(fallback))
+    StatusQuery(
+        env.guarantee_checker
+            .accepted_run(index)
+            .cloned()
+            .unwrap_or_else(fallback),
+    )
 }
 
 /// The command was dropped, or waits for its chunks, so the same request can still get any answer.
 fn is_retryable(reply: &Reply) -> bool {
-    matches!(reply, Reply::Dropped | Reply::RetryLater | Reply::Refused(Refusal::NotStaged))
+    matches!(
+        reply,
+        Reply::Dropped | Reply::RetryLater | Reply::Refused(Refusal::NotStaged)
+    )
 }
 
 /// Reads the status of a run from a state.
 pub fn query_status(state: &State, StatusQuery(run): &StatusQuery) -> ObservedResult {
-    let live_runs = state.within_default().find_run(run).map(|view| view.status());
-    let status = live_runs
-        .or_else(|| state.within_default().find_summary(run).map(|summary| summary.status));
+    let live_runs = state
+        .within_default()
+        .find_run(run)
+        .map(|view| view.status());
+    let status = live_runs.or_else(|| {
+        state
+            .within_default()
+            .find_summary(run)
+            .map(|summary| summary.status)
+    });
     match status {
         None => ObservedResult::NotFound,
         Some(RunStatus::Running) => ObservedResult::Running,

@@ -20,7 +20,11 @@ pub struct Clock {
 impl Clock {
     pub fn draw(random: &mut Random) -> Self {
         let drift_ppm = random.pick(&[0, 0, 200, -200, DRIFT_PPM_MAX, -DRIFT_PPM_MAX]);
-        Clock { booted_at: BootTime(0), drift_ppm, wall_offset: 0 }
+        Clock {
+            booted_at: BootTime(0),
+            drift_ppm,
+            wall_offset: 0,
+        }
     }
 
     pub fn to_local(self, global: BootTime) -> BootTime {
@@ -34,12 +38,19 @@ impl Clock {
         }
         let elapsed = u128::from(local.0) * u128::from(MILLION);
         let elapsed = elapsed.div_ceil(u128::from(self.rate()));
-        BootTime(self.booted_at.0.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX)))
+        BootTime(
+            self.booted_at
+                .0
+                .saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX)),
+        )
     }
 
     pub fn read(&self, global: BootTime) -> Now {
         let local = self.to_local(global);
-        Now { boot: local, wall: WallTime(executor::wall_time(global).0 + self.wall_offset) }
+        Now {
+            boot: local,
+            wall: WallTime(executor::wall_time(global).0 + self.wall_offset),
+        }
     }
 
     /// Restarts the clock with its machine.
@@ -76,6 +87,10 @@ mod tests {
         }
         let mut clock = Clock::draw(&mut random);
         clock.reboot(BootTime(5));
-        assert_eq!(clock.to_global(BootTime(u64::MAX)), BootTime(u64::MAX), "never");
+        assert_eq!(
+            clock.to_global(BootTime(u64::MAX)),
+            BootTime(u64::MAX),
+            "never"
+        );
     }
 }

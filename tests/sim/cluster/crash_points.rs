@@ -68,7 +68,9 @@ impl CrashPlan {
     }
 
     pub fn reach(&mut self, point: CrashPoint) -> Result<(), Crashed> {
-        let Some((armed_point, remaining, crashed)) = &mut self.armed else { return Ok(()) };
+        let Some((armed_point, remaining, crashed)) = &mut self.armed else {
+            return Ok(());
+        };
         if *armed_point != point {
             return Ok(());
         }
@@ -78,7 +80,10 @@ impl CrashPlan {
         }
         let crashed = *crashed;
         self.armed = None;
-        if let Some(index) = CRASH_POINTS.iter().position(|candidate| *candidate == point) {
+        if let Some(index) = CRASH_POINTS
+            .iter()
+            .position(|candidate| *candidate == point)
+        {
             self.crashes[index] += 1;
         }
         Err(crashed)

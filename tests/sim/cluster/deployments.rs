@@ -59,8 +59,11 @@ pub struct DeployedWorkload {
 }
 
 fn pipelines() -> BTreeMap<&'static str, Graph> {
-    let compile =
-        |text| dagmar_compiler::compile("deployed.yaml", text).graph.expect("it is valid");
+    let compile = |text| {
+        dagmar_compiler::compile("deployed.yaml", text)
+            .graph
+            .expect("it is valid")
+    };
     let (plain, pooled) = (compile("steps: {work: {command: [work]}}"), compile(POOLED));
     let pipeline = |period: Option<Period>, is_scheduled: bool, upstream: &[&str], max_runs| {
         let partition = period.map(|period| Partitioning {
@@ -71,23 +74,43 @@ fn pipelines() -> BTreeMap<&'static str, Graph> {
         });
         let (cron, catch_up) = ("* * * * *".into(), Some(CATCH_UP));
         let triggers = Triggers {
-            schedule: is_scheduled.then_some(ScheduleTrigger { cron, time_zone: None, catch_up }),
+            schedule: is_scheduled.then_some(ScheduleTrigger {
+                cron,
+                time_zone: None,
+                catch_up,
+            }),
             success: upstream.iter().map(|name| (*name).to_owned()).collect(),
             objects: None,
         };
-        let mut graph = if period == Some(Period::Day) { &pooled } else { &plain }.clone();
+        let mut graph = if period == Some(Period::Day) {
+            &pooled
+        } else {
+            &plain
+        }
+        .clone();
         let deadline = Some(Span::from_secs(20));
-        graph.settings =
-            PipelineSettings { partition, triggers, max_runs, deadline, notify: Vec::new() };
+        graph.settings = PipelineSettings {
+            partition,
+            triggers,
+            max_runs,
+            deadline,
+            notify: Vec::new(),
+        };
         graph
     };
     BTreeMap::from([
         ("clock", pipeline(None, true, &[], Some(2))),
         ("follower", pipeline(None, false, &["clock"], Some(1))),
-        ("hourly", pipeline(Some(Period::Hour), true, &["clock"], None)),
+        (
+            "hourly",
+            pipeline(Some(Period::Hour), true, &["clock"], None),
+        ),
         ("left", pipeline(Some(Period::Day), false, &[], Some(2))),
         ("right", pipeline(Some(Period::Day), false, &[], None)),
-        ("joined", pipeline(Some(Period::Day), false, &BACKFILLED, Some(2))),
+        (
+            "joined",
+            pipeline(Some(Period::Day), false, &BACKFILLED, Some(2)),
+        ),
     ])
 }
 
@@ -105,11 +128,15 @@ impl DeployedWorkload {
     }
 
     pub fn wakes_at(&self) -> BootTime {
-        self.in_flight.iter().map(|(at, _)| *at).fold(self.next_poll, BootTime::min)
+        self.in_flight
+            .iter()
+            .map(|(at, _)| *at)
+            .fold(self.next_poll, BootTime::min)
     }
 
     pub fn is_idle(&self, now: BootTime) -> bool {
-        self.idle_since.is_some_and(|since| now >= since + SETTLE_TIME)
+        self.idle_since
+            .is_some_and(|since| now >= since + SETTLE_TIME)
     }
 
     pub fn final_time(&self) -> WallTime {
@@ -121,8 +148,10 @@ impl DeployedWorkload {
             return;
         }
         // A deposed leader may not know it yet.
-        let mut leaders: Vec<_> =
-            nodes.iter_mut().filter(|node| node.is_up() && !node.is_paused(now)).collect();
+        let mut leaders: Vec<_> = nodes
+            .iter_mut()
+            .filter(|node| node.is_up() && !node.is_paused(now))
+            .collect();
         let index = self.random.below(leaders.len());
         let mut leader = leaders.get_mut(index);
         if self.next_poll <= now {
@@ -145,16 +174,28 @@ impl DeployedWorkload {
     }
 
     fn poll(&mut self, state: &State, (now, clock): (BootTime, WallTime), faults_stopped: bool) {
-        let clock = if faults_stopped { *self.final_time.get_or_insert(clock) } else { clock };
+        let clock = if faults_stopped {
+            *self.final_time.get_or_insert(clock)
+        } else {
+            clock
+        };
         let mut commands = self.set_up(state, clock);
         if faults_stopped {
             commands.extend(resume_all(state));
         } else if self.random.chance(1, 4) {
             commands.extend(self.draw_user_command(state, clock));
         }
-        let size = if faults_stopped { 3 } else { self.random.below(4) as u32 };
+        let size = if faults_stopped {
+            3
+        } else {
+            self.random.below(4) as u32
+        };
         let is_resized = if faults_stopped {
-            state.within_default().pools().iter().all(|pool| pool.occupancy.size != Some(size))
+            state
+                .within_default()
+                .pools()
+                .iter()
+                .all(|pool| pool.occupancy.size != Some(size))
         } else {
             self.random.chance(1, 8)
         };
@@ -167,7 +208,9 @@ impl DeployedWorkload {
             commands.push(self.draw_team_command(state));
         }
         let alerts = state.alerts().pending_after(0).into_iter();
-        commands.extend(alerts.map(|alert| Command::AlertDone { number: alert.number }));
+        commands.extend(alerts.map(|alert| Command::AlertDone {
+            number: alert.number,
+        }));
         for work in state.within_default().trigger_work(clock, true) {
             commands.extend(work.commands(clock).expect("UTC exists"));
         }
@@ -194,10 +237,17 @@ impl DeployedWorkload {
     /// Deploys the pipelines that are missing, and then creates the first backfills.
     fn set_up(&mut self, state: &State, clock: WallTime) -> Vec<Command> {
         let all = state.within_default().deployments();
-        let missing: Vec<_> =
-            self.graphs.keys().copied().filter(|name| all.get(name).is_none()).collect();
+        let missing: Vec<_> = self
+            .graphs
+            .keys()
+            .copied()
+            .filter(|name| all.get(name).is_none())
+            .collect();
         if !missing.is_empty() {
-            return missing.into_iter().map(|name| self.deploy(name, None, clock)).collect();
+            return missing
+                .into_iter()
+                .map(|name| self.deploy(name, None, clock))
+                .collect();
         }
         let requests = (1..).map(|number| RequestId(FIRST_REQUEST - number));
         (BACKFILLED.into_iter().zip(requests))
@@ -235,9 +285,14 @@ impl DeployedWorkload {
         let is_backfilled = BACKFILLED.contains(&&**name);
         let change = match self.random.below(8) {
             0 => return Some(self.deploy(name, Some(pipeline.current), clock)),
-            1 => PipelineChange::Pause { by: self.random.chance(1, 3).then(|| "anna".into()) },
+            1 => PipelineChange::Pause {
+                by: self.random.chance(1, 3).then(|| "anna".into()),
+            },
             2 => {
-                let runs: Vec<_> = pipeline.active_runs().chain(pipeline.queued_runs()).collect();
+                let runs: Vec<_> = pipeline
+                    .active_runs()
+                    .chain(pipeline.queued_runs())
+                    .collect();
                 let run = (*runs.get(self.random.below(runs.len()))?).clone();
                 return Some(Command::Cancel {
                     namespace: Namespace::DEFAULT,
@@ -249,9 +304,15 @@ impl DeployedWorkload {
             3 | 4 if is_backfilled => backfill(self.request(), day, self.random.pick(&[1, 3])),
             5 => {
                 let id = *pipeline.backfills.keys().next_back()?;
-                let states =
-                    [BackfillState::Running, BackfillState::Paused, BackfillState::Cancelled];
-                PipelineChange::UpdateBackfill { id, state: self.random.pick(&states) }
+                let states = [
+                    BackfillState::Running,
+                    BackfillState::Paused,
+                    BackfillState::Cancelled,
+                ];
+                PipelineChange::UpdateBackfill {
+                    id,
+                    state: self.random.pick(&states),
+                }
             }
             // A manual run would fill a partition of the other pipelines in place of their triggers.
             _ if is_backfilled || pipeline.period.is_none() => {
@@ -283,10 +344,17 @@ impl DeployedWorkload {
     fn draw_team_command(&mut self, state: &State) -> Command {
         let team = Namespace::parse("team").expect("the name is valid");
         if state.namespaces().get(&team).is_none() {
-            return Command::Namespace { namespace: team, change: NamespaceChange::Create(vec![]) };
+            return Command::Namespace {
+                namespace: team,
+                change: NamespaceChange::Create(vec![]),
+            };
         }
         if self.random.chance(1, 3) {
-            let namespace = if self.random.chance(1, 2) { team } else { Namespace::DEFAULT };
+            let namespace = if self.random.chance(1, 2) {
+                team
+            } else {
+                Namespace::DEFAULT
+            };
             let change = NamespaceChange::Update(vec![
                 NamespaceSetting::Weight(self.random.pick(&[1, 3])),
                 NamespaceSetting::CpuMillis(self.random.pick(&[None, Some(2_000), Some(5_000)])),
@@ -295,8 +363,14 @@ impl DeployedWorkload {
             return Command::Namespace { namespace, change };
         }
         let request = self.request();
-        let graph = Graph { settings: PipelineSettings::default(), ..self.graphs["clock"].clone() };
-        let context = RunContext { namespace: team.to_field(), ..RunContext::default() };
+        let graph = Graph {
+            settings: PipelineSettings::default(),
+            ..self.graphs["clock"].clone()
+        };
+        let context = RunContext {
+            namespace: team.to_field(),
+            ..RunContext::default()
+        };
         Command::Submit(SubmitRun {
             request,
             run: RunId::new(&format!("team-{:08x}", request.0 - FIRST_REQUEST)),
@@ -314,15 +388,25 @@ impl DeployedWorkload {
         let graph = &self.graphs[&*launch.name];
         let mut submission = Submission {
             request,
-            run: RunId::new(&format!("{}-{:08x}", launch.name, request.0 - FIRST_REQUEST)),
+            run: RunId::new(&format!(
+                "{}-{:08x}",
+                launch.name,
+                request.0 - FIRST_REQUEST
+            )),
             is_id_generated: true,
             tag: String::new(),
             graph: Default::default(),
             parameters: Vec::new(),
             context: RunContext::default(),
         };
-        launch.prepare(&mut submission, graph, clock).expect("the launch is valid");
-        let deployment = submission.context.deployment.as_mut().expect("it was prepared");
+        launch
+            .prepare(&mut submission, graph, clock)
+            .expect("the launch is valid");
+        let deployment = submission
+            .context
+            .deployment
+            .as_mut()
+            .expect("it was prepared");
         if deployment.trigger() == TriggerKind::Manual {
             deployment.ticket = None;
         }
@@ -356,10 +440,21 @@ fn backfill(request: RequestId, first_day: i32, max_runs: u32) -> PipelineChange
 fn resume_all(state: &State) -> Vec<Command> {
     let mut commands = Vec::new();
     for (name, pipeline) in state.within_default().deployments().iter() {
-        let paused = pipeline.backfills.values().filter(|it| it.state == BackfillState::Paused);
+        let paused = pipeline
+            .backfills
+            .values()
+            .filter(|it| it.state == BackfillState::Paused);
         let changes = paused
-            .map(|it| PipelineChange::UpdateBackfill { id: it.id, state: BackfillState::Running })
-            .chain(pipeline.paused_by.as_ref().map(|_| PipelineChange::Pause { by: None }));
+            .map(|it| PipelineChange::UpdateBackfill {
+                id: it.id,
+                state: BackfillState::Running,
+            })
+            .chain(
+                pipeline
+                    .paused_by
+                    .as_ref()
+                    .map(|_| PipelineChange::Pause { by: None }),
+            );
         commands
             .extend(changes.map(|change| change.into_command(Namespace::DEFAULT, name.clone())));
     }
@@ -370,12 +465,18 @@ fn resume_all(state: &State) -> Vec<Command> {
 fn each_event_starts_one_run() {
     let (replayed, first) = (env_number("DAGMAR_SEED"), env_number("DAGMAR_FIRST_SEED"));
     let first = first.unwrap_or(0);
-    let seeds = replayed.map_or(first..first + (seed_count() / 3).max(3), |seed| seed..seed + 1);
+    let seeds = replayed.map_or(first..first + (seed_count() / 3).max(3), |seed| {
+        seed..seed + 1
+    });
     let mut total: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in seeds {
         let result = panic::catch_unwind(|| {
             let sim = Simulation::new(seed);
-            let mut sim = if replayed.is_some() { sim.verbose() } else { sim };
+            let mut sim = if replayed.is_some() {
+                sim.verbose()
+            } else {
+                sim
+            };
             sim.deployed = Some(DeployedWorkload::new(seed));
             sim.run(Span::from_secs(if seed % 4 == 3 { 480 } else { 120 }));
             sim.env.event_checker.counts
@@ -387,9 +488,14 @@ fn each_event_starts_one_run() {
             );
             panic::resume_unwind(payload)
         });
-        counts.into_iter().for_each(|(kind, count)| *total.entry(kind).or_default() += count);
+        counts
+            .into_iter()
+            .for_each(|(kind, count)| *total.entry(kind).or_default() += count);
     }
     println!("{total:?}");
     // Four kinds of events, and two of stale proposals.
-    assert!(total.len() == 6 || replayed.is_some(), "some cases never occurred: {total:?}");
+    assert!(
+        total.len() == 6 || replayed.is_some(),
+        "some cases never occurred: {total:?}"
+    );
 }

@@ -93,7 +93,8 @@ impl SimEnvironment {
     }
 
     pub fn send(&mut self, from: Endpoint, to: Endpoint, payload: NetworkMessage) {
-        self.network.send((from, to), payload, self.now, &mut self.random);
+        self.network
+            .send((from, to), payload, self.now, &mut self.random);
     }
 
     pub fn send_to_leader(&mut self, stream: StreamNo, message: Sequenced<FromWorker>) {
@@ -126,7 +127,9 @@ impl SimEnvironment {
 
     /// Schedules the arrival of all in-flight messages.
     fn schedule_delivery(&mut self, number: StreamNo, detection_delay: Span) {
-        let Some(stream) = self.streams.all.get_mut(&number) else { return };
+        let Some(stream) = self.streams.all.get_mut(&number) else {
+            return;
+        };
         let (network, random) = (&self.network, &mut self.random);
         let now = self.now + detection_delay;
         if stream.has_for_leader() && stream.leader_delivery_at.is_none() {
@@ -141,7 +144,10 @@ impl SimEnvironment {
         let streams = self.streams.all.values();
         streams
             .flat_map(|stream| {
-                stream.leader_delivery_at.into_iter().chain(stream.worker_delivery_at)
+                stream
+                    .leader_delivery_at
+                    .into_iter()
+                    .chain(stream.worker_delivery_at)
             })
             .min()
     }
@@ -202,13 +208,19 @@ impl SimEnvironment {
         reason: StopCause,
     ) {
         let state = &self.replication_checker.state;
-        let Some(number) = state.worker_no(worker) else { return };
+        let Some(number) = state.worker_no(worker) else {
+            return;
+        };
         assert!(
             !state.can_reacquire(number, fence) || self.lease_checker.is_killed(fence),
             "fence {fence} waits and is stopped: {reason:?}"
         );
-        let is_newest = state.worker(number).is_some_and(|view| view.incarnation == incarnation);
-        let lease = state.lease(fence).filter(|lease| lease.worker == number && is_newest);
+        let is_newest = state
+            .worker(number)
+            .is_some_and(|view| view.incarnation == incarnation);
+        let lease = state
+            .lease(fence)
+            .filter(|lease| lease.worker == number && is_newest);
         let may_stop = lease.is_none_or(|lease| lease.is_cancelled);
         assert!(may_stop, "live lease {fence} is stopped: {reason:?}");
     }

@@ -81,9 +81,14 @@ impl Pipeline {
             self.events.entry(event).or_default();
             return;
         };
-        let length = if period == Period::Hour { 60 * MINUTE } else { 24 * 60 * MINUTE };
-        let partition =
-            upstream.and_then(|it| it.partition).unwrap_or((time.0 / length - 1) as i32);
+        let length = if period == Period::Hour {
+            60 * MINUTE
+        } else {
+            24 * 60 * MINUTE
+        };
+        let partition = upstream
+            .and_then(|it| it.partition)
+            .unwrap_or((time.0 / length - 1) as i32);
         let met = self.conditions.entry(partition).or_default();
         met.insert(upstream.map(|run| run.pipeline.clone()));
         let triggers = &self.settings.triggers;
@@ -94,7 +99,12 @@ impl Pipeline {
 
     /// A leader's clock has shown `now`, which may be earlier than the previous time.
     fn on_clock(&mut self, now: WallTime) {
-        let catch_up = self.settings.triggers.schedule.as_ref().and_then(|it| it.catch_up);
+        let catch_up = self
+            .settings
+            .triggers
+            .schedule
+            .as_ref()
+            .and_then(|it| it.catch_up);
         let oldest = now.minus(catch_up.expect("simulated schedules catch up"));
         let first = self.next_time.expect("the pipeline has a schedule");
         for minute in first.0 / MINUTE..=now.0 / MINUTE {
@@ -136,7 +146,11 @@ impl EventChecker {
         }
         for effect in effects {
             match effect {
-                Effect::Event(RunEvent::Node { run, status: NodeStatus::Leased, .. }) => {
+                Effect::Event(RunEvent::Node {
+                    run,
+                    status: NodeStatus::Leased,
+                    ..
+                }) => {
                     self.on_active(*run);
                 }
                 Effect::Event(RunEvent::RunEnded { run, status, .. }) => {
@@ -148,18 +162,22 @@ impl EventChecker {
     }
 
     fn pipeline(&mut self, name: &str) -> &mut Pipeline {
-        self.pipelines.get_mut(name).expect("the pipeline is deployed")
+        self.pipelines
+            .get_mut(name)
+            .expect("the pipeline is deployed")
     }
 
     fn on_change(&mut self, name: &str, change: &PipelineChange, reply: &Reply) {
         match (change, reply) {
             // All versions of a simulated pipeline have the same settings.
             (PipelineChange::Activate(activation), Reply::Created(_)) => {
-                self.pipelines.entry(name.to_owned()).or_insert_with(|| Pipeline {
-                    settings: activation.settings.clone(),
-                    next_time: activation.next_time,
-                    ..Pipeline::default()
-                });
+                self.pipelines
+                    .entry(name.to_owned())
+                    .or_insert_with(|| Pipeline {
+                        settings: activation.settings.clone(),
+                        next_time: activation.next_time,
+                        ..Pipeline::default()
+                    });
             }
             (PipelineChange::Tick(tick), Reply::Done) => self.pipeline(name).on_clock(tick.until),
             (PipelineChange::Tick(_), _) => *self.counts.entry("stale ticks").or_default() += 1,
@@ -172,7 +190,10 @@ impl EventChecker {
                 self.pipeline(name).events.extend(events);
             }
             (
-                PipelineChange::UpdateBackfill { id, state: BackfillState::Cancelled },
+                PipelineChange::UpdateBackfill {
+                    id,
+                    state: BackfillState::Cancelled,
+                },
                 Reply::Done,
             ) => {
                 self.pipeline(name).events.retain(
@@ -185,7 +206,10 @@ impl EventChecker {
 
     fn on_submitted(&mut self, (id, number): (&RunId, RunNo), context: &RunContext, now: WallTime) {
         // A repeated request gets the reply of the first.
-        let deployment = context.deployment.as_ref().filter(|_| !self.is_deployed(number));
+        let deployment = context
+            .deployment
+            .as_ref()
+            .filter(|_| !self.is_deployed(number));
         let Some(deployment) = deployment else { return };
         let run = Run {
             id: id.clone(),
@@ -211,24 +235,43 @@ impl EventChecker {
 
     /// A run for an event is active from its submission, and a manual one from its first lease.
     fn on_active(&mut self, number: RunNo) {
-        let Some(run) = self.runs.get(&number) else { return };
-        let pipeline = self.pipelines.get_mut(&run.pipeline).expect("it is deployed");
+        let Some(run) = self.runs.get(&number) else {
+            return;
+        };
+        let pipeline = self
+            .pipelines
+            .get_mut(&run.pipeline)
+            .expect("it is deployed");
         pipeline.active.insert(number);
         let active = || pipeline.active.iter().map(|number| &self.runs[number]);
         let limit = pipeline.settings.max_runs.unwrap_or(u32::MAX);
-        assert!(active().count() as u32 <= limit, "{} exceeds max_runs", run.id);
+        assert!(
+            active().count() as u32 <= limit,
+            "{} exceeds max_runs",
+            run.id
+        );
         if run.partition.is_some() {
-            let count = active().filter(|other| other.partition == run.partition).count();
+            let count = active()
+                .filter(|other| other.partition == run.partition)
+                .count();
             assert_eq!(count, 1, "{} overlaps another run of its partition", run.id);
         }
         if let Some(id) = run.backfill {
-            let count = active().filter(|other| other.backfill == run.backfill).count() as u32;
-            assert!(count <= self.backfill_limits[&id], "{} exceeds its backfill's limit", run.id);
+            let count = active()
+                .filter(|other| other.backfill == run.backfill)
+                .count() as u32;
+            assert!(
+                count <= self.backfill_limits[&id],
+                "{} exceeds its backfill's limit",
+                run.id
+            );
         }
     }
 
     fn on_ended(&mut self, number: RunNo, status: RunStatus) {
-        let Some(run) = self.runs.get(&number) else { return };
+        let Some(run) = self.runs.get(&number) else {
+            return;
+        };
         for pipeline in self.pipelines.values_mut() {
             pipeline.active.remove(&number);
             let is_downstream = pipeline.settings.triggers.success.contains(&run.pipeline);
@@ -268,7 +311,11 @@ mod tests {
         for (number, time) in (1..).zip(times) {
             let (pipeline, trigger) = ("p".into(), TriggerKind::Schedule.into());
             let context = RunContext {
-                deployment: Some(RunDeployment { pipeline, trigger, ..RunDeployment::default() }),
+                deployment: Some(RunDeployment {
+                    pipeline,
+                    trigger,
+                    ..RunDeployment::default()
+                }),
                 scheduled_time: Some(WallTime(*time)),
                 ..RunContext::default()
             };

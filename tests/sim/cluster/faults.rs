@@ -99,7 +99,11 @@ impl FaultProfile {
         weights[8] = weights[8].max(1);
         weights[11] = random.pick(&[1, 2, 4, 8]);
         let mean_interval = Span::from_millis(random.pick(&[1_500, 3_000, 6_000, 10_000]));
-        FaultProfile { weights, mean_interval, may_hang_at: BootTime(0) }
+        FaultProfile {
+            weights,
+            mean_interval,
+            may_hang_at: BootTime(0),
+        }
     }
 
     pub fn draw_fault(&self, random: &mut Random) -> Fault {
@@ -161,7 +165,10 @@ impl Simulation {
             Fault::Partition => self.partition(),
             Fault::TransferLeadership => {
                 let to = self.env.members[node];
-                let processes = self.nodes.iter_mut().filter_map(|node| node.process.as_mut());
+                let processes = self
+                    .nodes
+                    .iter_mut()
+                    .filter_map(|node| node.process.as_mut());
                 processes.for_each(|process| process.transfer_leadership(to));
             }
             Fault::ReplaceReplica => self.operator.replace(node, now),
@@ -177,7 +184,11 @@ impl Simulation {
             Fault::PauseWorker => {
                 // Some pauses are so long that the worker is declared lost.
                 let is_long = random.chance(1, 8);
-                let span = if is_long { LONG_OUTAGE } else { draw_pause(random) };
+                let span = if is_long {
+                    LONG_OUTAGE
+                } else {
+                    draw_pause(random)
+                };
                 if is_long {
                     machine.worker.executor.extend_exclusive(PROCESS_EXTENSION);
                 }
@@ -193,7 +204,8 @@ impl Simulation {
             }
             Fault::CloneWorker => self.clone_worker(index),
             Fault::DrainWorker => {
-                self.operator.request(id, WorkerOperation::SetDraining(random.chance(1, 2)), now)
+                self.operator
+                    .request(id, WorkerOperation::SetDraining(random.chance(1, 2)), now)
             }
             Fault::RemoveWorker if self.operator.removed >= REMOVALS_MAX => {}
             Fault::RemoveWorker => self.operator.request(id, WorkerOperation::Remove, now),
@@ -219,7 +231,12 @@ impl Simulation {
         let crash = random.pick(&CRASHES);
         let node = &mut self.nodes[node];
         node.machine.crash_plan.arm(point, skips, Crashed(crash));
-        node.disarm_at = now + if skips == 0 { RARE_CRASH_PLAN_TTL } else { CRASH_PLAN_TTL };
+        node.disarm_at = now
+            + if skips == 0 {
+                RARE_CRASH_PLAN_TTL
+            } else {
+                CRASH_PLAN_TTL
+            };
     }
 
     fn make_straggler(&mut self, straggler: usize) {
@@ -232,11 +249,17 @@ impl Simulation {
                 CrashPoint::Installed,
             ];
             let (point, crash) = (env.random.pick(&points), env.random.pick(&CRASHES));
-            self.nodes[straggler].machine.crash_plan.arm(point, 0, Crashed(crash));
+            self.nodes[straggler]
+                .machine
+                .crash_plan
+                .arm(point, 0, Crashed(crash));
             self.nodes[straggler].disarm_at = now + RARE_CRASH_PLAN_TTL;
         }
-        for (index, node) in
-            self.nodes.iter_mut().enumerate().filter(|(index, _)| *index != straggler)
+        for (index, node) in self
+            .nodes
+            .iter_mut()
+            .enumerate()
+            .filter(|(index, _)| *index != straggler)
         {
             let at = now + Span::from_secs(30 + 10 * index as u64);
             node.crashes_at = Some((at, Crashed(Crash::Process)));
@@ -269,8 +292,10 @@ impl Simulation {
             }
             // After a power failure no exclusive process would be left.
             _ => {
-                machine.planned_crash =
-                    Some((WorkerCrashPoint::ExclusiveRunning, env.random.pick(&failures[..2])))
+                machine.planned_crash = Some((
+                    WorkerCrashPoint::ExclusiveRunning,
+                    env.random.pick(&failures[..2]),
+                ))
             }
         }
     }
@@ -285,7 +310,8 @@ impl Simulation {
         let index = self.workers.len();
         let mut clone = WorkerMachine::new(index, worker, &mut self.env.random);
         clone.next_wake = self.env.now;
-        self.env.log(|| format!("w{index} is a copy of w{original}"));
+        self.env
+            .log(|| format!("w{index} is a copy of w{original}"));
         self.workers.push(clone);
     }
 
@@ -298,8 +324,11 @@ impl Simulation {
         let duration = Span::from_millis(random.pick(&[300, 1_000, 3_000, 12_000, 40_000]));
         let shape = random.below(5);
         let nodes = self.nodes.len();
-        let isolated =
-            if random.chance(3, 4) { random.below(nodes) } else { random.below(endpoints.len()) };
+        let isolated = if random.chance(3, 4) {
+            random.below(nodes)
+        } else {
+            random.below(endpoints.len())
+        };
         let isolated = endpoints[isolated];
         let sides: Vec<bool> = endpoints.iter().map(|_| random.chance(1, 2)).collect();
         for (from, from_side) in endpoints.iter().zip(&sides) {
@@ -319,7 +348,10 @@ impl Simulation {
         if self.env.random.chance(1, 2) {
             // Some connections break at once.
             for stream in self.env.streams.numbers() {
-                let ends = self.env.stream(stream).map(|stream| (stream.node, stream.worker));
+                let ends = self
+                    .env
+                    .stream(stream)
+                    .map(|stream| (stream.node, stream.worker));
                 let Some((node, worker)) = ends else { continue };
                 let (node, worker, now) =
                     (Endpoint::Node(node), Endpoint::Worker(worker), self.env.now);
@@ -337,7 +369,8 @@ impl Simulation {
     /// Cuts all workers and clients off from the replicas until the workers are declared lost.
     /// Their processes keep running, and nobody cancels them.
     pub fn isolate_site(&mut self) {
-        self.env.log(|| "-- all workers and clients are cut off --".to_owned());
+        self.env
+            .log(|| "-- all workers and clients are cut off --".to_owned());
         self.env.counters.faults += 1;
         self.env.counters.partitions += 1;
         for machine in &mut self.workers {
@@ -348,7 +381,10 @@ impl Simulation {
         self.next_fault = until + Span::from_secs(2);
         let is_node = |endpoint: &Endpoint| matches!(endpoint, Endpoint::Node(_));
         let (nodes, others): (Vec<_>, Vec<_>) = self.endpoints().into_iter().partition(is_node);
-        for (node, other) in nodes.iter().flat_map(|node| others.iter().map(move |to| (node, to))) {
+        for (node, other) in nodes
+            .iter()
+            .flat_map(|node| others.iter().map(move |to| (node, to)))
+        {
             self.env.network.block(*node, *other, until);
             self.env.network.block(*other, *node, until);
         }
@@ -357,7 +393,10 @@ impl Simulation {
     fn endpoints(&self) -> Vec<Endpoint> {
         let nodes = (0..self.nodes.len()).map(Endpoint::Node);
         let workers = (0..self.workers.len()).map(Endpoint::Worker);
-        nodes.chain(workers).chain((0..self.clients.len()).map(Endpoint::Client)).collect()
+        nodes
+            .chain(workers)
+            .chain((0..self.clients.len()).map(Endpoint::Client))
+            .collect()
     }
 }
 

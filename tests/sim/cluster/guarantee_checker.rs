@@ -31,7 +31,10 @@ impl GuaranteeChecker {
     /// Records a response to a client. The same request must never get a different one.
     pub fn on_response(&mut self, request: RequestId, reply: &Reply) {
         if let Reply::Submitted { run, number } = reply {
-            let accepted = || AcceptedRun { number: *number, record: None };
+            let accepted = || AcceptedRun {
+                number: *number,
+                record: None,
+            };
             let known = self.runs.entry(run.clone()).or_insert_with(accepted);
             assert_eq!(known.number, *number, "two runs have the id {run}");
         }
@@ -40,7 +43,11 @@ impl GuaranteeChecker {
             self.accepted.push(run.clone());
         }
         let first = previous.as_ref().unwrap_or(reply);
-        assert_eq!(first, reply, "request {} got conflicting responses", request.0);
+        assert_eq!(
+            first, reply,
+            "request {} got conflicting responses",
+            request.0
+        );
     }
 
     /// An acknowledged run by its number.
@@ -55,27 +62,49 @@ impl GuaranteeChecker {
     /// Checks the record of an ended run before the run leaves the state.
     pub fn check_record(&mut self, state: &State, run: RunNo, lease_checker: &LeaseChecker) {
         let Some(view) = state.run(run) else { return };
-        assert_ne!(view.status(), RunStatus::Running, "run {run} is archived while running");
+        assert_ne!(
+            view.status(),
+            RunStatus::Running,
+            "run {run} is archived while running"
+        );
         let nodes = node_records(state, run);
         let has_ended = |node: &NodeRecord| node.status.has_ended();
-        assert!(nodes.iter().all(has_ended), "run {run} has ended with unfinished nodes");
+        assert!(
+            nodes.iter().all(has_ended),
+            "run {run} has ended with unfinished nodes"
+        );
         assert_outcomes_recorded(run, &nodes, lease_checker);
         let record = format!("{:?} {nodes:?}", view.record());
-        let accepted = AcceptedRun { number: run, record: None };
+        let accepted = AcceptedRun {
+            number: run,
+            record: None,
+        };
         let known = self.runs.entry(view.run_id().clone()).or_insert(accepted);
         let previous = known.record.get_or_insert_with(|| record.clone());
-        assert!(*previous == record, "run {run} has two different records:\n{previous}\n{record}");
+        assert!(
+            *previous == record,
+            "run {run} has two different records:\n{previous}\n{record}"
+        );
         self.records += 1;
     }
 
     /// Asserts after the fault-free phase that every accepted run has ended, and no lease is left.
     pub fn finish(&mut self, state: &State) {
         for (run, accepted) in &self.runs {
-            assert!(accepted.record.is_some(), "run {run} was accepted and has no record");
-            let summary =
-                state.namespaces().names().find_map(|it| state.within(it).find_summary(run));
+            assert!(
+                accepted.record.is_some(),
+                "run {run} was accepted and has no record"
+            );
+            let summary = state
+                .namespaces()
+                .names()
+                .find_map(|it| state.within(it).find_summary(run));
             let number = summary.map(|summary| summary.number);
-            assert_eq!(number, Some(accepted.number), "run {run} has left no summary");
+            assert_eq!(
+                number,
+                Some(accepted.number),
+                "run {run} has left no summary"
+            );
         }
         for worker in state.workers() {
             assert_eq!(
@@ -123,8 +152,9 @@ pub fn assert_outcomes_recorded(run: RunNo, nodes: &[NodeRecord], lease_checker:
             TrialStatus::Cancelled => AttemptStatus::Cancelled,
         };
         let attempts = nodes.get(&**path).map_or(&[][..], |node| &node.attempts);
-        let found =
-            attempts.iter().filter(|record| (record.number, record.status) == (attempt, status));
+        let found = attempts
+            .iter()
+            .filter(|record| (record.number, record.status) == (attempt, status));
         assert_eq!(
             found.count(),
             1,

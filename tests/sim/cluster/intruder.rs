@@ -44,7 +44,10 @@ impl Intruder {
     pub fn new(seed: u64) -> Self {
         Intruder {
             random: Random::new(seed ^ 0xbad),
-            incarnation: Incarnation { number: 1, nonce: 1 },
+            incarnation: Incarnation {
+                number: 1,
+                nonce: 1,
+            },
             connection: None,
             next_wake: BootTime(0),
         }
@@ -83,7 +86,8 @@ impl Intruder {
     }
 
     pub fn on_disconnect(&mut self, stream: StreamNo) {
-        self.connection.take_if(|connection| connection.stream == stream);
+        self.connection
+            .take_if(|connection| connection.stream == stream);
     }
 
     /// Leaves for good, at the end of the fault phase.
@@ -100,17 +104,33 @@ impl Intruder {
 
     fn connect(&mut self, nodes: &mut [Node], env: &mut SimEnvironment) {
         let is_serving = |node: &Node| node.is_leader() && !node.is_paused(env.now);
-        let Some(leader) = nodes.iter().position(is_serving) else { return };
+        let Some(leader) = nodes.iter().position(is_serving) else {
+            return;
+        };
         let stream = env.streams.open(leader, INTRUDER_MACHINE);
         nodes[leader].on_stream_event(stream, StreamEvent::Opened, env.now);
 
         let hello = self.draw_hello(env.replication_checker.last_fence());
-        let running = hello.held.iter().filter(|held| held.state == LeaseState::Running);
+        let running = hello
+            .held
+            .iter()
+            .filter(|held| held.state == LeaseState::Running);
         let started = running.map(|held| held.fence).collect();
-        self.connection = Some(Connection { stream, sent: 0, is_answered: false, started });
+        self.connection = Some(Connection {
+            stream,
+            sent: 0,
+            is_answered: false,
+            started,
+        });
 
         let message = FromWorker::Hello(Box::new(hello));
-        env.send_to_leader(stream, Sequenced { sequence: 0, message });
+        env.send_to_leader(
+            stream,
+            Sequenced {
+                sequence: 0,
+                message,
+            },
+        );
     }
 
     fn draw_hello(&mut self, latest: Fence) -> Hello {
@@ -124,7 +144,10 @@ impl Intruder {
                 LeaseState::Running,
                 LeaseState::Finished,
             ];
-            held.push(HeldFence { fence, state: self.random.pick(&states) });
+            held.push(HeldFence {
+                fence,
+                state: self.random.pick(&states),
+            });
         }
 
         let mut hello = Hello {
@@ -146,19 +169,27 @@ impl Intruder {
 
     fn attack(&mut self, env: &mut SimEnvironment) {
         let fences = self.draw_fences(env.replication_checker.last_fence());
-        let Some(connection) = &mut self.connection else { return };
+        let Some(connection) = &mut self.connection else {
+            return;
+        };
         let random = &mut self.random;
 
         let message = match random.below(8) {
             0 if connection.is_answered => FromWorker::Heartbeat(connection.heartbeat()),
             1 => {
                 connection.started.extend(&fences);
-                let start = |fence: &Fence| StartedTrial { fence: *fence, started_at: WallTime(1) };
+                let start = |fence: &Fence| StartedTrial {
+                    fence: *fence,
+                    started_at: WallTime(1),
+                };
                 FromWorker::Started(fences.iter().map(start).collect())
             }
             2 => {
                 let run = RunNo(random.below(100) as u64);
-                FromWorker::Idle(ResidentFunction { run, path: "m:f".into() })
+                FromWorker::Idle(ResidentFunction {
+                    run,
+                    path: "m:f".into(),
+                })
             }
             3 => {
                 connection.started.retain(|fence| !fences.contains(fence));
@@ -173,7 +204,13 @@ impl Intruder {
         };
 
         connection.sent += 1;
-        env.send_to_leader(connection.stream, Sequenced { sequence: connection.sent, message });
+        env.send_to_leader(
+            connection.stream,
+            Sequenced {
+                sequence: connection.sent,
+                message,
+            },
+        );
     }
 
     /// Fences are consecutive, so anybody who has seen one can guess those around it.
@@ -195,7 +232,11 @@ impl Intruder {
 impl Connection {
     fn heartbeat(&self) -> Heartbeat {
         let started_checksum = self.started.iter().fold(0, |sum, fence| sum ^ fence.hash());
-        Heartbeat { received: 0, sent: self.sent, started_checksum }
+        Heartbeat {
+            received: 0,
+            sent: self.sent,
+            started_checksum,
+        }
     }
 }
 

@@ -36,7 +36,8 @@ impl IntrusionChecker {
             self.disarm(command);
         }
         let mut expected = ApplyOutput::default();
-        self.undisturbed.apply(position, harmless.clone(), &mut expected);
+        self.undisturbed
+            .apply(position, harmless.clone(), &mut expected);
 
         let intruder = state.worker_no(INTRUDER);
         let effects = without_answers_to(intruder, effects);
@@ -51,25 +52,42 @@ impl IntrusionChecker {
 
     pub fn finish(&mut self, state: &mut State) {
         let expected = state_hash(&self.undisturbed.freeze());
-        assert_eq!(state_hash(&state.freeze()), expected, "the intruder has changed the state");
+        assert_eq!(
+            state_hash(&state.freeze()),
+            expected,
+            "the intruder has changed the state"
+        );
     }
 
     /// Keeps the length of each list, because that counts towards the budget of the entry.
     fn disarm(&mut self, command: &mut Command) {
         match command {
             Command::Hello(hello) if hello.worker == INTRUDER => hello.held.clear(),
-            Command::WorkerReady { worker: INTRUDER, reacquire, .. } => {
-                reacquire.fill(NEVER_GRANTED)
-            }
-            Command::WorkerLost { worker: INTRUDER, started, .. } => started.clear(),
-            Command::Outcomes { worker: INTRUDER, outcomes } => {
+            Command::WorkerReady {
+                worker: INTRUDER,
+                reacquire,
+                ..
+            } => reacquire.fill(NEVER_GRANTED),
+            Command::WorkerLost {
+                worker: INTRUDER,
+                started,
+                ..
+            } => started.clear(),
+            Command::Outcomes {
+                worker: INTRUDER,
+                outcomes,
+            } => {
                 for outcome in outcomes {
                     self.forged_outcomes +=
                         u64::from(self.undisturbed.lease(outcome.fence).is_some());
                     outcome.fence = NEVER_GRANTED;
                 }
             }
-            Command::Returned { worker: INTRUDER, returned, .. } => {
+            Command::Returned {
+                worker: INTRUDER,
+                returned,
+                ..
+            } => {
                 for lease in returned {
                     lease.fence = NEVER_GRANTED;
                 }
@@ -86,5 +104,9 @@ fn without_answers_to(intruder: Option<WorkerNo>, effects: &[Effect]) -> Vec<Eff
         }
         _ => false,
     };
-    effects.iter().filter(|effect| !is_answer(effect)).cloned().collect()
+    effects
+        .iter()
+        .filter(|effect| !is_answer(effect))
+        .cloned()
+        .collect()
 }

@@ -47,7 +47,10 @@ impl ReplicaMachine {
     /// Closes this machine's end of every stream. The other ends notice after `detection_delay`.
     pub fn close_all_streams(&mut self, detection_delay: Span, env: &mut SimEnvironment) {
         for number in env.streams.numbers() {
-            if env.stream(number).is_some_and(|stream| stream.node == self.index) {
+            if env
+                .stream(number)
+                .is_some_and(|stream| stream.node == self.index)
+            {
                 env.close_leader_end(number, detection_delay);
             }
         }
@@ -73,7 +76,9 @@ impl ReplicaMachine {
         env: &mut SimEnvironment,
     ) {
         if let ToWorker::Start(starts) = &message.message {
-            starts.iter().for_each(|start| env.lease_checker.on_start_sent(start));
+            starts
+                .iter()
+                .for_each(|start| env.lease_checker.on_start_sent(start));
         }
         match &mut self.local_worker {
             Some(local_worker) => {
@@ -97,7 +102,10 @@ impl ReplicaMachine {
     /// Opens a new stream within one process after the agent or the leader has closed the old one.
     /// Does nothing if both have closed it and the new stream is open already.
     fn reopen_local_stream(&mut self, stream: StreamNo, env: &mut SimEnvironment) {
-        if self.local_worker.as_ref().is_none_or(|local_worker| local_worker.stream != Some(stream))
+        if self
+            .local_worker
+            .as_ref()
+            .is_none_or(|local_worker| local_worker.stream != Some(stream))
         {
             return;
         }
@@ -108,7 +116,9 @@ impl ReplicaMachine {
 
     /// Runs the local worker, which answers within the turn.
     pub fn step_local_worker(&mut self, env: &mut SimEnvironment) {
-        let Some(local_worker) = &mut self.local_worker else { return };
+        let Some(local_worker) = &mut self.local_worker else {
+            return;
+        };
         let boot = self.clock.to_local(env.now);
         local_worker.executor.advance(boot, &mut env.random);
         let mut outputs = Vec::new();
@@ -118,7 +128,8 @@ impl ReplicaMachine {
         for output in outputs {
             match output {
                 AgentOutput::Send { stream, message } => {
-                    self.stream_events.push((stream, StreamEvent::Message(message)));
+                    self.stream_events
+                        .push((stream, StreamEvent::Message(message)));
                 }
                 AgentOutput::Close { stream, reason } => {
                     env.log(|| format!("the local worker closes stream {stream}: {reason:?}"));
@@ -149,8 +160,11 @@ impl ReplicaMachine {
     pub fn local_worker_wakes_at(&self) -> Option<BootTime> {
         let local_worker = self.local_worker.as_ref()?;
         local_worker.agent.as_ref()?;
-        let boot =
-            local_worker.wakes_at().into_iter().chain(local_worker.executor.wakes_at()).min()?;
+        let boot = local_worker
+            .wakes_at()
+            .into_iter()
+            .chain(local_worker.executor.wakes_at())
+            .min()?;
         Some(self.clock.to_global(boot))
     }
 }

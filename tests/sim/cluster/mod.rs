@@ -70,7 +70,10 @@ fn simulate_seed(seed: u64) -> thread::Result<Simulation> {
 
 /// Simulates all seeds, with one thread per CPU. Simulations are independent of each other.
 fn simulate_all(seeds: Range<u64>) -> Statistics {
-    let (next, total) = (AtomicU64::new(seeds.start), Mutex::new(Statistics::default()));
+    let (next, total) = (
+        AtomicU64::new(seeds.start),
+        Mutex::new(Statistics::default()),
+    );
     let run_seeds = || {
         while let seed = next.fetch_add(1, Ordering::Relaxed)
             && seed < seeds.end
@@ -81,7 +84,10 @@ fn simulate_all(seeds: Range<u64>) -> Statistics {
                 panic::resume_unwind(payload);
             });
             let cpu_seconds = thread_cpu_seconds() - started_at;
-            total.lock().expect("the lock is not poisoned").add(&sim, cpu_seconds);
+            total
+                .lock()
+                .expect("the lock is not poisoned")
+                .add(&sim, cpu_seconds);
         }
     };
     thread::scope(|scope| {
@@ -106,10 +112,16 @@ fn invariants_hold_for_many_seeds() {
 
 #[test]
 fn a_malicious_worker_changes_nothing() {
-    let mut sim = (0..).map(Simulation::new).find(Simulation::has_intruder).expect("some have one");
+    let mut sim = (0..)
+        .map(Simulation::new)
+        .find(Simulation::has_intruder)
+        .expect("some have one");
     sim.run(Span::from_secs(30));
     let checker = sim.env.intrusion_checker.expect("it watches the intruder");
-    assert!(checker.forged_outcomes > 0, "the intruder has never hit a live lease");
+    assert!(
+        checker.forged_outcomes > 0,
+        "the intruder has never hit a live lease"
+    );
 }
 
 #[derive(Default)]
@@ -154,7 +166,12 @@ struct Statistics {
 impl Statistics {
     fn add(&mut self, sim: &Simulation, cpu_seconds: f64) {
         self.cpu_seconds += cpu_seconds;
-        let Simulation { env, response_counters, nodes, .. } = sim;
+        let Simulation {
+            env,
+            response_counters,
+            nodes,
+            ..
+        } = sim;
         let counters = &env.counters;
         self.time += counters.time.0;
         self.faults += counters.faults;
@@ -200,14 +217,38 @@ impl Statistics {
 
     fn print(&self, seeds: u64) {
         let Statistics {
-            faults, crashes, state_restores, partitions, halts, clones, rejoins, ..
+            faults,
+            crashes,
+            state_restores,
+            partitions,
+            halts,
+            clones,
+            rejoins,
+            ..
         } = self;
         let Statistics {
-            elections, snapshots_installed, snapshots_saved, rejected_messages, ..
+            elections,
+            snapshots_installed,
+            snapshots_saved,
+            rejected_messages,
+            ..
         } = self;
-        let Statistics { commands, compared_entries, compared_states, records, outcomes, .. } =
-            self;
-        let Statistics { responses, queries, staged, redirects, checked_operations, .. } = self;
+        let Statistics {
+            commands,
+            compared_entries,
+            compared_states,
+            records,
+            outcomes,
+            ..
+        } = self;
+        let Statistics {
+            responses,
+            queries,
+            staged,
+            redirects,
+            checked_operations,
+            ..
+        } = self;
         let (hours, seconds) = (self.time as f64 / 3.6e9, self.time as f64 / 1e6);
         println!(
             "-- {seeds} seeds, {hours:.2} simulated hours, {:.0} x real time per core, {:.1} \
@@ -239,7 +280,10 @@ impl Statistics {
              {compared_states} states compared with the reference",
             self.at_most_once_starts, self.aborted_stages
         );
-        println!("{} forged outcomes for live leases were refused", self.forged_outcomes);
+        println!(
+            "{} forged outcomes for live leases were refused",
+            self.forged_outcomes
+        );
         for (point, count) in CRASH_POINTS.iter().zip(self.crashes_by_point) {
             println!("{count:>8} crashes at {point:?}");
         }
@@ -247,7 +291,10 @@ impl Statistics {
 
     /// Asserts that every kind of event has occurred; one that has not was not tested.
     fn assert_coverage(&self, seeds: u64) {
-        assert!(self.records > seeds, "too few runs finish under these faults");
+        assert!(
+            self.records > seeds,
+            "too few runs finish under these faults"
+        );
         let replicas = [
             self.halts,
             self.staged,
@@ -255,10 +302,24 @@ impl Statistics {
             self.replaced,
             self.downlevel_entries,
         ];
-        let workers = [self.clones, self.rejoins, self.drained, self.removed, self.aborted_stages];
-        let rare = [&replicas[..], &workers, &[self.retried, self.forged_outcomes]].concat();
+        let workers = [
+            self.clones,
+            self.rejoins,
+            self.drained,
+            self.removed,
+            self.aborted_stages,
+        ];
+        let rare = [
+            &replicas[..],
+            &workers,
+            &[self.retried, self.forged_outcomes],
+        ]
+        .concat();
         assert!(rare.iter().all(|occurrences| *occurrences > 0), "{rare:?}");
-        assert!(self.regained_leases > 0 || seeds < ALL_RARE_SEEDS, "no worker regained a lease");
+        assert!(
+            self.regained_leases > 0 || seeds < ALL_RARE_SEEDS,
+            "no worker regained a lease"
+        );
         for (point, count) in CRASH_POINTS.iter().zip(self.crashes_by_point) {
             assert!(count > 0 || seeds < ALL_RARE_SEEDS, "no crash at {point:?}");
         }
@@ -281,7 +342,11 @@ fn thread_cpu_seconds() -> f64 {
 
 #[test]
 fn regression_seeds_pass() {
-    for (seed, _) in regression_seeds::CLUSTER.into_iter().rev().take(seed_count() as usize) {
+    for (seed, _) in regression_seeds::CLUSTER
+        .into_iter()
+        .rev()
+        .take(seed_count() as usize)
+    {
         simulate_seed(seed).unwrap_or_else(|payload| panic::resume_unwind(payload));
     }
 }
@@ -297,5 +362,9 @@ fn a_seed_replays_deterministically() {
 /// Asserts that two simulations of one seed have the same trace.
 fn assert_same_trace(first: &Simulation, second: &Simulation) {
     let digest = |sim: &Simulation| sim.env.trace.digest();
-    assert_eq!(digest(first), digest(second), "the same seed produced a different trace");
+    assert_eq!(
+        digest(first),
+        digest(second),
+        "the same seed produced a different trace"
+    );
 }

@@ -52,10 +52,7 @@ pub enum NetworkMessage {
         durable: bool,
     },
     /// A message of this process was not delivered.
-    Unreachable {
-        to: ProcessId,
-        peer: ReplicaId,
-    },
+    Unreachable { to: ProcessId, peer: ReplicaId },
     Request {
         ticket: Ticket,
         request: ClientRequest,
@@ -104,8 +101,11 @@ pub struct Network {
 
 impl Network {
     pub fn draw(random: &mut Random) -> Self {
-        let delays: [&[u64]; 3] =
-            [&[50, 100, 200], &[50, 200, 1_000, 5_000], &[500, 2_000, 10_000, 60_000]];
+        let delays: [&[u64]; 3] = [
+            &[50, 100, 200],
+            &[50, 200, 1_000, 5_000],
+            &[500, 2_000, 10_000, 60_000],
+        ];
         Network {
             in_flight: BTreeMap::new(),
             sent: 0,
@@ -120,7 +120,11 @@ impl Network {
     /// Ends all partitions, losses and delays.
     pub fn heal(&mut self) {
         self.blocked_until.fill(BootTime(0));
-        (self.loss_per_mille, self.duplicates_per_mille, self.delayed_per_mille) = (0, 0, 0);
+        (
+            self.loss_per_mille,
+            self.duplicates_per_mille,
+            self.delayed_per_mille,
+        ) = (0, 0, 0);
     }
 
     pub fn delay(&self, random: &mut Random) -> Span {
@@ -158,7 +162,14 @@ impl Network {
         {
             let duplicate = payload.clone();
             let at = now + self.delay(random);
-            self.enqueue(at, InFlightMessage { from, to, payload: duplicate });
+            self.enqueue(
+                at,
+                InFlightMessage {
+                    from,
+                    to,
+                    payload: duplicate,
+                },
+            );
         }
         let at = now + self.delay(random);
         self.enqueue(at, InFlightMessage { from, to, payload });
@@ -179,10 +190,15 @@ impl Network {
         now: BootTime,
         random: &mut Random,
     ) -> Option<(InFlightMessage, bool)> {
-        let first = self.in_flight.first_entry().filter(|first| first.key().0 <= now)?;
+        let first = self
+            .in_flight
+            .first_entry()
+            .filter(|first| first.key().0 <= now)?;
         let message = first.remove();
         let is_lost = random.chance(self.loss_per_mille, 1_000);
-        let is_partitioned = self.partitioned_until(message.from, message.to, now).is_some();
+        let is_partitioned = self
+            .partitioned_until(message.from, message.to, now)
+            .is_some();
         Some((message, !is_lost && !is_partitioned))
     }
 }

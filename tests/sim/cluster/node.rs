@@ -107,14 +107,26 @@ impl Node {
         let (to, payload) = match payload {
             NetworkMessage::Snapshot { from, .. } => (
                 from,
-                NetworkMessage::SnapshotStatus { to: from, peer: self.replica, durable: false },
+                NetworkMessage::SnapshotStatus {
+                    to: from,
+                    peer: self.replica,
+                    durable: false,
+                },
             ),
-            NetworkMessage::Peer { from, .. } if env.random.chance(1, 4) => {
-                (from, NetworkMessage::Unreachable { to: from, peer: self.replica })
-            }
+            NetworkMessage::Peer { from, .. } if env.random.chance(1, 4) => (
+                from,
+                NetworkMessage::Unreachable {
+                    to: from,
+                    peer: self.replica,
+                },
+            ),
             _ => return,
         };
-        env.send(Endpoint::Node(self.machine.index), Endpoint::Node(to.node), payload);
+        env.send(
+            Endpoint::Node(self.machine.index),
+            Endpoint::Node(to.node),
+            payload,
+        );
     }
 
     pub fn on_stream_event(&mut self, stream: StreamNo, event: StreamEvent, now: BootTime) {
@@ -151,9 +163,15 @@ impl Node {
 
     fn next_work_at(&self, now: BootTime) -> BootTime {
         let machine = &self.machine;
-        let Some(process) = &self.process else { return self.starts_at.max(machine.paused_until) };
+        let Some(process) = &self.process else {
+            return self.starts_at.max(machine.paused_until);
+        };
         let member = process.wakes_at(machine, now);
-        let others = machine.disk.wakes_at().into_iter().chain(machine.local_worker_wakes_at());
+        let others = machine
+            .disk
+            .wakes_at()
+            .into_iter()
+            .chain(machine.local_worker_wakes_at());
         others.fold(member, BootTime::min).max(machine.paused_until)
     }
 
@@ -170,7 +188,11 @@ impl Node {
                     local_worker.start();
                 }
                 let (node, number) = (machine.index, self.incarnation);
-                let id = ProcessId { node, incarnation: number, replica: self.replica };
+                let id = ProcessId {
+                    node,
+                    incarnation: number,
+                    replica: self.replica,
+                };
                 // A process may die in its first turn, as in any other.
                 return self
                     .process
@@ -204,7 +226,9 @@ impl Node {
     }
 
     fn crash(&mut self, Crashed(crash): Crashed, env: &mut SimEnvironment) {
-        let Some(process) = self.process.take() else { return };
+        let Some(process) = self.process.take() else {
+            return;
+        };
         process.terminate(env);
         let machine = &mut self.machine;
         env.log(|| format!("-- n{} dies ({crash:?}) --", machine.index));

@@ -81,12 +81,23 @@ impl Operator {
         }
         self.reconcile_workers(&env.replication_checker.state);
         let is_idle = self.is_idle() && !self.faults_stopped;
-        self.next_poll = if is_idle { BootTime(u64::MAX) } else { env.now + POLL_INTERVAL };
-        let Some(leader) = find_leader(nodes, env) else { return };
-        let Some(process) = &mut leader.process else { return };
+        self.next_poll = if is_idle {
+            BootTime(u64::MAX)
+        } else {
+            env.now + POLL_INTERVAL
+        };
+        let Some(leader) = find_leader(nodes, env) else {
+            return;
+        };
+        let Some(process) = &mut leader.process else {
+            return;
+        };
         for (worker, operation) in self.pending.iter().copied() {
             process.propose(match operation {
-                WorkerOperation::SetDraining(is_on) => Command::Drain { worker, enabled: is_on },
+                WorkerOperation::SetDraining(is_on) => Command::Drain {
+                    worker,
+                    enabled: is_on,
+                },
                 WorkerOperation::Remove => Command::RemoveWorker { worker },
             });
         }
@@ -112,12 +123,18 @@ impl Operator {
             !is_done && !worker.is_removed
         });
         if self.faults_stopped {
-            self.pending.retain(|(_, operation)| *operation != WorkerOperation::SetDraining(true));
-            let draining =
-                state.workers().filter(|worker| worker.is_draining && !worker.is_removed);
+            self.pending
+                .retain(|(_, operation)| *operation != WorkerOperation::SetDraining(true));
+            let draining = state
+                .workers()
+                .filter(|worker| worker.is_draining && !worker.is_removed);
             for worker in draining.map(|worker| worker.id) {
-                if !self.pending.contains(&(worker, WorkerOperation::SetDraining(false))) {
-                    self.pending.push((worker, WorkerOperation::SetDraining(false)));
+                if !self
+                    .pending
+                    .contains(&(worker, WorkerOperation::SetDraining(false)))
+                {
+                    self.pending
+                        .push((worker, WorkerOperation::SetDraining(false)));
                 }
             }
         }
@@ -153,7 +170,9 @@ impl Operator {
                 process.change_membership(MembershipChange::Remove(old))
             {
                 let other = members.voters.iter().find(|voter| **voter != old);
-                other.into_iter().for_each(|other| process.transfer_leadership(*other));
+                other
+                    .into_iter()
+                    .for_each(|other| process.transfer_leadership(*other));
             }
         } else {
             env.members[index] = successor;
@@ -163,5 +182,7 @@ impl Operator {
 }
 
 fn find_leader<'a>(nodes: &'a mut [Node], env: &SimEnvironment) -> Option<&'a mut Node> {
-    nodes.iter_mut().find(|node| !node.is_paused(env.now) && node.is_up())
+    nodes
+        .iter_mut()
+        .find(|node| !node.is_paused(env.now) && node.is_up())
 }

@@ -58,7 +58,8 @@ impl ReplicaProcess {
     ) -> ReplicaProcess {
         let (recovered, chunks) = machine.disk.recover();
         let (base, last) = (recovered.base.index, recovered.last_index());
-        env.replication_checker.check_recovery(machine.max_applied, last);
+        env.replication_checker
+            .check_recovery(machine.max_applied, last);
         env.log(|| format!("n{} starts from snapshot {base} and log {last}", id.node));
         let state = chunks.map_or_else(State::new, |chunks| decode_snapshot(&chunks));
         if id.incarnation > 1 {
@@ -66,7 +67,11 @@ impl ReplicaProcess {
         }
         let seed = env.random.next();
         let config = MemberConfig {
-            replica: ReplicaConfig { id: id.replica, seed, boot_nonce: id.incarnation },
+            replica: ReplicaConfig {
+                id: id.replica,
+                seed,
+                boot_nonce: id.incarnation,
+            },
             election_timeout: machine.election_timeout,
             lost_after: Some(LOST_AFTER),
             local_worker: machine
@@ -134,8 +139,13 @@ impl ReplicaProcess {
 
     /// The next wake-up, in global time.
     pub fn wakes_at(&self, machine: &ReplicaMachine, now: BootTime) -> BootTime {
-        let member = machine.clock.to_global(self.member.next_wakeup(machine.clock.to_local(now)));
-        self.archiving.iter().map(|(due, _)| *due).fold(member, BootTime::min)
+        let member = machine
+            .clock
+            .to_global(self.member.next_wakeup(machine.clock.to_local(now)));
+        self.archiving
+            .iter()
+            .map(|(due, _)| *due)
+            .fold(member, BootTime::min)
     }
 
     /// Handles a message from outside.
@@ -149,22 +159,33 @@ impl ReplicaProcess {
             NetworkMessage::Peer { from, bytes, .. } => {
                 self.member.on_peer_message(from.replica, &bytes)
             }
-            NetworkMessage::Snapshot { from, bytes, meta, chunks, .. } => {
+            NetworkMessage::Snapshot {
+                from,
+                bytes,
+                meta,
+                chunks,
+                ..
+            } => {
                 if machine.disk.receive(meta, chunks, env.now, &mut env.random) {
                     self.incoming_snapshot = Some((from, bytes))
                 } else {
                     self.report_snapshot(from, false, env)
                 }
             }
-            NetworkMessage::SnapshotStatus { to, peer: about, durable } if to == self.id => {
+            NetworkMessage::SnapshotStatus {
+                to,
+                peer: about,
+                durable,
+            } if to == self.id => {
                 self.member.report_snapshot(about, durable);
             }
             NetworkMessage::Unreachable { to, peer: about } if to == self.id => {
                 self.member.report_unreachable(about);
             }
-            NetworkMessage::Request { ticket, request: message } => {
-                self.on_request(ticket, message, env)
-            }
+            NetworkMessage::Request {
+                ticket,
+                request: message,
+            } => self.on_request(ticket, message, env),
             NetworkMessage::SnapshotStatus { .. }
             | NetworkMessage::Unreachable { .. }
             | NetworkMessage::Response { .. } => {}
@@ -172,8 +193,16 @@ impl ReplicaProcess {
     }
 
     fn report_snapshot(&self, to: ProcessId, durable: bool, env: &mut SimEnvironment) {
-        let payload = NetworkMessage::SnapshotStatus { to, peer: self.id.replica, durable };
-        env.send(Endpoint::Node(self.id.node), Endpoint::Node(to.node), payload);
+        let payload = NetworkMessage::SnapshotStatus {
+            to,
+            peer: self.id.replica,
+            durable,
+        };
+        env.send(
+            Endpoint::Node(self.id.node),
+            Endpoint::Node(to.node),
+            payload,
+        );
     }
 
     /// Handles a request. A follower redirects to the leader if it knows one, or sometimes lets the
@@ -182,9 +211,12 @@ impl ReplicaProcess {
         let RoleState { role, .. } = self.member.role_state();
         match (message, role) {
             (ClientRequest::Query(query), _) => self.member.read((ticket, query)),
-            (ClientRequest::Command(_), RaftRole::Follower { leader: Some(leader) })
-                if env.random.chance(3, 4) =>
-            {
+            (
+                ClientRequest::Command(_),
+                RaftRole::Follower {
+                    leader: Some(leader),
+                },
+            ) if env.random.chance(3, 4) => {
                 self.respond(ticket, ClientResponse::NotLeader(Some(leader)), env);
             }
             (ClientRequest::Command(command), _) => self.member.propose(*command, Some(ticket)),
@@ -193,7 +225,11 @@ impl ReplicaProcess {
 
     fn respond(&self, ticket: Ticket, response: ClientResponse, env: &mut SimEnvironment) {
         let payload = NetworkMessage::Response { ticket, response };
-        env.send(Endpoint::Node(self.id.node), Endpoint::Client(ticket.client), payload);
+        env.send(
+            Endpoint::Node(self.id.node),
+            Endpoint::Client(ticket.client),
+            payload,
+        );
     }
 
     /// Handles the progress of the disk.
@@ -219,8 +255,11 @@ impl ReplicaProcess {
     }
 
     fn install_snapshot(&mut self, meta: SnapshotMeta, chunks: &Chunks, env: &mut SimEnvironment) {
-        let Some((from, bytes)) = self.incoming_snapshot.take() else { return };
-        self.member.on_peer_snapshot(from.replica, &bytes, meta, decode_snapshot(chunks));
+        let Some((from, bytes)) = self.incoming_snapshot.take() else {
+            return;
+        };
+        self.member
+            .on_peer_snapshot(from.replica, &bytes, meta, decode_snapshot(chunks));
         self.report_snapshot(from, true, env);
     }
 
@@ -236,7 +275,10 @@ impl ReplicaProcess {
     ) -> Result<(), Crashed> {
         self.cpu_time = Span(0);
         let common = env.levels.iter().copied().min().unwrap_or(TEST_LEVEL);
-        self.member.set_levels(RuleLevels { own: env.levels[machine.index], common });
+        self.member.set_levels(RuleLevels {
+            own: env.levels[machine.index],
+            common,
+        });
         self.archive_due_runs(env);
         self.observe_proposals();
         for _ in 0..OUTPUTS_MAX {
@@ -345,7 +387,9 @@ impl ReplicaProcess {
             }
             MemberOutput::TruncateBefore(index) => {
                 machine.crash_plan.reach(CrashPoint::BeforeTruncate)?;
-                machine.disk.truncate_before(index, env.now, &mut env.random);
+                machine
+                    .disk
+                    .truncate_before(index, env.now, &mut env.random);
             }
             MemberOutput::Installed(meta) => {
                 env.log(|| format!("n{} has the snapshot at {}", machine.index, meta.index));
@@ -375,9 +419,12 @@ impl ReplicaProcess {
 
     /// Reports this leader's in-flight proposals to the checker.
     fn observe_proposals(&mut self) {
-        let Some(leader) = self.member.leader() else { return };
+        let Some(leader) = self.member.leader() else {
+            return;
+        };
         self.leader_checker.rounds = leader.round_counts();
-        self.leader_checker.observe_proposals(self.member.proposals());
+        self.leader_checker
+            .observe_proposals(self.member.proposals());
     }
 
     fn observe_write(&mut self, persist: &PersistRequest) {
@@ -404,12 +451,14 @@ impl ReplicaProcess {
         match output {
             MemberOutput::LocalWorkerReady { stream, session } => {
                 if let Some(local_worker) = &machine.local_worker {
-                    self.leader_checker.on_local_worker_ready(stream, local_worker.id, session);
+                    self.leader_checker
+                        .on_local_worker_ready(stream, local_worker.id, session);
                 }
                 machine.connect_local_worker(stream, Some(session), env);
             }
             MemberOutput::ToWorker { stream, message } => {
-                self.leader_checker.on_send(stream, &message.message, self.member.state());
+                self.leader_checker
+                    .on_send(stream, &message.message, self.member.state());
                 machine.crash_plan.reach(CrashPoint::BeforeMessage)?;
                 machine.send(stream, message, env);
             }
@@ -431,13 +480,23 @@ impl ReplicaProcess {
         machine: &ReplicaMachine,
         env: &mut SimEnvironment,
     ) {
-        let OutgoingMessage { to, bytes, snapshot } = message;
+        let OutgoingMessage {
+            to,
+            bytes,
+            snapshot,
+        } = message;
         let from = self.id;
         let index = env.members.iter().position(|member| *member == to);
         let payload = match snapshot {
             None => NetworkMessage::Peer { from, to, bytes },
             Some(meta) => match machine.disk.snapshot(&meta) {
-                Some(chunks) => NetworkMessage::Snapshot { from, to, bytes, meta, chunks },
+                Some(chunks) => NetworkMessage::Snapshot {
+                    from,
+                    to,
+                    bytes,
+                    meta,
+                    chunks,
+                },
                 // A newer snapshot has replaced it.
                 None => return self.member.report_snapshot(to, false),
             },
@@ -463,13 +522,18 @@ impl ReplicaProcess {
         self.leader_checker.is_up = self.is_up;
         self.leader_checker.on_applied(index);
         self.observe_proposals();
-        if let Some(check) = self.member.state_hashes().back().filter(|check| check.index == index)
+        if let Some(check) = self
+            .member
+            .state_hashes()
+            .back()
+            .filter(|check| check.index == index)
         {
             env.replication_checker.compare_checksum(*check);
         }
         let (replies, effects) = (self.member.replies(), self.member.effects());
         if let Some(batch) = env.replication_checker.on_applied(entry, replies, effects) {
-            env.replication_checker.check_log_time(self.member.state().log_time(), env.now);
+            env.replication_checker
+                .check_log_time(self.member.state().log_time(), env.now);
             let is_old = self.member.state().level() == LEVEL;
             env.counters.downlevel_entries +=
                 u64::from(is_old && env.levels[machine.index] == TEST_LEVEL);
@@ -477,9 +541,15 @@ impl ReplicaProcess {
             if let Some(checker) = &mut env.intrusion_checker {
                 let state = self.member.state();
                 let (batch, effects) = checker.on_applied(entry.position, &batch, effects, state);
-                env.lease_checker.on_applied(&Entry { batch: &batch, effects: &effects });
+                env.lease_checker.on_applied(&Entry {
+                    batch: &batch,
+                    effects: &effects,
+                });
             } else {
-                env.lease_checker.on_applied(&Entry { batch: &batch, effects });
+                env.lease_checker.on_applied(&Entry {
+                    batch: &batch,
+                    effects,
+                });
             }
             env.event_checker.on_applied(&batch, replies, effects);
             for effect in effects {
@@ -502,7 +572,10 @@ impl ReplicaProcess {
                 env.trace.record(env.now, bytes);
             }
             env.trace.log(env.now, || {
-                format!("entry {index}: {:?} -> {replies:?} {effects:?}", batch.commands)
+                format!(
+                    "entry {index}: {:?} -> {replies:?} {effects:?}",
+                    batch.commands
+                )
             });
         }
         if env.replication_checker.compares_state_at(index) {
@@ -519,10 +592,19 @@ impl ReplicaProcess {
             archiving.into_iter().partition(|(at, _)| *at <= env.now);
         self.archiving = later;
         for (_, run) in due {
-            let Some(view) = self.member.state().run(run) else { continue };
+            let Some(view) = self.member.state().run(run) else {
+                continue;
+            };
             let namespace = view.namespace().clone();
-            env.guarantee_checker.check_record(self.member.state(), run, &env.lease_checker);
-            self.member.propose(Command::Archived { namespace, runs: vec![run] }, None);
+            env.guarantee_checker
+                .check_record(self.member.state(), run, &env.lease_checker);
+            self.member.propose(
+                Command::Archived {
+                    namespace,
+                    runs: vec![run],
+                },
+                None,
+            );
         }
     }
 
@@ -533,7 +615,10 @@ impl ReplicaProcess {
         check_invariants(&state);
         self.member.replace_state(state);
         let after = encode_snapshot(&self.member.freeze());
-        assert!(before == after, "the restored state writes a different snapshot");
+        assert!(
+            before == after,
+            "the restored state writes a different snapshot"
+        );
     }
 
     /// Ends the process. The sender of an unfinished snapshot sees the connection break.

@@ -80,13 +80,26 @@ impl ReplicationChecker {
         effects: &[Effect],
     ) -> Option<CommandBatch> {
         let index = entry.position.index;
-        let batch = if index > self.last_index { self.apply_next(entry) } else { None };
+        let batch = if index > self.last_index {
+            self.apply_next(entry)
+        } else {
+            None
+        };
         let Some(committed) = self.entries.get(&index) else {
             panic!("entry {index} is applied again, and a durable snapshot covers it");
         };
-        assert_eq!(committed.entry, *entry, "entry {index} differs between replicas");
-        assert_eq!(committed.replies, replies, "entry {index}: replies differ from the reference");
-        assert_eq!(committed.effects, effects, "entry {index}: effects differ from the reference");
+        assert_eq!(
+            committed.entry, *entry,
+            "entry {index} differs between replicas"
+        );
+        assert_eq!(
+            committed.replies, replies,
+            "entry {index}: replies differ from the reference"
+        );
+        assert_eq!(
+            committed.effects, effects,
+            "entry {index}: effects differ from the reference"
+        );
         self.compared_entries += u64::from(batch.is_none());
         batch
     }
@@ -103,8 +116,10 @@ impl ReplicationChecker {
         if let Some(batch) = &batch {
             self.commands += batch.commands.len() as u64;
             self.readiness.observe_state(&self.state);
-            self.state.apply(entry.position, batch.clone(), &mut applied);
-            self.readiness.on_applied(batch, &applied.effects, &self.state);
+            self.state
+                .apply(entry.position, batch.clone(), &mut applied);
+            self.readiness
+                .on_applied(batch, &applied.effects, &self.state);
             self.check_fences(&applied.effects);
             self.regained_leases += count_regained_leases(batch, &self.state);
         }
@@ -115,15 +130,28 @@ impl ReplicationChecker {
             let hash = state_hash(&self.state.freeze());
             self.hashes.insert(index, hash);
         }
-        let ApplyOutput { replies, effects, .. } = applied;
-        self.entries.insert(index, CommittedEntry { entry: entry.clone(), replies, effects });
+        let ApplyOutput {
+            replies, effects, ..
+        } = applied;
+        self.entries.insert(
+            index,
+            CommittedEntry {
+                entry: entry.clone(),
+                replies,
+                effects,
+            },
+        );
         batch
     }
 
     pub fn check_fences(&mut self, effects: &[Effect]) {
         for effect in effects {
             if let Effect::Start { fence, .. } = effect {
-                assert!(*fence > self.last_fence, "fence {fence} after {}", self.last_fence);
+                assert!(
+                    *fence > self.last_fence,
+                    "fence {fence} after {}",
+                    self.last_fence
+                );
                 self.last_fence = *fence;
             }
         }
@@ -131,14 +159,23 @@ impl ReplicationChecker {
 
     /// Asserts that log time never goes back, and is never ahead of the fastest clock.
     pub fn check_log_time(&mut self, at: LogTime, now: BootTime) {
-        assert!(at >= self.last_time, "log time went back from {:?} to {at:?}", self.last_time);
-        assert!(at.0 <= now.0 + now.0 / 100, "log time {at:?} is ahead of global time {now:?}");
+        assert!(
+            at >= self.last_time,
+            "log time went back from {:?} to {at:?}",
+            self.last_time
+        );
+        assert!(
+            at.0 <= now.0 + now.0 / 100,
+            "log time {at:?} is ahead of global time {now:?}"
+        );
         self.last_time = at;
     }
 
     /// True if whole states are compared after this entry.
     pub fn compares_state_at(&self, index: LogIndex) -> bool {
-        index.0.is_multiple_of(if self.is_exhaustive { 8 } else { HASH_INTERVAL })
+        index
+            .0
+            .is_multiple_of(if self.is_exhaustive { 8 } else { HASH_INTERVAL })
     }
 
     /// Compares the state of a replica after an entry at which [states are
@@ -156,7 +193,11 @@ impl ReplicationChecker {
     /// Asserts that all replicas give the same hash for a block of entries, or one would stop.
     pub fn compare_checksum(&mut self, check: StateHash) {
         let first = *self.checksums.entry(check.index).or_insert(check.hash);
-        assert_eq!(first, check.hash, "checksums differ for the entries up to {}", check.index);
+        assert_eq!(
+            first, check.hash,
+            "checksums differ for the entries up to {}",
+            check.index
+        );
     }
 
     /// Asserts that a new process finds every entry that an earlier one applied.
@@ -186,27 +227,41 @@ impl ReplicationChecker {
     pub fn finish(&mut self, at: LogIndex, state: &FrozenState) {
         assert_eq!(at, self.last_index, "a replica has not caught up");
         let expected = state_hash(&self.state.freeze());
-        assert_eq!(expected, state_hash(state), "final state differs from the reference");
+        assert_eq!(
+            expected,
+            state_hash(state),
+            "final state differs from the reference"
+        );
     }
 }
 
 /// Counts the leases that this entry gave back to lost workers.
 fn count_regained_leases(batch: &CommandBatch, after: &State) -> u64 {
     let lists = batch.commands.iter().filter_map(|command| match command {
-        Command::WorkerReady { reacquire: regains, .. } => Some(regains),
+        Command::WorkerReady {
+            reacquire: regains, ..
+        } => Some(regains),
         _ => None,
     });
-    lists.flatten().filter(|fence| after.lease(**fence).is_some()).count() as u64
+    lists
+        .flatten()
+        .filter(|fence| after.lease(**fence).is_some())
+        .count() as u64
 }
 
 pub fn check_invariants(state: &State) {
     if let Err(violation) = state.check() {
-        panic!("at entry {} or shortly before: {violation}", state.last_applied());
+        panic!(
+            "at entry {} or shortly before: {violation}",
+            state.last_applied()
+        );
     }
 }
 
 pub fn state_hash(state: &FrozenState) -> Digest {
-    state.write(&mut |_| Ok(())).expect("discarding chunks cannot fail")
+    state
+        .write(&mut |_| Ok(()))
+        .expect("discarding chunks cannot fail")
 }
 
 #[cfg(test)]

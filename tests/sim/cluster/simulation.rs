@@ -64,8 +64,10 @@ impl Simulation {
         let has_local_worker = replicas == 1 && random.chance(1, 2);
         let voters: Vec<ReplicaId> = (1..=replicas).map(ReplicaId).collect();
         let millis: &[&[u64]] = &[&[1, 20, 400, 3_000, 8_000], &[1, 5, 20, 100], &[20, 400]];
-        let profile =
-            ProcessProfile { durations_millis: random.pick(millis), output_names: &OUTPUT_NAMES };
+        let profile = ProcessProfile {
+            durations_millis: random.pick(millis),
+            output_names: &OUTPUT_NAMES,
+        };
         let worker = |number: usize, random: &mut Random| {
             let mut worker = Worker::new(number, random.pick(&[2_000, 4_000]));
             worker.executor.profile = profile;
@@ -79,7 +81,11 @@ impl Simulation {
             Node::new(index, &voters, local_worker, &mut random)
         });
         let nodes = nodes.collect();
-        let count = if has_local_worker { 0 } else { 1 + random.below(4) };
+        let count = if has_local_worker {
+            0
+        } else {
+            1 + random.below(4)
+        };
         let workers = (0..count).map(|index| {
             let worker = worker(index, &mut random);
             WorkerMachine::new(index, worker, &mut random)
@@ -97,7 +103,9 @@ impl Simulation {
             nodes,
             workers,
             intruder: has_intruder.then(|| Intruder::new(seed)),
-            clients: (0..clients).map(|index| Client::new(index, think_time_millis)).collect(),
+            clients: (0..clients)
+                .map(|index| Client::new(index, think_time_millis))
+                .collect(),
             response_counters: ResponseCounters::default(),
             graphs: GraphPool::default(),
             operator: Operator::new(replicas),
@@ -179,7 +187,9 @@ impl Simulation {
             let (applied_index, state) = (process.applied_index(), process.freeze());
             self.env.replication_checker.finish(applied_index, &state);
         }
-        self.env.guarantee_checker.finish(&self.env.replication_checker.state);
+        self.env
+            .guarantee_checker
+            .finish(&self.env.replication_checker.state);
         self.env.history.assert_linearizable();
         if let Some(checker) = &mut self.env.intrusion_checker {
             checker.finish(&mut self.env.replication_checker.state);
@@ -191,11 +201,24 @@ impl Simulation {
 
     fn describe_pending_work(&self) -> String {
         let shadow = &self.env.replication_checker.state;
-        let runs: Vec<_> = shadow.runs().map(|run| (run.run_id().clone(), run.counts())).collect();
-        let waiting: Vec<_> = self.clients.iter().map(|client| !client.is_done()).collect();
-        let busy: Vec<_> = self.workers.iter().map(|machine| !machine.is_quiescent()).collect();
+        let runs: Vec<_> = shadow
+            .runs()
+            .map(|run| (run.run_id().clone(), run.counts()))
+            .collect();
+        let waiting: Vec<_> = self
+            .clients
+            .iter()
+            .map(|client| !client.is_done())
+            .collect();
+        let busy: Vec<_> = self
+            .workers
+            .iter()
+            .map(|machine| !machine.is_quiescent())
+            .collect();
         let applied = |node: &Node| {
-            node.process.as_ref().map(|process| (process.is_up(), process.applied_index()))
+            node.process
+                .as_ref()
+                .map(|process| (process.is_up(), process.applied_index()))
         };
         let nodes: Vec<_> = self.nodes.iter().map(applied).collect();
         format!(
@@ -207,7 +230,10 @@ impl Simulation {
 
     /// Forgets entries that precede the log of every replica.
     fn prune_checked_entries(&mut self) {
-        let bases = self.nodes.iter().map(|node| node.machine.disk.first_unapplied());
+        let bases = self
+            .nodes
+            .iter()
+            .map(|node| node.machine.disk.first_unapplied());
         if let Some(base) = bases.min() {
             self.env.replication_checker.forget_before(base);
         }
@@ -216,15 +242,26 @@ impl Simulation {
     /// Moves time to the next event, and handles everything that is due then.
     fn step(&mut self) {
         let next = self.wakes_at();
-        self.stalled_steps = if next > self.env.now { 0 } else { self.stalled_steps + 1 };
-        assert!(self.stalled_steps < BUSY_LOOP_STEPS, "busy loop: time does not advance");
+        self.stalled_steps = if next > self.env.now {
+            0
+        } else {
+            self.stalled_steps + 1
+        };
+        assert!(
+            self.stalled_steps < BUSY_LOOP_STEPS,
+            "busy loop: time does not advance"
+        );
         self.env.now = self.env.now.max(next);
         let now = self.env.now;
         if !self.faults_stopped && now >= self.next_fault {
             self.inject_fault();
             self.prune_checked_entries();
         }
-        if self.site_outage_at.take_if(|at| !self.faults_stopped && *at <= now).is_some() {
+        if self
+            .site_outage_at
+            .take_if(|at| !self.faults_stopped && *at <= now)
+            .is_some()
+        {
             self.isolate_site();
         }
         self.deliver();
@@ -241,8 +278,10 @@ impl Simulation {
         if let Some(intruder) = &mut self.intruder {
             intruder.step(&mut self.nodes, &mut self.env);
         }
-        let exclusive_processes =
-            self.workers.iter().flat_map(|machine| machine.worker.executor.exclusive_trials());
+        let exclusive_processes = self
+            .workers
+            .iter()
+            .flat_map(|machine| machine.worker.executor.exclusive_trials());
         self.env.lease_checker.check_exclusive(exclusive_processes);
         self.operator.step(&mut self.nodes, &mut self.env);
         if let Some(deployed) = &mut self.deployed {
@@ -254,11 +293,17 @@ impl Simulation {
     }
 
     fn wakes_at(&self) -> BootTime {
-        let next = self.site_outage_at.map_or(self.next_fault, |at| at.min(self.next_fault));
+        let next = self
+            .site_outage_at
+            .map_or(self.next_fault, |at| at.min(self.next_fault));
         let fault = (!self.faults_stopped).then_some(next);
         let operator = Some(self.operator.wakes_at());
-        let events =
-            [operator, self.env.network.next_delivery(), self.env.next_stream_delivery(), fault];
+        let events = [
+            operator,
+            self.env.network.next_delivery(),
+            self.env.next_stream_delivery(),
+            fault,
+        ];
         let wakes = events.into_iter().flatten();
         let wakes = wakes.chain(self.nodes.iter().map(|node| node.next_wake));
         let wakes = wakes.chain(self.workers.iter().map(|machine| machine.next_wake));
@@ -275,12 +320,18 @@ impl Simulation {
         {
             let InFlightMessage { from, to, payload } = message;
             match (to, payload) {
-                (Endpoint::Node(index), NetworkMessage::SnapshotStatus { to, peer: about, .. })
-                    if !is_delivered =>
-                {
+                (
+                    Endpoint::Node(index),
+                    NetworkMessage::SnapshotStatus {
+                        to, peer: about, ..
+                    },
+                ) if !is_delivered => {
                     // The sender sees the connection break.
-                    let payload =
-                        NetworkMessage::SnapshotStatus { to, peer: about, durable: false };
+                    let payload = NetworkMessage::SnapshotStatus {
+                        to,
+                        peer: about,
+                        durable: false,
+                    };
                     self.nodes[index].on_message(payload, &mut self.env);
                 }
                 (Endpoint::Node(index), payload @ NetworkMessage::Unreachable { .. }) => {
@@ -294,7 +345,10 @@ impl Simulation {
                 }
                 (
                     Endpoint::Client(index),
-                    NetworkMessage::Response { ticket, response: answer },
+                    NetworkMessage::Response {
+                        ticket,
+                        response: answer,
+                    },
                 ) if is_delivered && !self.drops_responses => {
                     self.clients[index].on_response(
                         ticket,
@@ -303,7 +357,9 @@ impl Simulation {
                         &mut self.response_counters,
                     );
                 }
-                _ => self.env.log(|| format!("a message from {from:?} to {to:?} is lost")),
+                _ => self
+                    .env
+                    .log(|| format!("a message from {from:?} to {to:?} is lost")),
             }
         }
         for (stream, to) in self.env.due_streams() {
@@ -320,7 +376,11 @@ impl Simulation {
     }
 
     fn deliver_to_leader(&mut self, index: usize, number: StreamNo) {
-        let Some(stream) = self.env.stream(number).filter(|stream| stream.has_for_leader()) else {
+        let Some(stream) = self
+            .env
+            .stream(number)
+            .filter(|stream| stream.has_for_leader())
+        else {
             return;
         };
         let event = match stream.to_leader.pop_front() {
@@ -334,7 +394,11 @@ impl Simulation {
     }
 
     fn deliver_to_worker(&mut self, index: usize, number: StreamNo) {
-        let Some(stream) = self.env.stream(number).filter(|stream| stream.has_for_worker()) else {
+        let Some(stream) = self
+            .env
+            .stream(number)
+            .filter(|stream| stream.has_for_worker())
+        else {
             return;
         };
         match stream.to_worker.pop_front() {
@@ -347,8 +411,13 @@ impl Simulation {
     }
 
     fn deliver_to_intruder(&mut self, number: StreamNo) {
-        let stream = self.env.stream(number).filter(|stream| stream.has_for_worker());
-        let Some((intruder, stream)) = self.intruder.as_mut().zip(stream) else { return };
+        let stream = self
+            .env
+            .stream(number)
+            .filter(|stream| stream.has_for_worker());
+        let Some((intruder, stream)) = self.intruder.as_mut().zip(stream) else {
+            return;
+        };
         match stream.to_worker.pop_front() {
             Some(message) => intruder.on_message(number, &message.message),
             None => {
@@ -385,25 +454,38 @@ impl Simulation {
             machine.crash(crate::worker::WorkerFailure::Power, &mut self.env);
             machine.worker.is_gone = true;
         }
-        self.clients.iter_mut().for_each(|client| client.faults_stopped = true);
+        self.clients
+            .iter_mut()
+            .for_each(|client| client.faults_stopped = true);
     }
 
     /// True when nothing is left to do.
     fn is_quiescent(&self) -> bool {
-        let (last, shadow) =
-            (self.env.replication_checker.last_index(), &self.env.replication_checker.state);
+        let (last, shadow) = (
+            self.env.replication_checker.last_index(),
+            &self.env.replication_checker.state,
+        );
         shadow.runs().next().is_none()
             && self.clients.iter().all(Client::is_done)
             && self.operator.is_idle()
-            && self.deployed.as_ref().is_none_or(|deployed| deployed.is_idle(self.env.now))
+            && self
+                .deployed
+                .as_ref()
+                .is_none_or(|deployed| deployed.is_idle(self.env.now))
             && self.workers.iter().all(WorkerMachine::is_quiescent)
             && self
                 .nodes
                 .iter()
                 .any(|node| node.process.as_ref().is_some_and(|process| process.is_up()))
             && self.nodes.iter().all(|node| {
-                node.process.as_ref().is_some_and(|process| process.applied_index() == last)
-                    && node.machine.local_worker.as_ref().is_none_or(Worker::is_quiescent)
+                node.process
+                    .as_ref()
+                    .is_some_and(|process| process.applied_index() == last)
+                    && node
+                        .machine
+                        .local_worker
+                        .as_ref()
+                        .is_none_or(Worker::is_quiescent)
             })
     }
 }

@@ -30,7 +30,9 @@ fn detects_a_busy_loop() {
 fn detects_disks_that_lose_durable_entries() {
     for seed in 0..50 {
         let mut sim = Simulation::new(seed);
-        sim.nodes.iter_mut().for_each(|node| node.machine.disk.loses_entries = true);
+        sim.nodes
+            .iter_mut()
+            .for_each(|node| node.machine.disk.loses_entries = true);
         sim.run(Span::from_secs(60));
     }
 }
@@ -51,6 +53,8 @@ fn detects_a_stream_that_closes_in_the_fault_free_phase() {
     sim.run(Span::from_secs(10));
     sim.assert_stays_quiescent(|sim| {
         let until = sim.env.now + Span::from_secs(60);
-        sim.workers.iter_mut().for_each(|machine| machine.paused_until = until);
+        sim.workers
+            .iter_mut()
+            .for_each(|machine| machine.paused_until = until);
     });
 }

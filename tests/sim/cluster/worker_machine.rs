@@ -84,8 +84,15 @@ impl WorkerMachine {
             }
         };
         let daemon = daemon.map(|at| at.max(self.paused_until));
-        let executor = worker.executor.wakes_at().map(|at| self.clock.to_global(at));
-        daemon.into_iter().chain(executor).min().unwrap_or(BootTime(u64::MAX))
+        let executor = worker
+            .executor
+            .wakes_at()
+            .map(|at| self.clock.to_global(at));
+        daemon
+            .into_iter()
+            .chain(executor)
+            .min()
+            .unwrap_or(BootTime(u64::MAX))
     }
 
     fn schedule_connect(&mut self, env: &mut SimEnvironment) {
@@ -119,7 +126,8 @@ impl WorkerMachine {
         env: &mut SimEnvironment,
     ) {
         env.lease_checker.check_delivery(&message.message);
-        self.worker.push_input(AgentInput::Received { stream, message });
+        self.worker
+            .push_input(AgentInput::Received { stream, message });
         self.next_wake = self.next_wake.min(env.now.max(self.paused_until));
     }
 
@@ -135,7 +143,8 @@ impl WorkerMachine {
 
     fn step_agent(&mut self, env: &mut SimEnvironment) {
         let mut outputs = Vec::new();
-        self.worker.step(self.clock.to_local(env.now), &mut env.random, &mut outputs);
+        self.worker
+            .step(self.clock.to_local(env.now), &mut env.random, &mut outputs);
         let (id, incarnation) = (self.worker.id, self.worker.incarnation);
         for output in outputs {
             match output {
@@ -181,7 +190,9 @@ impl WorkerMachine {
             WorkerCrashPoint::UnreadRequest => executor.has_unread_requests(),
             WorkerCrashPoint::ExclusiveRunning => executor.has_running_exclusive(),
         };
-        let Some((plan, failure)) = self.planned_crash.take_if(is_reached) else { return };
+        let Some((plan, failure)) = self.planned_crash.take_if(is_reached) else {
+            return;
+        };
         self.crash(failure, env);
         if plan == WorkerCrashPoint::ExclusiveRunning {
             self.starts_at = env.now + LONG_OUTAGE;

@@ -29,7 +29,11 @@ impl Request {
             run,
             reason: "enough".to_owned(),
         };
-        Request { id, command, chunks: Vec::new() }
+        Request {
+            id,
+            command,
+            chunks: Vec::new(),
+        }
     }
 
     pub fn retry(id: RequestId, run: RunId, path: String) -> Self {
@@ -40,7 +44,11 @@ impl Request {
             path,
             by: None,
         });
-        Request { id, command, chunks: Vec::new() }
+        Request {
+            id,
+            command,
+            chunks: Vec::new(),
+        }
     }
 
     /// The run that the request is about, or that it wants to create.
@@ -59,7 +67,9 @@ pub fn retryable_failures(run: &RunView<'_>) -> Vec<String> {
     let graph = run.graph();
     let has_handler = |component: &PathComponent| {
         let mut conditions = graph.conditions.iter();
-        graph.section(component.section).has_on_failure(component.node)
+        graph
+            .section(component.section)
+            .has_on_failure(component.node)
             || conditions.any(|condition| {
                 condition.section == component.section && condition.finalizer.is_some()
             })
@@ -92,10 +102,17 @@ pub fn draw_submit(id: RequestId, graphs: &mut GraphPool, random: &mut Random) -
         RunId::new(&format!("wanted-{}", random.below(40)))
     };
     let graph = graphs.pick(random);
-    let chunk_count = if random.chance(1, 4) { 1 + random.below(4) } else { 0 };
+    let chunk_count = if random.chance(1, 4) {
+        1 + random.below(4)
+    } else {
+        0
+    };
     let (chunks, graph) = match chunk_count {
         0 => (Vec::new(), Payload::Inline(graph)),
-        chunk_count => (stage_commands(&graph, chunk_count), Payload::Staged(Digest::of(&graph))),
+        chunk_count => (
+            stage_commands(&graph, chunk_count),
+            Payload::Staged(Digest::of(&graph)),
+        ),
     };
     let parameters = PARAMETERS.map(|(name, text)| (Arc::from(name), Value::infer(text)));
     let command = Command::Submit(SubmitRun {
@@ -108,7 +125,11 @@ pub fn draw_submit(id: RequestId, graphs: &mut GraphPool, random: &mut Random) -
         context: Default::default(),
         history: Default::default(),
     });
-    Request { id, command, chunks }
+    Request {
+        id,
+        command,
+        chunks,
+    }
 }
 
 fn stage_commands(bytes: &[u8], chunk_count: usize) -> Vec<Command> {
@@ -118,7 +139,14 @@ fn stage_commands(bytes: &[u8], chunk_count: usize) -> Vec<Command> {
     let stage = |(chunk, index): (&[u8], u64)| {
         let (offset, bytes) = (index * length as u64, chunk.to_vec());
         let part = command::StagedPart::Graph;
-        Command::Stage { namespace: Namespace::DEFAULT, part, digest, offset, total, bytes }
+        Command::Stage {
+            namespace: Namespace::DEFAULT,
+            part,
+            digest,
+            offset,
+            total,
+            bytes,
+        }
     };
     chunks.map(stage).collect()
 }

@@ -27,23 +27,42 @@ struct AgentFixture {
 impl AgentFixture {
     fn new() -> Self {
         let agent = Agent::new(Worker::new(0, 4_000).identity());
-        let mut fixture =
-            AgentFixture { agent, now: BootTime(1_000_000), received: 0, outputs: Vec::new() };
-        fixture.step(AgentInput::Connected { stream: STREAM, local_session: None });
-        let answer = HelloResponse { session: Session(1), verdicts: Vec::new() };
+        let mut fixture = AgentFixture {
+            agent,
+            now: BootTime(1_000_000),
+            received: 0,
+            outputs: Vec::new(),
+        };
+        fixture.step(AgentInput::Connected {
+            stream: STREAM,
+            local_session: None,
+        });
+        let answer = HelloResponse {
+            session: Session(1),
+            verdicts: Vec::new(),
+        };
         fixture.receive(ToWorker::HelloResponse(answer));
         fixture
     }
 
     fn step(&mut self, input: AgentInput) {
-        let now = Now { boot: self.now, wall: wall_time(self.now) };
+        let now = Now {
+            boot: self.now,
+            wall: wall_time(self.now),
+        };
         self.agent.turn(now, &mut vec![input], &mut self.outputs);
     }
 
     fn receive(&mut self, message: ToWorker) {
         self.received += 1;
-        let message = Sequenced { sequence: self.received, message };
-        self.step(AgentInput::Received { stream: STREAM, message });
+        let message = Sequenced {
+            sequence: self.received,
+            message,
+        };
+        self.step(AgentInput::Received {
+            stream: STREAM,
+            message,
+        });
     }
 
     fn receive_start(&mut self, fence: u64) {
@@ -77,7 +96,10 @@ pub fn start_message(guarantees: ExecutionGuarantees) -> StartTrial {
     fixture.register(Worker::new(0, 1_000).id, 1, Vec::new());
     let granted = fixture.submit(guarantees);
     let (worker, fence) = granted[0];
-    fixture.state.start_message(worker, fence).expect("the trial is leased")
+    fixture
+        .state
+        .start_message(worker, fence)
+        .expect("the trial is leased")
 }
 
 #[test]
@@ -85,7 +107,11 @@ fn a_repeated_fence_is_started_once() {
     let mut fixture = AgentFixture::new();
     fixture.receive_start(3);
     fixture.receive_start(3);
-    fixture.step(AgentInput::ProcessEnded(outcome(Fence(3), TrialStatus::Succeeded, fixture.now)));
+    fixture.step(AgentInput::ProcessEnded(outcome(
+        Fence(3),
+        TrialStatus::Succeeded,
+        fixture.now,
+    )));
     assert_eq!(fixture.started_fences(), [3]);
 }
 
@@ -93,7 +119,11 @@ fn a_repeated_fence_is_started_once() {
 fn an_older_fence_is_not_started() {
     let mut fixture = AgentFixture::new();
     fixture.receive_start(5);
-    fixture.step(AgentInput::ProcessEnded(outcome(Fence(5), TrialStatus::Succeeded, fixture.now)));
+    fixture.step(AgentInput::ProcessEnded(outcome(
+        Fence(5),
+        TrialStatus::Succeeded,
+        fixture.now,
+    )));
     fixture.receive_start(3);
     assert_eq!(fixture.started_fences(), [5], "the older lease has ended");
 }
@@ -103,8 +133,16 @@ fn a_newer_fence_waits_for_the_process_of_the_older() {
     let mut fixture = AgentFixture::new();
     fixture.receive_start(3);
     fixture.receive_start(5);
-    assert_eq!(fixture.started_fences(), [3], "the older process is still running");
-    fixture.step(AgentInput::ProcessEnded(outcome(Fence(3), TrialStatus::Succeeded, fixture.now)));
+    assert_eq!(
+        fixture.started_fences(),
+        [3],
+        "the older process is still running"
+    );
+    fixture.step(AgentInput::ProcessEnded(outcome(
+        Fence(3),
+        TrialStatus::Succeeded,
+        fixture.now,
+    )));
     assert_eq!(fixture.started_fences(), [3, 5]);
 }
 
@@ -112,13 +150,25 @@ fn a_newer_fence_waits_for_the_process_of_the_older() {
 fn a_process_killed_by_the_worker_has_no_outcome() {
     let mut fixture = AgentFixture::new();
     fixture.receive_start(3);
-    fixture.step(AgentInput::ProcessStarted { fence: Fence(3), at: wall_time(fixture.now) });
+    fixture.step(AgentInput::ProcessStarted {
+        fence: Fence(3),
+        at: wall_time(fixture.now),
+    });
     fixture.receive(ToWorker::Kill(vec![Fence(3)]));
     let killed = TrialStatus::Failed(ExitReason::Signal(15));
-    fixture.step(AgentInput::ProcessEnded(outcome(Fence(3), killed, fixture.now)));
-    let outcomes =
-        fixture.sent_messages().filter(|message| matches!(message, FromWorker::Outcomes(_)));
-    assert_eq!(outcomes.count(), 0, "a kill by the worker is reported as an outcome");
+    fixture.step(AgentInput::ProcessEnded(outcome(
+        Fence(3),
+        killed,
+        fixture.now,
+    )));
+    let outcomes = fixture
+        .sent_messages()
+        .filter(|message| matches!(message, FromWorker::Outcomes(_)));
+    assert_eq!(
+        outcomes.count(),
+        0,
+        "a kill by the worker is reported as an outcome"
+    );
     let returned = fixture.sent_messages().filter_map(|message| match message {
         FromWorker::Returned(returned) => Some(returned[..].to_vec()),
         _ => None,
@@ -141,16 +191,25 @@ fn a_deadline_counts_from_when_the_heartbeat_was_sent() {
         AgentOutput::ExclusiveDeadline(at) => Some(*at),
         _ => None,
     });
-    assert_eq!(deadlines.collect::<Vec<_>>(), [sent_at + EXCLUSIVE_LEASE_TIME]);
+    assert_eq!(
+        deadlines.collect::<Vec<_>>(),
+        [sent_at + EXCLUSIVE_LEASE_TIME]
+    );
 }
 
 #[test]
 fn no_exclusive_trial_starts_before_an_acknowledgement() {
     let mut fixture = AgentFixture::new();
-    let exclusive = start_message(ExecutionGuarantees { exclusive: true, at_most_once: false });
+    let exclusive = start_message(ExecutionGuarantees {
+        exclusive: true,
+        at_most_once: false,
+    });
     let fence = exclusive.fence.0;
     fixture.receive(ToWorker::Start(vec![exclusive]));
-    assert!(fixture.started_fences().is_empty(), "no deadline is set yet");
+    assert!(
+        fixture.started_fences().is_empty(),
+        "no deadline is set yet"
+    );
     fixture.receive(ToWorker::HeartbeatAck { number: 1 });
     assert_eq!(fixture.started_fences(), [fence]);
 }

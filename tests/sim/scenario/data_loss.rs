@@ -19,7 +19,11 @@ struct Cluster {
 fn new_member(index: usize, now: Now) -> Member<(), ()> {
     let id = VOTERS[index];
     let config = MemberConfig {
-        replica: ReplicaConfig { id, seed: id.0, boot_nonce: now.boot.0 },
+        replica: ReplicaConfig {
+            id,
+            seed: id.0,
+            boot_nonce: now.boot.0,
+        },
         election_timeout: ELECTION_TIMEOUT,
         lost_after: None,
         local_worker: None,
@@ -31,9 +35,18 @@ fn new_member(index: usize, now: Now) -> Member<(), ()> {
 
 impl Cluster {
     fn new() -> Self {
-        let now = Now { boot: BootTime(1_000_000), ..Now::default() };
-        let members = (0..VOTERS.len()).map(|index| new_member(index, now)).collect();
-        Cluster { members, now, halted: Vec::new() }
+        let now = Now {
+            boot: BootTime(1_000_000),
+            ..Now::default()
+        };
+        let members = (0..VOTERS.len())
+            .map(|index| new_member(index, now))
+            .collect();
+        Cluster {
+            members,
+            now,
+            halted: Vec::new(),
+        }
     }
 
     fn run_for(&mut self, span: Span) {
@@ -47,7 +60,9 @@ impl Cluster {
     /// Runs all replicas until there is nothing to do.
     fn settle(&mut self) {
         loop {
-            let sent = (0..VOTERS.len()).flat_map(|index| self.step(index)).collect::<Vec<_>>();
+            let sent = (0..VOTERS.len())
+                .flat_map(|index| self.step(index))
+                .collect::<Vec<_>>();
             if sent.is_empty() {
                 return;
             }
@@ -83,5 +98,9 @@ fn a_replica_that_lost_acknowledged_entries_halts() {
     assert!(cluster.members[0].is_leader());
     cluster.members[1] = new_member(1, cluster.now);
     cluster.run_for(Span::from_secs(1));
-    assert_eq!(cluster.halted, [VOTERS[1]], "the replica that lost data halts");
+    assert_eq!(
+        cluster.halted,
+        [VOTERS[1]],
+        "the replica that lost data halts"
+    );
 }

@@ -18,9 +18,16 @@ fn the_batch_of_a_deposed_leader_is_dropped() {
         wall: WallTime(0),
         commands: vec![Command::leader_up(), Command::Hello(hello)],
     };
-    let position = LogPosition { index: LogIndex(2), term: Term(2) };
+    let position = LogPosition {
+        index: LogIndex(2),
+        term: Term(2),
+    };
     state.apply(position, batch, &mut applied);
-    assert_eq!(applied.replies, [Reply::Dropped, Reply::Dropped], "the commands are dropped");
+    assert_eq!(
+        applied.replies,
+        [Reply::Dropped, Reply::Dropped],
+        "the commands are dropped"
+    );
     assert_eq!(state.workers().count(), 0, "the hello has no effect");
     assert_eq!(state.log_time(), LogTime(0), "log time does not advance");
 }

@@ -9,7 +9,10 @@ use crate::executor::Executor;
 use crate::random::Random;
 
 const NOW: BootTime = BootTime(1_000_000);
-const EXCLUSIVE: ExecutionGuarantees = ExecutionGuarantees { exclusive: true, at_most_once: false };
+const EXCLUSIVE: ExecutionGuarantees = ExecutionGuarantees {
+    exclusive: true,
+    at_most_once: false,
+};
 
 /// A host with an exclusive process that takes longer than its deadline allows.
 fn host(random: &mut Random) -> Executor {
@@ -37,19 +40,30 @@ fn no_exclusive_process_outlives_its_deadline() {
     executor.crash_daemon();
     executor.advance(NOW + EXCLUSIVE_LEASE_TIME, &mut random);
     executor.advance(NOW + EXCLUSIVE_LEASE_TIME + Span::from_secs(3), &mut random);
-    assert_eq!(executor.exclusive_trials().count(), 0, "the supervisor enforces the deadline");
+    assert_eq!(
+        executor.exclusive_trials().count(),
+        0,
+        "the supervisor enforces the deadline"
+    );
 }
 
 #[test]
 fn no_exclusive_process_outlives_its_supervisor() {
     let mut executor = busy_host(&mut Random::new(1));
     executor.crash_supervisor();
-    assert_eq!(executor.exclusive_trials().count(), 0, "the guard kills the process");
+    assert_eq!(
+        executor.exclusive_trials().count(),
+        0,
+        "the guard kills the process"
+    );
 }
 
 #[test]
 fn unread_requests_of_a_dead_daemon_are_dropped() {
     let mut executor = host(&mut Random::new(1));
     executor.crash_daemon();
-    assert!(!executor.has_unread_requests(), "the next daemon would not know the process");
+    assert!(
+        !executor.has_unread_requests(),
+        "the next daemon would not know the process"
+    );
 }

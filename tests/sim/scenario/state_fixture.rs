@@ -33,8 +33,14 @@ pub struct StateFixture {
 impl StateFixture {
     pub fn new() -> Self {
         let (state, applied) = (State::new(), ApplyOutput::default());
-        let mut fixture =
-            StateFixture { state, now: LogTime(1), applied, index: 0, sessions: 0, runs: 0 };
+        let mut fixture = StateFixture {
+            state,
+            now: LogTime(1),
+            applied,
+            index: 0,
+            sessions: 0,
+            runs: 0,
+        };
         fixture.apply(vec![Command::leader_up()]);
         fixture
     }
@@ -42,14 +48,26 @@ impl StateFixture {
     /// Applies one entry with these commands, and returns its grants.
     pub fn apply(&mut self, commands: Vec<Command>) -> Vec<(WorkerNo, Fence)> {
         self.index += 1;
-        let position = LogPosition { index: LogIndex(self.index), term: Term(1) };
-        let batch = CommandBatch { term: Term(1), at: self.now, wall: WallTime(0), commands };
+        let position = LogPosition {
+            index: LogIndex(self.index),
+            term: Term(1),
+        };
+        let batch = CommandBatch {
+            term: Term(1),
+            at: self.now,
+            wall: WallTime(0),
+            commands,
+        };
         self.applied.clear();
         self.state.apply(position, batch, &mut self.applied);
-        let granted = self.applied.effects.iter().filter_map(|effect| match effect {
-            Effect::Start { worker, fence } => Some((*worker, *fence)),
-            _ => None,
-        });
+        let granted = self
+            .applied
+            .effects
+            .iter()
+            .filter_map(|effect| match effect {
+                Effect::Start { worker, fence } => Some((*worker, *fence)),
+                _ => None,
+            });
         granted.collect()
     }
 
@@ -70,7 +88,10 @@ impl StateFixture {
         held: Vec<HeldFence>,
         cpu_millis: u32,
     ) -> Vec<(WorkerNo, Fence)> {
-        let incarnation = Incarnation { number: incarnation_number, nonce: incarnation_number };
+        let incarnation = Incarnation {
+            number: incarnation_number,
+            nonce: incarnation_number,
+        };
         self.sessions += 1;
         let session = Session(self.sessions);
         let hello = WorkerHello {
@@ -84,7 +105,12 @@ impl StateFixture {
             lost_after: Some(LOST_AFTER),
             ..WorkerHello::default()
         };
-        let ready = Command::WorkerReady { worker, incarnation, session, reacquire: Vec::new() };
+        let ready = Command::WorkerReady {
+            worker,
+            incarnation,
+            session,
+            reacquire: Vec::new(),
+        };
         self.apply(vec![Command::Hello(hello), ready])
     }
 
@@ -110,7 +136,9 @@ impl StateFixture {
         cpu_millis: u32,
     ) -> Vec<(WorkerNo, Fence)> {
         self.runs += 1;
-        self.apply(vec![Command::Submit(submission(self.runs, steps, guarantees, cpu_millis))])
+        self.apply(vec![Command::Submit(submission(
+            self.runs, steps, guarantees, cpu_millis,
+        ))])
     }
 }
 
@@ -121,7 +149,10 @@ pub fn submission(
     guarantees: ExecutionGuarantees,
     cpu_millis: u32,
 ) -> SubmitRun {
-    let mut graph = Graph { name: "desk".into(), ..Graph::default() };
+    let mut graph = Graph {
+        name: "desk".into(),
+        ..Graph::default()
+    };
     graph.tasks.push(Task {
         function: Function::Process(Line::Argv(vec!["true".into()])),
         max_attempts: 1,

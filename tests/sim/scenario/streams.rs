@@ -35,7 +35,11 @@ impl LeaderFixture {
     fn new() -> Self {
         let id = ReplicaId(1);
         let config = MemberConfig {
-            replica: ReplicaConfig { id, seed: 1, boot_nonce: 1 },
+            replica: ReplicaConfig {
+                id,
+                seed: 1,
+                boot_nonce: 1,
+            },
             election_timeout: ELECTION_TIMEOUT,
             lost_after: Some(Span::from_secs(60)),
             local_worker: None,
@@ -46,14 +50,24 @@ impl LeaderFixture {
         let mut member = member.expect("a new log is consistent");
         member.campaign();
         let (sent, closed, committed) = (Vec::new(), Vec::new(), Vec::new());
-        let mut fixture = LeaderFixture { member, sent, closed, committed, now: NOW };
+        let mut fixture = LeaderFixture {
+            member,
+            sent,
+            closed,
+            committed,
+            now: NOW,
+        };
         fixture.settle();
         fixture
     }
 
     fn receive(&mut self, stream: StreamNo, number: u64, message: FromWorker) {
-        let message = Sequenced { sequence: number, message };
-        self.member.on_stream_event(stream, StreamEvent::Message(message));
+        let message = Sequenced {
+            sequence: number,
+            message,
+        };
+        self.member
+            .on_stream_event(stream, StreamEvent::Message(message));
     }
 
     fn connect(&mut self, stream: StreamNo, incarnation: u64) {
@@ -69,13 +83,19 @@ impl LeaderFixture {
         self.member.on_stream_event(stream, StreamEvent::Opened);
         let hello = Hello {
             worker: WORKER,
-            incarnation: Incarnation { number: incarnation, nonce: incarnation },
+            incarnation: Incarnation {
+                number: incarnation,
+                nonce: incarnation,
+            },
             name: "worker".into(),
             cpu_millis: 1_000,
             labels: Vec::new(),
             held: held
                 .iter()
-                .map(|(fence, state)| HeldFence { fence: *fence, state: *state })
+                .map(|(fence, state)| HeldFence {
+                    fence: *fence,
+                    state: *state,
+                })
                 .collect(),
             ..Hello::default()
         };
@@ -112,7 +132,10 @@ impl LeaderFixture {
     }
 
     fn stale_streams(&self) -> Vec<StreamNo> {
-        let stale = self.sent.iter().filter(|(_, message)| matches!(message, ToWorker::Stale));
+        let stale = self
+            .sent
+            .iter()
+            .filter(|(_, message)| matches!(message, ToWorker::Stale));
         stale.map(|(stream, _)| *stream).collect()
     }
 
@@ -127,7 +150,10 @@ impl LeaderFixture {
 }
 
 fn now_at(boot: BootTime) -> Now {
-    Now { boot, wall: wall_time(boot) }
+    Now {
+        boot,
+        wall: wall_time(boot),
+    }
 }
 
 #[test]
@@ -139,7 +165,11 @@ fn messages_after_a_hello_wait_for_its_answer() {
     fixture.settle();
     let proposed = fixture.committed.iter();
     let outcomes = proposed.filter(|command| matches!(command, Command::Outcomes { .. }));
-    assert_eq!(outcomes.count(), 1, "the message after the hello is committed");
+    assert_eq!(
+        outcomes.count(),
+        1,
+        "the message after the hello is committed"
+    );
 }
 
 #[test]
@@ -147,7 +177,11 @@ fn a_checksum_mismatch_closes_the_stream() {
     let mut fixture = LeaderFixture::new();
     fixture.connect(STREAM, 1);
     fixture.settle();
-    let heartbeat = Heartbeat { received: 0, sent: 0, started_checksum: 1 };
+    let heartbeat = Heartbeat {
+        received: 0,
+        sent: 0,
+        started_checksum: 1,
+    };
     fixture.receive(STREAM, 1, FromWorker::Heartbeat(heartbeat));
     fixture.settle();
     assert_eq!(
@@ -164,7 +198,11 @@ fn a_missing_message_closes_the_stream() {
     fixture.settle();
     fixture.receive(STREAM, 2, FromWorker::Started(Vec::new()));
     fixture.settle();
-    assert_eq!(fixture.closed, [CloseReason::OutOfOrder], "a message is missing");
+    assert_eq!(
+        fixture.closed,
+        [CloseReason::OutOfOrder],
+        "a message is missing"
+    );
 }
 
 #[test]
@@ -174,10 +212,18 @@ fn an_older_incarnation_is_rejected_as_stale() {
     fixture.settle();
     fixture.connect(SECOND, 2);
     fixture.settle();
-    assert_eq!(fixture.stale_streams(), [STREAM], "the connected incarnation is stale");
+    assert_eq!(
+        fixture.stale_streams(),
+        [STREAM],
+        "the connected incarnation is stale"
+    );
     fixture.connect(THIRD, 1);
     fixture.settle();
-    assert_eq!(fixture.stale_streams(), [STREAM, THIRD], "it is still stale when it reconnects");
+    assert_eq!(
+        fixture.stale_streams(),
+        [STREAM, THIRD],
+        "it is still stale when it reconnects"
+    );
 }
 
 #[test]
@@ -186,16 +232,31 @@ fn a_heartbeat_of_an_unready_worker_closes_the_stream() {
     fixture.connect(STREAM, 1);
     fixture.settle();
     let session = fixture.session();
-    let heartbeat =
-        |sent| FromWorker::Heartbeat(Heartbeat { received: 1, sent, started_checksum: 0 });
+    let heartbeat = |sent| {
+        FromWorker::Heartbeat(Heartbeat {
+            received: 1,
+            sent,
+            started_checksum: 0,
+        })
+    };
     fixture.receive(STREAM, 1, heartbeat(0));
     fixture.settle();
     assert_eq!(fixture.closed, [], "the worker is ready");
-    fixture.member.propose(Command::WorkerSuspended { worker: WORKER, session }, None);
+    fixture.member.propose(
+        Command::WorkerSuspended {
+            worker: WORKER,
+            session,
+        },
+        None,
+    );
     fixture.settle();
     fixture.receive(STREAM, 2, heartbeat(1));
     fixture.settle();
-    assert_eq!(fixture.closed, [CloseReason::NotReady], "only a new hello makes the worker ready");
+    assert_eq!(
+        fixture.closed,
+        [CloseReason::NotReady],
+        "only a new hello makes the worker ready"
+    );
 }
 
 #[test]
@@ -203,9 +264,10 @@ fn a_lost_worker_does_not_get_returned_leases_back() {
     let mut fixture = LeaderFixture::new();
     fixture.connect(STREAM, 1);
     fixture.settle();
-    fixture
-        .member
-        .propose(Command::Submit(submission(1, 2, ExecutionGuarantees::default(), 500)), None);
+    fixture.member.propose(
+        Command::Submit(submission(1, 2, ExecutionGuarantees::default(), 500)),
+        None,
+    );
     fixture.settle();
     fixture.member.on_stream_event(STREAM, StreamEvent::Closed);
     fixture.run_for(Span(LOST_AFTER.0 + 20_000_000));
@@ -225,7 +287,10 @@ fn a_lost_worker_does_not_get_returned_leases_back() {
     );
     fixture.settle();
     let is_lost = |command: &Command| matches!(command, Command::WorkerLost { .. });
-    assert!(fixture.committed.iter().any(is_lost), "the worker was declared lost");
+    assert!(
+        fixture.committed.iter().any(is_lost),
+        "the worker was declared lost"
+    );
     let lease = fixture.member.state().lease(first);
     assert_eq!(lease, None, "the returned lease is not regained");
 }

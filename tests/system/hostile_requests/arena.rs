@@ -64,7 +64,9 @@ impl Arena {
 
         assert_success(cluster.dagmar(&["namespace", "create", "red", "--cpus", "1"]));
         assert_success(cluster.dagmar(&["namespace", "create", "blue"]));
-        cluster.project.write("bystander.yaml", "steps: {one: {command: 'true'}}");
+        cluster
+            .project
+            .write("bystander.yaml", "steps: {one: {command: 'true'}}");
         Arena {
             runtime: Runtime::new().expect("threads start"),
             attacker: create_token(&cluster, "eve"),
@@ -101,12 +103,16 @@ impl Arena {
     }
 
     pub fn run_bystander(&self) {
-        assert_success(self.cluster.dagmar(&["run", "bystander.yaml", "--namespace", "blue"]));
+        assert_success(
+            self.cluster
+                .dagmar(&["run", "bystander.yaml", "--namespace", "blue"]),
+        );
     }
 
     /// Runs a command in `red`.
     pub fn dagmar(&self, arguments: &[&str]) -> CommandOutput {
-        self.cluster.dagmar(&[arguments, &["--namespace", "red"]].concat())
+        self.cluster
+            .dagmar(&[arguments, &["--namespace", "red"]].concat())
     }
 
     /// The least trusted caller that a method admits. None is anonymous.
@@ -122,9 +128,13 @@ impl Arena {
     pub fn connect(&self, token: Option<&str>) -> Connection {
         let url = format!("http://{}", self.cluster.address);
         let endpoint = Endpoint::from_shared(url).expect("a URL");
-        let endpoint =
-            endpoint.initial_stream_window_size(64 << 10).initial_connection_window_size(1 << 30);
-        let channel = self.runtime.block_on(endpoint.connect()).expect("the coordinator listens");
+        let endpoint = endpoint
+            .initial_stream_window_size(64 << 10)
+            .initial_connection_window_size(1 << 30);
+        let channel = self
+            .runtime
+            .block_on(endpoint.connect())
+            .expect("the coordinator listens");
         let connection = authorized(channel, token.and_then(LocalToken::new));
         connection.in_namespace(&"red".parse().expect("a valid name"))
     }
@@ -139,9 +149,13 @@ impl Arena {
     ) -> Vec<http::Response<Body>> {
         let framed = framed(message);
         let spawn = |_| {
-            let call =
-                send(connection.clone(), path.to_owned(), Body::new(Full::new(framed.clone())));
-            self.runtime.spawn(async { tokio::time::timeout(CALL_TIMEOUT, call).await })
+            let call = send(
+                connection.clone(),
+                path.to_owned(),
+                Body::new(Full::new(framed.clone())),
+            );
+            self.runtime
+                .spawn(async { tokio::time::timeout(CALL_TIMEOUT, call).await })
         };
         let calls: Vec<_> = (0..calls).map(spawn).collect();
 
@@ -168,7 +182,8 @@ impl Arena {
             let sent = Frame::data(framed.slice(..framed.len() - 1));
             let frames = tokio_stream::once(Ok::<_, Infallible>(sent));
             let body = Body::new(StreamBody::new(frames.chain(tokio_stream::pending())));
-            self.runtime.spawn(send(connection.clone(), path.to_owned(), body))
+            self.runtime
+                .spawn(send(connection.clone(), path.to_owned(), body))
         };
         let calls: Vec<_> = (0..calls).map(spawn).collect();
         wait_until("the excess is refused", || {
@@ -180,8 +195,9 @@ impl Arena {
     /// The whole HTTP response to a call in JSON.
     pub fn post(&self, rule: &MethodRule, json: &str) -> String {
         let address = &self.cluster.address;
-        let authorization =
-            self.token_for(rule).map(|token| format!("authorization: Bearer {token}\r\n"));
+        let authorization = self
+            .token_for(rule)
+            .map(|token| format!("authorization: Bearer {token}\r\n"));
         let request = format!(
             "POST {} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n{NAMESPACE_HEADER}: red\r\n\
              content-type: application/json\r\n{}content-length: {}\r\n\r\n{json}",
@@ -190,7 +206,9 @@ impl Arena {
             json.len()
         );
         let mut stream = TcpStream::connect(address).expect("the coordinator listens");
-        stream.set_read_timeout(Some(CALL_TIMEOUT)).expect("it is a socket");
+        stream
+            .set_read_timeout(Some(CALL_TIMEOUT))
+            .expect("it is a socket");
         // The coordinator need not read all of a request that it refuses.
         let _ = stream.write_all(request.as_bytes());
         let mut response = Vec::new();
@@ -201,7 +219,10 @@ impl Arena {
     /// Stores a blob in `red`.
     pub fn upload(&self, content: &[u8]) -> Digest {
         let digest = Digest::of(content);
-        let parts = content.chunks(1 << 20).map(|part| (part, false)).chain([(&[][..], true)]);
+        let parts = content
+            .chunks(1 << 20)
+            .map(|part| (part, false))
+            .chain([(&[][..], true)]);
         let chunks = parts.map(|(data, is_last)| v1::BlobChunk {
             digest: digest.0.to_vec(),
             data: data.to_vec(),
@@ -209,21 +230,33 @@ impl Arena {
         });
         let chunks = tokio_stream::iter(chunks.collect::<Vec<_>>());
         let mut service = BlobServiceClient::new(self.connect(Some(&self.attacker)));
-        self.runtime.block_on(service.put_blobs(chunks)).expect("it is stored");
+        self.runtime
+            .block_on(service.put_blobs(chunks))
+            .expect("it is stored");
         digest
     }
 }
 
 /// The API token of a new admin of `red`.
 pub fn create_token(cluster: &Cluster, name: &str) -> String {
-    let output =
-        cluster.dagmar(&["token", "create", "admin", "--for", name, "-q", "--namespace", "red"]);
+    let output = cluster.dagmar(&[
+        "token",
+        "create",
+        "admin",
+        "--for",
+        name,
+        "-q",
+        "--namespace",
+        "red",
+    ]);
     assert_eq!(output.code, Some(0), "{output:?}");
     output.out.trim().to_owned()
 }
 
 fn framed(message: &[u8]) -> Bytes {
-    [&[0], &(message.len() as u32).to_be_bytes()[..], message].concat().into()
+    [&[0], &(message.len() as u32).to_be_bytes()[..], message]
+        .concat()
+        .into()
 }
 
 async fn send(
@@ -233,5 +266,7 @@ async fn send(
 ) -> Result<http::Response<Body>, tonic::transport::Error> {
     let request = http::Request::post(path).header("content-type", "application/grpc");
     poll_fn(|context| connection.poll_ready(context)).await?;
-    connection.call(request.body(body).expect("a valid request")).await
+    connection
+        .call(request.body(body).expect("a valid request"))
+        .await
 }

@@ -83,7 +83,8 @@ fn wrap(path: &FieldPath, mut content: Vec<u8>) -> Vec<u8> {
 /// Without it, a handler would not look at the other fields.
 fn request_id(message: &MessageDescriptor) -> Vec<u8> {
     let id = message.get_field_by_name("request_id");
-    id.map(|id| field(id.number(), &[7; 16])).unwrap_or_default()
+    id.map(|id| field(id.number(), &[7; 16]))
+        .unwrap_or_default()
 }
 
 /// For each field of the request that is or contains a list: one that consists of empty elements of

@@ -41,14 +41,23 @@ fn submission(run: &str, pipeline: &str, parameter: &str, json: String) -> v1::S
         request_id: Digest::of(run.as_bytes()).0[..16].to_vec(),
         run_id: run.to_owned(),
         pipeline: pipeline.to_owned(),
-        parameters: vec![v1::NamedValue { name: parameter.to_owned(), json, ..<_>::default() }],
+        parameters: vec![v1::NamedValue {
+            name: parameter.to_owned(),
+            json,
+            ..<_>::default()
+        }],
         ..<_>::default()
     }
 }
 
 #[track_caller]
 fn assert_refused(status: Option<Status>, reason: &str) {
-    assert!(status.as_ref().is_some_and(|status| status.message().contains(reason)), "{status:?}");
+    assert!(
+        status
+            .as_ref()
+            .is_some_and(|status| status.message().contains(reason)),
+        "{status:?}"
+    );
 }
 
 #[test]
@@ -58,7 +67,11 @@ fn every_method_refuses_oversized_requests() {
         let json = " ".repeat(REQUEST_MESSAGE_BYTES_MAX + 1);
         for (method, rule) in methods() {
             let token = arena.token_for(rule);
-            let reason = if token.is_some() { "the limit of 4 MiB" } else { "too large" };
+            let reason = if token.is_some() {
+                "the limit of 4 MiB"
+            } else {
+                "too large"
+            };
             let status = arena.call(&arena.connect(token), rule.path, &message);
 
             // A single coordinator has no service for peers.
@@ -67,7 +80,11 @@ fn every_method_refuses_oversized_requests() {
             }
 
             let response = arena.post(rule, &json);
-            assert!(token.is_none() || response.contains(reason), "{}: {response}", rule.path);
+            assert!(
+                token.is_none() || response.contains(reason),
+                "{}: {response}",
+                rule.path
+            );
         }
     });
 }
@@ -99,7 +116,10 @@ fn every_method_withstands_deep_and_multiplying_requests() {
 
             for value in [&deep_json, &wide_json] {
                 let name = request.fields().next().map(|field| field.name().to_owned());
-                arena.post(rule, &format!(r#"{{"{}": {value}}}"#, name.unwrap_or_default()));
+                arena.post(
+                    rule,
+                    &format!(r#"{{"{}": {value}}}"#, name.unwrap_or_default()),
+                );
             }
         }
     });
@@ -112,7 +132,10 @@ fn a_request_that_would_take_too_much_memory_is_refused_in_every_form() {
         let plan = |submission: &[u8]| arena.call(&connection, PLAN, &field(1, submission));
         assert_refused(plan(&empty_steps(16_000_000)), "the limit of 4 MiB");
 
-        let tasks = field(5, &[&[8, 1], &field(5, &[]).repeat(LARGE_BYTES / 2)[..]].concat());
+        let tasks = field(
+            5,
+            &[&[8, 1], &field(5, &[]).repeat(LARGE_BYTES / 2)[..]].concat(),
+        );
         let value = submission("r", "steps: {}", "x", inputs::wide_json(LARGE_BYTES));
         for submission in [empty_steps(LARGE_BYTES), tasks, value.encode_to_vec()] {
             assert_refused(plan(&submission), OVER_BUDGET);
@@ -136,8 +159,15 @@ fn concurrent_requests_share_one_budget() {
             arena.stall(&create_token(&arena.cluster, name), PLAN, &message, 150, 30);
         }
         let parameter = format!("parameters: {{text: {}}}", "x".repeat(5_000_000));
-        arena.cluster.project.write("large.yaml", &(parameter + "\nsteps: {a: {type: stub}}"));
-        assert_success(arena.cluster.dagmar(&["run", "large.yaml", "--namespace", "blue"]));
+        arena
+            .cluster
+            .project
+            .write("large.yaml", &(parameter + "\nsteps: {a: {type: stub}}"));
+        assert_success(
+            arena
+                .cluster
+                .dagmar(&["run", "large.yaml", "--namespace", "blue"]),
+        );
     });
 }
 
@@ -242,7 +272,13 @@ fn a_full_state_large_requests_and_a_large_evaluation_together_stop_no_daemon() 
         assert_refused(refusal, "limit");
 
         let stalled = inputs::padding(LARGE_BYTES);
-        arena.stall(&create_token(&arena.cluster, "slow"), PLAN, &stalled, 150, 30);
+        arena.stall(
+            &create_token(&arena.cluster, "slow"),
+            PLAN,
+            &stalled,
+            150,
+            30,
+        );
 
         let many_steps = field(1, &empty_steps(1 << 20));
         let long_list = format!("parameters: {{list: [{}]}}", "[], ".repeat(200_000));
@@ -258,7 +294,9 @@ fn a_full_state_large_requests_and_a_large_evaluation_together_stop_no_daemon() 
 #[test]
 fn patterns_that_multiply_a_directory_listing_stop_no_daemon() {
     let directory = vec!["d".repeat(250); 12].join("/");
-    let patterns: Vec<String> = (0..100).map(|number| format!("'{{d*,{number}}}/**'")).collect();
+    let patterns: Vec<String> = (0..100)
+        .map(|number| format!("'{{d*,{number}}}/**'"))
+        .collect();
     let pipeline = format!(
         "steps:
   write:
@@ -275,6 +313,9 @@ fn patterns_that_multiply_a_directory_listing_stop_no_daemon() {
         arena.cluster.project.write("listings.yaml", &pipeline);
         let output = arena.dagmar(&["run", "listings.yaml"]);
         assert_eq!(output.code, Some(1), "{output:?}");
-        assert!(format!("{output:?}").contains("exceed the limit of 400 MiB"), "{output:?}");
+        assert!(
+            format!("{output:?}").contains("exceed the limit of 400 MiB"),
+            "{output:?}"
+        );
     });
 }

@@ -14,7 +14,12 @@ impl Azurite {
         let azurite = Azurite(Server::start(|port| {
             let program = std::env::var_os("DAGMAR_AZURITE");
             let mut command = Command::new(program.unwrap_or_else(|| "azurite-blob".into()));
-            command.args(["--blobPort", port, "--inMemoryPersistence", "--skipApiVersionCheck"]);
+            command.args([
+                "--blobPort",
+                port,
+                "--inMemoryPersistence",
+                "--skipApiVersionCheck",
+            ]);
             command.args(["--disableTelemetry", "--silent"]);
             command
         }));
@@ -28,7 +33,9 @@ impl Azurite {
 
     fn create(&self, arguments: &[&str]) {
         let mut command = Command::new(interpreter());
-        command.args(["-c", include_str!("azurite.py"), &self.0.address]).args(arguments);
+        command
+            .args(["-c", include_str!("azurite.py"), &self.0.address])
+            .args(arguments);
         let output = command.output().expect("Python starts");
         assert!(output.status.success(), "{output:?}");
     }
@@ -36,9 +43,16 @@ impl Azurite {
     pub fn settings(&self) -> ClusterSettings {
         let variables = vec![
             ("AZURE_STORAGE_USE_EMULATOR".to_owned(), "true".to_owned()),
-            ("AZURITE_BLOB_STORAGE_URL".to_owned(), format!("http://{}", self.0.address)),
+            (
+                "AZURITE_BLOB_STORAGE_URL".to_owned(),
+                format!("http://{}", self.0.address),
+            ),
         ];
         let store = Some("az://files/team".to_owned());
-        ClusterSettings { store, variables, ..ClusterSettings::default() }
+        ClusterSettings {
+            store,
+            variables,
+            ..ClusterSettings::default()
+        }
     }
 }

@@ -65,8 +65,10 @@ impl Proxy {
     fn truncate_if_due(&self, head: String, body: &mut Vec<u8>) -> String {
         let forwarded = self.forwarded.load(Ordering::Relaxed);
         let disarm = |after| (1..=forwarded).contains(&after).then_some(0);
-        let is_due =
-            || self.truncate_after.fetch_update(Ordering::Relaxed, Ordering::Relaxed, disarm);
+        let is_due = || {
+            self.truncate_after
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, disarm)
+        };
         let old_header = format!("content-length: {}", body.len());
         if head.starts_with("PUT") && head.contains("/blobs/") && is_due().is_ok() {
             body.truncate(body.len() / 2);
@@ -88,14 +90,25 @@ impl Bucket {
             let program = std::env::var_os("DAGMAR_S3").unwrap_or_else(|| "gofakes3".into());
             let mut command = Command::new(program);
             let address = format!("127.0.0.1:{port}");
-            command.args(["-backend", "memory", "-initialbucket", "files", "-host", &address]);
+            command.args([
+                "-backend",
+                "memory",
+                "-initialbucket",
+                "files",
+                "-host",
+                &address,
+            ]);
             command
         });
         let upstream = server.address.clone();
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has ports");
         let address = listener.local_addr().expect("it is bound").to_string();
         let proxy = Arc::<Proxy>::default();
-        let bucket = Bucket { _server: server, address, proxy: proxy.clone() };
+        let bucket = Bucket {
+            _server: server,
+            address,
+            proxy: proxy.clone(),
+        };
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let (proxy, upstream) = (proxy.clone(), upstream.clone());
@@ -132,13 +145,19 @@ impl Bucket {
 
     pub fn settings(&self) -> ClusterSettings {
         let store = Some("s3://files/team".to_owned());
-        ClusterSettings { store, variables: self.variables().into(), ..ClusterSettings::default() }
+        ClusterSettings {
+            store,
+            variables: self.variables().into(),
+            ..ClusterSettings::default()
+        }
     }
 
     pub fn put(&self, key: &str, text: &str) {
         let mut server = TcpStream::connect(&self.address).expect("the proxy listens");
-        let head =
-            format!("PUT /files/{key} HTTP/1.0\r\nHost: s3\r\nContent-Length: {}", text.len());
+        let head = format!(
+            "PUT /files/{key} HTTP/1.0\r\nHost: s3\r\nContent-Length: {}",
+            text.len()
+        );
         write!(server, "{head}\r\n\r\n{text}").expect("it reads");
         let response = std::io::read_to_string(server).expect("the server answers");
         assert!(response.contains(" 200 OK"), "{response}");
@@ -147,13 +166,20 @@ impl Bucket {
     /// The XML that lists the objects with a prefix.
     pub fn list(&self, prefix: &str) -> String {
         let mut server = TcpStream::connect(&self.address).expect("the proxy listens");
-        write!(server, "GET /files?prefix={prefix} HTTP/1.0\r\nHost: s3\r\n\r\n")
-            .expect("it reads");
+        write!(
+            server,
+            "GET /files?prefix={prefix} HTTP/1.0\r\nHost: s3\r\n\r\n"
+        )
+        .expect("it reads");
         std::io::read_to_string(server).expect("the server answers")
     }
 
     pub fn inject(&self, faults: &[Fault]) {
-        self.proxy.faults.lock().expect("not poisoned").extend(faults);
+        self.proxy
+            .faults
+            .lock()
+            .expect("not poisoned")
+            .extend(faults);
     }
 
     pub fn forwarded(&self) -> u32 {
@@ -180,7 +206,8 @@ fn serve(mut client: TcpStream, upstream: &str, proxy: &Proxy) -> std::io::Resul
     let head = String::from_utf8_lossy(&request).into_owned();
     let length = head.lines().find_map(|line| {
         let (name, value) = line.split_once(':')?;
-        name.eq_ignore_ascii_case("content-length").then(|| value.trim().parse::<usize>().ok())?
+        name.eq_ignore_ascii_case("content-length")
+            .then(|| value.trim().parse::<usize>().ok())?
     });
     let mut body = vec![0; length.unwrap_or(0)];
     client.read_exact(&mut body)?;
@@ -213,20 +240,34 @@ fn serve(mut client: TcpStream, upstream: &str, proxy: &Proxy) -> std::io::Resul
         Some(Fault::Truncated) | None => {}
     }
     if body.starts_with(b"held") {
-        proxy.held.lock().expect("not poisoned").insert(body.clone());
+        proxy
+            .held
+            .lock()
+            .expect("not poisoned")
+            .insert(body.clone());
         drop(proxy.gate.lock());
     }
     let head = proxy.truncate_if_due(head, &mut body);
     let mut server = TcpStream::connect(upstream)?;
     let (first, rest) = head.split_once("\r\n").unwrap_or((&*head, ""));
-    let rest = rest.lines().filter(|line| !line.to_lowercase().starts_with("connection:"));
+    let rest = rest
+        .lines()
+        .filter(|line| !line.to_lowercase().starts_with("connection:"));
     let rest: Vec<&str> = rest.filter(|line| !line.is_empty()).collect();
-    write!(server, "{first}\r\nConnection: close\r\n{}\r\n\r\n", rest.join("\r\n"))?;
+    write!(
+        server,
+        "{first}\r\nConnection: close\r\n{}\r\n\r\n",
+        rest.join("\r\n")
+    )?;
     server.write_all(&body)?;
     let mut response = Vec::new();
     server.read_to_end(&mut response)?;
     proxy.forwarded.fetch_add(1, Ordering::Relaxed);
-    let sent = if fault.is_some() { response.len().saturating_sub(3) } else { response.len() };
+    let sent = if fault.is_some() {
+        response.len().saturating_sub(3)
+    } else {
+        response.len()
+    };
     client.write_all(&response[..sent])?;
     client.shutdown(Shutdown::Both)
 }

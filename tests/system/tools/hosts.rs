@@ -25,10 +25,20 @@ impl Hosts {
         let [a, b] = &hosts.names;
         let is_created = ip(&["netns", "add", a])
             && ip(&["netns", "add", b])
-            && ip(&["-n", a, "link", "add", "eth0", "type", "veth", "peer", "eth0", "netns", b]);
+            && ip(&[
+                "-n", a, "link", "add", "eth0", "type", "veth", "peer", "eth0", "netns", b,
+            ]);
         let configure = |name: &str, own: &str, other: &str| {
             ip(&["-n", name, "link", "set", "lo", "up"])
-                && ip(&["-n", name, "addr", "add", &format!("{own}/24"), "dev", "eth0"])
+                && ip(&[
+                    "-n",
+                    name,
+                    "addr",
+                    "add",
+                    &format!("{own}/24"),
+                    "dev",
+                    "eth0",
+                ])
                 && ip(&["-n", name, "link", "set", "eth0", "up"])
                 && ip(&["-n", name, "route", "add", "default", "via", other])
         };
@@ -71,6 +81,9 @@ impl Drop for Hosts {
 }
 
 fn ip(arguments: &[&str]) -> bool {
-    let output = Command::new("ip").args(arguments).stderr(Stdio::null()).status();
+    let output = Command::new("ip")
+        .args(arguments)
+        .stderr(Stdio::null())
+        .status();
     output.is_ok_and(|status| status.success())
 }

@@ -33,10 +33,15 @@ pub fn require_program(program: &str, package: &str) {
 
 #[track_caller]
 pub fn require_python(modules: &str, package: &str) {
-    let import = Command::new(interpreter()).args(["-c", &format!("import {modules}")]).output();
+    let import = Command::new(interpreter())
+        .args(["-c", &format!("import {modules}")])
+        .output();
     let requirement =
         format!("{package} in `python3`, or in the interpreter that DAGMAR_PYTHON names");
-    require(import.is_ok_and(|import| import.status.success()), &requirement);
+    require(
+        import.is_ok_and(|import| import.status.success()),
+        &requirement,
+    );
 }
 
 #[track_caller]

@@ -22,11 +22,21 @@ impl Server {
         let address = free.local_addr().expect("it is bound");
         drop(free);
         let mut command = build(&address.port().to_string());
-        command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .process_group(0)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         let process = command.spawn();
-        require(process.is_ok(), &format!("`{}`", command.get_program().display()));
+        require(
+            process.is_ok(),
+            &format!("`{}`", command.get_program().display()),
+        );
         let process = process.expect("checked above");
-        let server = Server { process, address: address.to_string() };
+        let server = Server {
+            process,
+            address: address.to_string(),
+        };
         wait_until("the server listens", || TcpStream::connect(address).ok());
         server
     }

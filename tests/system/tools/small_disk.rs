@@ -11,7 +11,9 @@ impl SmallDisk {
     pub fn mount(directory: std::path::PathBuf, megabytes: u32) -> SmallDisk {
         std::fs::create_dir(&directory).expect("the directory is writable");
         let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &format!("size={megabytes}m"), "tmpfs"]).arg(&directory);
+        mount
+            .args(["-t", "tmpfs", "-o", &format!("size={megabytes}m"), "tmpfs"])
+            .arg(&directory);
         let mounted = mount.output().is_ok_and(|output| output.status.success());
         require(mounted, "root, to mount a tmpfs");
         SmallDisk(directory)

@@ -38,12 +38,22 @@ pub enum Syscall {
 
 /// The same command under `strace`, with its calls in `file`.
 pub fn traced(command: &Command, file: &Path) -> Command {
-    let probe = Command::new("strace").args(["-o", "/dev/null", "true"]).output();
-    assert!(probe.is_ok_and(|probe| probe.status.success()), "this test needs a working `strace`");
+    let probe = Command::new("strace")
+        .args(["-o", "/dev/null", "true"])
+        .output();
+    assert!(
+        probe.is_ok_and(|probe| probe.status.success()),
+        "this test needs a working `strace`"
+    );
     let mut traced = Command::new("strace");
-    traced.args(["-f", "-y", "-s", "4096", "-e", TRACE_FILTER, "-o"]).arg(file);
+    traced
+        .args(["-f", "-y", "-s", "4096", "-e", TRACE_FILTER, "-o"])
+        .arg(file);
     traced.arg(command.get_program()).args(command.get_args());
-    traced.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    traced
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     if let Some(directory) = command.get_current_dir() {
         traced.current_dir(directory);
     }
@@ -62,11 +72,15 @@ pub fn parse_trace(text: &str) -> Vec<Syscall> {
     let mut syncing = Vec::new();
     let mut calls = Vec::new();
     for line in text.lines() {
-        let Some((process, call)) = line.split_once(' ') else { continue };
+        let Some((process, call)) = line.split_once(' ') else {
+            continue;
+        };
         let call = call.trim_start();
         if call.starts_with("<... fsync") || call.starts_with("<... fdatasync") {
             let position = syncing.iter().position(|(other, _)| *other == process);
-            calls.extend(position.map(|at| Syscall::Sync { path: syncing.swap_remove(at).1 }));
+            calls.extend(position.map(|at| Syscall::Sync {
+                path: syncing.swap_remove(at).1,
+            }));
             continue;
         }
         if call.contains(" = -1 E") {
@@ -93,10 +107,18 @@ fn parse_call(call: &str) -> Option<Syscall> {
         "fsync" | "fdatasync" => Syscall::Sync { path: opened()? },
         "openat" if !arguments.contains("O_CREAT") => return None,
         "openat" | "mkdir" => Syscall::Create { path: quoted(0)? },
-        "rename" | "renameat" | "renameat2" => Syscall::Rename { from: quoted(0)?, to: quoted(1)? },
-        "linkat" => Syscall::Link { from: quoted(0)?, to: quoted(1)? },
+        "rename" | "renameat" | "renameat2" => Syscall::Rename {
+            from: quoted(0)?,
+            to: quoted(1)?,
+        },
+        "linkat" => Syscall::Link {
+            from: quoted(0)?,
+            to: quoted(1)?,
+        },
         "unlink" => Syscall::Remove { path: quoted(0)? },
-        "sendto" | "sendmsg" => Syscall::Send { text: arguments.to_owned() },
+        "sendto" | "sendmsg" => Syscall::Send {
+            text: arguments.to_owned(),
+        },
         _ => return None,
     })
 }
@@ -119,8 +141,10 @@ impl DiskModel {
             }
             Syscall::Sync { path } => {
                 self.dirty_data.remove(path);
-                self.dirty_entries
-                    .retain(|name| name.rsplit_once('/').is_none_or(|(parent, _)| parent != path));
+                self.dirty_entries.retain(|name| {
+                    name.rsplit_once('/')
+                        .is_none_or(|(parent, _)| parent != path)
+                });
             }
             Syscall::Create { path } => {
                 if self.known.insert(path.clone()) {
@@ -130,8 +154,15 @@ impl DiskModel {
             Syscall::Rename { from, to } => {
                 self.forget(to);
                 let moved = |path: &String| Some(format!("{to}{}", strip_dir(path, from)?));
-                for paths in [&mut self.dirty_data, &mut self.dirty_entries, &mut self.known] {
-                    *paths = paths.iter().map(|path| moved(path).unwrap_or(path.clone())).collect();
+                for paths in [
+                    &mut self.dirty_data,
+                    &mut self.dirty_entries,
+                    &mut self.known,
+                ] {
+                    *paths = paths
+                        .iter()
+                        .map(|path| moved(path).unwrap_or(path.clone()))
+                        .collect();
                 }
                 self.dirty_entries.insert(to.clone());
             }
@@ -161,7 +192,11 @@ impl DiskModel {
     }
 
     fn forget(&mut self, path: &str) {
-        for paths in [&mut self.dirty_data, &mut self.dirty_entries, &mut self.known] {
+        for paths in [
+            &mut self.dirty_data,
+            &mut self.dirty_entries,
+            &mut self.known,
+        ] {
             paths.remove(path);
         }
     }
@@ -169,7 +204,8 @@ impl DiskModel {
 
 /// The rest of a path after a directory, or nothing for the directory itself.
 fn strip_dir<'a>(path: &'a str, directory: &str) -> Option<&'a str> {
-    path.strip_prefix(directory).filter(|rest| rest.is_empty() || rest.starts_with('/'))
+    path.strip_prefix(directory)
+        .filter(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 #[test]
@@ -191,7 +227,13 @@ fn system_calls_are_parsed_and_checked() {
     disk.apply(&calls[2]);
     assert!(disk.is_data_synced("/d/a.new"));
     disk.apply(&calls[3]);
-    assert_eq!(disk.unsynced("/d"), ["/d/a"], "the new name is not synced yet");
-    disk.apply(&Syscall::Sync { path: "/d".to_owned() });
+    assert_eq!(
+        disk.unsynced("/d"),
+        ["/d/a"],
+        "the new name is not synced yet"
+    );
+    disk.apply(&Syscall::Sync {
+        path: "/d".to_owned(),
+    });
     assert!(disk.unsynced("/d").is_empty());
 }

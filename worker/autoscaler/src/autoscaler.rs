@@ -65,12 +65,18 @@ impl Autoscaler {
     /// block the others: the last one is returned, and earlier ones are reported as notices.
     pub fn poll(&mut self) -> Result<(), Error> {
         // List jobs first, so that a joined worker whose job is missing has really lost it.
-        let mut jobs = self.scheduler.list(&self.policy.pool().name, &self.scheduler_arguments)?;
+        let mut jobs = self
+            .scheduler
+            .list(&self.policy.pool().name, &self.scheduler_arguments)?;
         jobs.retain(|name, _| self.policy.pool().owns(name));
         let workers = self.client.workers()?;
         self.remove_orphaned_workers(&jobs, &workers)?;
         let workers = workers.into_iter().map(joined_worker).collect();
-        let mut observed = Observation { demand: self.demand()?, jobs, workers };
+        let mut observed = Observation {
+            demand: self.demand()?,
+            jobs,
+            workers,
+        };
 
         let mut errors = Vec::new();
         for (job, reason) in self.review(&observed).stuck_jobs {
@@ -79,31 +85,44 @@ impl Autoscaler {
                 Err(error) => errors.push(error),
             }
         }
-        self.policy.scale_up(clock::boot(), &observed, random_suffix()?, &mut |job| {
-            let submitted = self.scheduler.submit(job, &self.template, &self.scheduler_arguments);
-            let size = job.describe_size();
-            let Err(mut error) = submitted else {
-                self.notices.info(format!("submitted job {}: {size}", job.name));
-                return true;
-            };
-            error.message = format!("cannot submit a job with {size}: {}", error.message);
-            errors.push(error.with_help("dagmar top --once    lists the queued steps"));
-            false
-        });
+        self.policy
+            .scale_up(clock::boot(), &observed, random_suffix()?, &mut |job| {
+                let submitted =
+                    self.scheduler
+                        .submit(job, &self.template, &self.scheduler_arguments);
+                let size = job.describe_size();
+                let Err(mut error) = submitted else {
+                    self.notices
+                        .info(format!("submitted job {}: {size}", job.name));
+                    return true;
+                };
+                error.message = format!("cannot submit a job with {size}: {}", error.message);
+                errors.push(error.with_help("dagmar top --once    lists the queued steps"));
+                false
+            });
         let last = errors.pop();
-        errors.iter().for_each(|error| self.notices.info(error.report()));
+        errors
+            .iter()
+            .for_each(|error| self.notices.info(error.report()));
         last.map_or(Ok(()), Err)
     }
 
     /// Returns the commands that would submit jobs for the queued steps, if the pool were empty.
     pub fn dry_run(mut self) -> Result<Vec<SchedulerCommand>, Error> {
-        let observed = Observation { demand: self.demand()?, ..Observation::default() };
+        let observed = Observation {
+            demand: self.demand()?,
+            ..Observation::default()
+        };
         self.review(&observed);
         let (mut commands, arguments) = (Vec::new(), &self.scheduler_arguments);
-        self.policy.scale_up(clock::boot(), &observed, random_suffix()?, &mut |job| {
-            commands.push(self.scheduler.submit_command(job, &self.template, arguments));
-            true
-        });
+        self.policy
+            .scale_up(clock::boot(), &observed, random_suffix()?, &mut |job| {
+                commands.push(
+                    self.scheduler
+                        .submit_command(job, &self.template, arguments),
+                );
+                true
+            });
         Ok(commands)
     }
 
@@ -111,8 +130,9 @@ impl Autoscaler {
     fn review(&mut self, observed: &Observation) -> PoolReview {
         let review = self.policy.review(clock::boot(), observed);
         for job in &review.failed_jobs {
-            self.notices
-                .info(format!("job {job} ended before its worker joined; check the job's log"));
+            self.notices.info(format!(
+                "job {job} ended before its worker joined; check the job's log"
+            ));
         }
         for (job, reason) in &review.unusable_workers {
             self.notices.info(format!(
@@ -136,7 +156,12 @@ impl Autoscaler {
             self.policy.cancel_failed(clock::boot(), job);
             return Err(error);
         }
-        let timeout = self.policy.pool().start_timeout.map(format_span_short).unwrap_or_default();
+        let timeout = self
+            .policy
+            .pool()
+            .start_timeout
+            .map(format_span_short)
+            .unwrap_or_default();
         self.notices.info(match reason {
             Some(reason) => format!("cancelled job {job} because it can never start: {reason}"),
             None => format!("cancelled job {job} because it did not start within {timeout}"),
@@ -153,7 +178,10 @@ impl Autoscaler {
         let mut orphaned = workers.iter().filter(|worker| {
             self.policy.pool().owns(&worker.name)
                 && !jobs.contains_key(&worker.name)
-                && !matches!(worker.status(), WorkerStatus::Ready | WorkerStatus::Unhealthy)
+                && !matches!(
+                    worker.status(),
+                    WorkerStatus::Ready | WorkerStatus::Unhealthy
+                )
         });
         orphaned.try_for_each(|worker| self.client.remove_worker(&worker.worker_id))
     }
@@ -161,8 +189,10 @@ impl Autoscaler {
     fn demand(&self) -> Result<Vec<Demand>, Error> {
         let queue = self.client.queue_by(true)?;
         let namespace = self.template.namespace.to_field();
-        let demand =
-            queue.iter().filter(|group| group.namespace == namespace).map(|group| Demand {
+        let demand = queue
+            .iter()
+            .filter(|group| group.namespace == namespace)
+            .map(|group| Demand {
                 steps: group.step_count,
                 cpu_millis: group.cpu_millis,
                 placement: group.into(),
@@ -173,9 +203,20 @@ impl Autoscaler {
 }
 
 fn joined_worker(worker: v1::WorkerSummary) -> (String, JoinedWorker) {
-    let labels = worker.labels.into_iter().map(|label| (label.key, label.value)).collect();
+    let labels = worker
+        .labels
+        .into_iter()
+        .map(|label| (label.key, label.value))
+        .collect();
     let ends_in = worker.remaining_lifetime.as_ref().map(span);
-    (worker.name, JoinedWorker { labels, ends_in, is_idle: worker.lease_count == 0 })
+    (
+        worker.name,
+        JoinedWorker {
+            labels,
+            ends_in,
+            is_idle: worker.lease_count == 0,
+        },
+    )
 }
 
 fn random_suffix() -> Result<u32, Error> {

@@ -26,10 +26,18 @@ impl Job {
     pub fn describe_size(&self) -> String {
         let amounts = [(GPUS, self.gpus), (MEMORY, self.memory_mib << 20)];
         let amounts = amounts.into_iter().filter(|(_, amount)| *amount > 0);
-        let amounts = amounts.map(|(name, amount)| (name.to_owned(), amount)).collect();
-        let placement = Placement { amounts, ..Placement::default() };
+        let amounts = amounts
+            .map(|(name, amount)| (name.to_owned(), amount))
+            .collect();
+        let placement = Placement {
+            amounts,
+            ..Placement::default()
+        };
         let mut size = format_requirements(self.cpus * 1_000, &placement);
-        size.extend(self.time_limit.map(|limit| format!(" for {}", format_span_short(limit))));
+        size.extend(
+            self.time_limit
+                .map(|limit| format!(" for {}", format_span_short(limit))),
+        );
         size
     }
 }
@@ -72,8 +80,16 @@ impl WorkerTemplate {
             ("--max-lifetime", seconds(self.lifetime)),
         ];
         flags.extend(job.time_limit.map(|limit| ("--ends-in", seconds(limit))));
-        flags.extend(self.token_file.iter().map(|file| ("--token-file", file.clone())));
-        flags.extend(self.labels.iter().map(|(key, value)| ("--label", format!("{key}={value}"))));
+        flags.extend(
+            self.token_file
+                .iter()
+                .map(|file| ("--token-file", file.clone())),
+        );
+        flags.extend(
+            self.labels
+                .iter()
+                .map(|(key, value)| ("--label", format!("{key}={value}"))),
+        );
         let granted = |value: &String| format!("{}:{value}", self.namespace);
         if self.namespace.is_default() {
             flags.extend(self.secrets.iter().map(|name| ("--secret", name.clone())));
@@ -83,12 +99,22 @@ impl WorkerTemplate {
                 flags.extend(self.secrets.iter().map(|name| (flag, granted(name))));
             }
         }
-        flags.extend(self.writable_paths.iter().map(|path| ("--allow-write", granted(path))));
         flags.extend(
-            self.resources.iter().map(|(name, amount)| ("--resource", format!("{name}={amount}"))),
+            self.writable_paths
+                .iter()
+                .map(|path| ("--allow-write", granted(path))),
         );
-        let arguments = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
-        std::iter::once("worker".to_owned()).chain(arguments).collect()
+        flags.extend(
+            self.resources
+                .iter()
+                .map(|(name, amount)| ("--resource", format!("{name}={amount}"))),
+        );
+        let arguments = flags
+            .into_iter()
+            .flat_map(|(flag, value)| [flag.to_owned(), value]);
+        std::iter::once("worker".to_owned())
+            .chain(arguments)
+            .collect()
     }
 
     /// The job script, which removes the worker's data when it exits. `extra` are additional worker

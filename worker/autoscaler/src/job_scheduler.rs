@@ -32,9 +32,10 @@ impl FromStr for JobScheduler {
             "slurm" => Ok(JobScheduler::Slurm),
             "nomad" => Ok(JobScheduler::Nomad),
             "k8s" => Ok(JobScheduler::Kubernetes),
-            _ if text.starts_with(Plugin::PREFIX) => {
-                text.parse::<Plugin>().map(JobScheduler::Plugin).map_err(|error| error.to_string())
-            }
+            _ if text.starts_with(Plugin::PREFIX) => text
+                .parse::<Plugin>()
+                .map(JobScheduler::Plugin)
+                .map_err(|error| error.to_string()),
             _ => Err("expected slurm, nomad, k8s or exec:NAME".to_owned()),
         }
     }
@@ -102,7 +103,13 @@ mod tests {
 
     fn job() -> Job {
         let time_limit = Some(Span::from_secs(3_601));
-        Job { name: "p-1-2".to_owned(), cpus: 4, memory_mib: 512, gpus: 1, time_limit }
+        Job {
+            name: "p-1-2".to_owned(),
+            cpus: 4,
+            memory_mib: 512,
+            gpus: 1,
+            time_limit,
+        }
     }
 
     fn worker() -> WorkerTemplate {
@@ -123,8 +130,13 @@ mod tests {
     #[test]
     fn the_workers_of_a_namespace_grant_it_what_they_offer() {
         let (namespace, writable_paths) = ("ml".parse().unwrap(), vec!["/mnt".to_owned()]);
-        let line =
-            WorkerTemplate { namespace, writable_paths, ..worker() }.arguments(&job()).join(" ");
+        let line = WorkerTemplate {
+            namespace,
+            writable_paths,
+            ..worker()
+        }
+        .arguments(&job())
+        .join(" ");
         let expected =
             "--namespace ml --secret ml:API_TOKEN --secret-file ml:API_TOKEN --allow-write ml:/mnt";
         assert!(line.contains(expected), "{line}");

@@ -98,7 +98,13 @@ pub struct PoolReview {
 impl ScalingPolicy {
     pub fn new(pool: PoolConfig) -> Self {
         let (pending, backoffs, size_limits) = Default::default();
-        ScalingPolicy { pool, previous_demand: None, pending, backoffs, size_limits }
+        ScalingPolicy {
+            pool,
+            previous_demand: None,
+            pending,
+            backoffs,
+            size_limits,
+        }
     }
 
     pub fn pool(&self) -> &PoolConfig {
@@ -114,10 +120,13 @@ impl ScalingPolicy {
             let jobs = observed.jobs.keys().filter(is_unproven);
             self.pending.extend(jobs.map(|job| (job.clone(), now)));
         }
-        let unsatisfiable =
-            observed.demand.iter().filter(|demand| !self.pool.satisfies(&demand.placement));
-        let unsatisfiable =
-            unsatisfiable.map(|it| format_requirements(it.cpu_millis, &it.placement)).collect();
+        let unsatisfiable = observed
+            .demand
+            .iter()
+            .filter(|demand| !self.pool.satisfies(&demand.placement));
+        let unsatisfiable = unsatisfiable
+            .map(|it| format_requirements(it.cpu_millis, &it.placement))
+            .collect();
         // First, so that only jobs without a worker are left for the other two.
         let unusable_workers = self.unusable_workers(now, observed);
         PoolReview {
@@ -145,7 +154,10 @@ impl ScalingPolicy {
             for _ in 0..self.jobs_needed(now, observed, demand).min(free_slots) {
                 suffix = suffix.wrapping_add(1);
                 let job = self.pool.job(demand, self.job_size(demand));
-                let job = Job { name: format!("{prefix}{suffix:08x}"), ..job };
+                let job = Job {
+                    name: format!("{prefix}{suffix:08x}"),
+                    ..job
+                };
                 if !submit(&job) {
                     self.shrink(demand);
                     self.back_off(now, std::iter::once(&job.name));
@@ -156,7 +168,8 @@ impl ScalingPolicy {
             }
             classes.insert(prefix, demand.steps);
         }
-        self.size_limits.retain(|class, _| classes.contains_key(class));
+        self.size_limits
+            .retain(|class, _| classes.contains_key(class));
         self.previous_demand = Some(classes);
     }
 
@@ -164,13 +177,17 @@ impl ScalingPolicy {
     fn job_size(&self, demand: &Demand) -> u64 {
         let limit = self.size_limits.get(&self.pool.prefix(demand)).copied();
         // If fewer steps are queued than fit, a smaller worker is enough.
-        demand.steps.min(limit.unwrap_or(self.pool.steps_per_worker.into())).max(1)
+        demand
+            .steps
+            .min(limit.unwrap_or(self.pool.steps_per_worker.into()))
+            .max(1)
     }
 
     /// Halves the size of future jobs for these steps: a node may fit each step, but not all of
     /// them.
     fn shrink(&mut self, demand: &Demand) {
-        self.size_limits.insert(self.pool.prefix(demand), self.job_size(demand) / 2);
+        self.size_limits
+            .insert(self.pool.prefix(demand), self.job_size(demand) / 2);
     }
 
     /// Records that a job could not be cancelled and still occupies its slot.
@@ -189,8 +206,10 @@ impl ScalingPolicy {
             None => u64::MAX,
         };
         // A step that is queued only briefly between two others needs no worker of its own.
-        let previous =
-            self.previous_demand.as_ref().map(|classes| classes.get(&prefix).copied().unwrap_or(0));
+        let previous = self
+            .previous_demand
+            .as_ref()
+            .map(|classes| classes.get(&prefix).copied().unwrap_or(0));
         let steps = previous.unwrap_or(u64::MAX).min(demand.steps);
         let needed = steps.div_ceil(self.pool.concurrency(demand, self.job_size(demand)));
         // If an idle worker cannot take the steps, an identical one would be idle too.
@@ -209,7 +228,10 @@ impl ScalingPolicy {
             if self.pending.remove(job).is_none() {
                 continue;
             }
-            let demand = observed.demand.iter().find(|it| self.pool.prefix(it) == class_of(job));
+            let demand = observed
+                .demand
+                .iter()
+                .find(|it| self.pool.prefix(it) == class_of(job));
             if let Some(mismatch) = demand.and_then(|demand| worker.mismatch(demand)) {
                 unusable_workers.push((job.clone(), mismatch));
             } else {
@@ -243,7 +265,10 @@ impl ScalingPolicy {
         let stuck_jobs: Vec<_> = jobs.collect();
         for demand in &observed.demand {
             let class = self.pool.prefix(demand);
-            if stuck_jobs.iter().any(|(job, reason)| reason.is_some() && class_of(job) == class) {
+            if stuck_jobs
+                .iter()
+                .any(|(job, reason)| reason.is_some() && class_of(job) == class)
+            {
                 self.shrink(demand);
             }
         }
@@ -259,9 +284,18 @@ impl ScalingPolicy {
             classes.insert(class_of(job));
         }
         for class in classes {
-            let failures = self.backoffs.get(class).map_or(0, |backoff| backoff.failures);
+            let failures = self
+                .backoffs
+                .get(class)
+                .map_or(0, |backoff| backoff.failures);
             let until = now + Span(BACKOFF_INITIAL.0 << failures.min(BACKOFF_DOUBLINGS_MAX));
-            self.backoffs.insert(class.to_owned(), Backoff { failures: failures + 1, until });
+            self.backoffs.insert(
+                class.to_owned(),
+                Backoff {
+                    failures: failures + 1,
+                    until,
+                },
+            );
         }
     }
 }
@@ -270,7 +304,11 @@ impl JoinedWorker {
     /// The reason why this worker cannot take these steps. Only secrets and time need checking:
     /// everything else is set on the worker's command line.
     fn mismatch(&self, demand: &Demand) -> Option<String> {
-        let mut missing = demand.placement.requires.iter().filter(|it| !self.labels.contains(it));
+        let mut missing = demand
+            .placement
+            .requires
+            .iter()
+            .filter(|it| !self.labels.contains(it));
         if let Some((location, name)) = missing.find_map(|(key, _)| SecretLocation::from_label(key))
         {
             return Some(match location {
@@ -278,10 +316,14 @@ impl JoinedWorker {
                 SecretLocation::File => format!("the host has no file for the secret `{name}`"),
             });
         }
-        let (remaining, limit) =
-            self.ends_in.zip(demand.time_limit).filter(|(remaining, limit)| remaining < limit)?;
+        let (remaining, limit) = self
+            .ends_in
+            .zip(demand.time_limit)
+            .filter(|(remaining, limit)| remaining < limit)?;
         let (remaining, limit) = (format_span_short(remaining), format_span_short(limit));
-        Some(format!("the job ends in {remaining}, and the steps have a `timeout` of {limit}"))
+        Some(format!(
+            "the job ends in {remaining}, and the steps have a `timeout` of {limit}"
+        ))
     }
 }
 
@@ -290,8 +332,9 @@ impl PoolConfig {
     pub(crate) fn owns(&self, name: &str) -> bool {
         let is_hex =
             |part: &str, length| part.len() == length && u32::from_str_radix(part, 16).is_ok();
-        let parts =
-            name.strip_prefix(&self.name).and_then(|tail| tail.strip_prefix('-')?.split_once('-'));
+        let parts = name
+            .strip_prefix(&self.name)
+            .and_then(|tail| tail.strip_prefix('-')?.split_once('-'));
         parts.is_some_and(|(class, suffix)| is_hex(class, 6) && is_hex(suffix, 8))
     }
 
@@ -300,22 +343,32 @@ impl PoolConfig {
     fn prefix(&self, demand: &Demand) -> String {
         let mut needs = format_requirements(demand.cpu_millis, &demand.placement);
         needs.extend(demand.time_limit.map(|limit| format!(" for {}", limit.0)));
-        format!("{}-{}-", self.name, &Digest::of(needs.as_bytes()).to_string()[..6])
+        format!(
+            "{}-{}-",
+            self.name,
+            &Digest::of(needs.as_bytes()).to_string()[..6]
+        )
     }
 
     /// Whether this pool's workers have the labels and custom resources that a step requires. CPUs,
     /// memory and GPUs are requested per job.
     fn satisfies(&self, placement: &Placement) -> bool {
-        let amounts =
-            placement.amounts.iter().filter(|(name, _)| ![MEMORY, GPUS].contains(&&**name));
+        let amounts = placement
+            .amounts
+            .iter()
+            .filter(|(name, _)| ![MEMORY, GPUS].contains(&&**name));
         placement.allows(&self.labels)
-            && amounts.into_iter().all(|(name, need)| amount_of(&self.resources, name) >= *need)
+            && amounts
+                .into_iter()
+                .all(|(name, need)| amount_of(&self.resources, name) >= *need)
     }
 
     /// An unnamed job, sized for `steps` of these steps.
     fn job(&self, demand: &Demand, steps: u64) -> Job {
         let amount = |name| amount_of(&demand.placement.amounts, name);
-        let cpus = (u64::from(demand.cpu_millis) * steps).div_ceil(1_000).max(1);
+        let cpus = (u64::from(demand.cpu_millis) * steps)
+            .div_ceil(1_000)
+            .max(1);
         Job {
             name: String::new(),
             cpus: u32::try_from(cpus).unwrap_or(u32::MAX),

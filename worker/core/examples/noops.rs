@@ -3,7 +3,11 @@
 //! `cargo run --release -p dagmar-worker-core --example noops`
 
 // Unlike the core, a benchmark needs a clock and prints its result.
-#![allow(clippy::disallowed_macros, clippy::disallowed_methods, clippy::disallowed_types)]
+#![allow(
+    clippy::disallowed_macros,
+    clippy::disallowed_methods,
+    clippy::disallowed_types
+)]
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,17 +33,32 @@ fn main() {
     });
     let (stream, task) = (StreamNo(1), task());
     let (mut inputs, mut out) = (Vec::new(), Vec::new());
-    inputs.push(AgentInput::Connected { stream, local_session: Some(Session(1)) });
+    inputs.push(AgentInput::Connected {
+        stream,
+        local_session: Some(Session(1)),
+    });
     let (mut elapsed, mut number, mut outcomes) = (Duration::ZERO, 0, 0);
     let mut receive = |message| {
         number += 1;
-        AgentInput::Received { stream, message: Sequenced { sequence: number, message } }
+        AgentInput::Received {
+            stream,
+            message: Sequenced {
+                sequence: number,
+                message,
+            },
+        }
     };
     for batch in 0..BATCHES {
         let fences = batch * BATCH + 1..(batch + 1) * BATCH + 1;
-        let starts = fences.clone().map(|fence| start(Fence(fence), &task)).collect();
+        let starts = fences
+            .clone()
+            .map(|fence| start(Fence(fence), &task))
+            .collect();
         inputs.push(receive(ToWorker::Start(starts)));
-        let now = Now { boot: BootTime(batch * 100), wall: WallTime(0) };
+        let now = Now {
+            boot: BootTime(batch * 100),
+            wall: WallTime(0),
+        };
         let started_at = Instant::now();
         agent.turn(now, &mut inputs, &mut out);
         elapsed += started_at.elapsed();

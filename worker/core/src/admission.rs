@@ -32,7 +32,13 @@ pub(crate) struct Admission {
 impl Admission {
     pub fn new(capacity_millis: u32) -> Self {
         let (tenant_millis, waiting, parked) = Default::default();
-        Admission { capacity_millis, dispatched_millis: 0, tenant_millis, waiting, parked }
+        Admission {
+            capacity_millis,
+            dispatched_millis: 0,
+            tenant_millis,
+            waiting,
+            parked,
+        }
     }
 
     pub fn capacity_millis(&self) -> u32 {
@@ -59,7 +65,11 @@ impl Admission {
     pub fn next(&mut self, is_eligible: impl Fn(&StartTrial) -> bool) -> Option<StartTrial> {
         let fits = |start: &StartTrial| {
             let request = self.capped_request(start.task.resources.cpu_millis);
-            let own_millis = self.tenant_millis.get(&start.tenant()).copied().unwrap_or(0);
+            let own_millis = self
+                .tenant_millis
+                .get(&start.tenant())
+                .copied()
+                .unwrap_or(0);
             let is_shared = own_millis < self.dispatched_millis;
             let oversubscription = if is_shared || !start.task.guarantees.is_none() {
                 1
@@ -77,7 +87,9 @@ impl Admission {
             first.fence
         } else {
             let mut eligible = self.waiting.values().filter(|start| is_eligible(start));
-            eligible.find(|start| start.task.resources.cpu_millis == 0)?.fence
+            eligible
+                .find(|start| start.task.resources.cpu_millis == 0)?
+                .fence
         };
         let start = self.waiting.remove(&fence)?;
         self.charge(start.tenant(), start.task.resources.cpu_millis);
@@ -97,7 +109,11 @@ impl Admission {
         self.dispatched_millis -= request;
         *self.tenant_millis.entry(lease.tenant.clone()).or_default() -= request;
         let Some(trial) = &lease.trial else { return };
-        let next = self.parked.iter().find(|(_, (key, _))| key == trial).map(|(fence, _)| *fence);
+        let next = self
+            .parked
+            .iter()
+            .find(|(_, (key, _))| key == trial)
+            .map(|(fence, _)| *fence);
         if let Some((_, start)) = next.and_then(|fence| self.parked.remove(&fence)) {
             self.enqueue(start);
         }
@@ -116,12 +132,20 @@ impl Admission {
     }
 
     pub fn check(&self, queued: &[Fence], dispatched: impl Iterator<Item = u32>) {
-        let mut waiting: Vec<Fence> =
-            self.waiting.keys().chain(self.parked.keys()).copied().collect();
+        let mut waiting: Vec<Fence> = self
+            .waiting
+            .keys()
+            .chain(self.parked.keys())
+            .copied()
+            .collect();
         waiting.sort();
         assert_eq!(waiting, queued, "the queue and the table differ");
         let used: u64 = dispatched.map(|millis| self.capped_request(millis)).sum();
         assert_eq!(used, self.dispatched_millis, "CPUs of dispatched trials");
-        assert_eq!(used, self.tenant_millis.values().sum::<u64>(), "CPUs of tenants");
+        assert_eq!(
+            used,
+            self.tenant_millis.values().sum::<u64>(),
+            "CPUs of tenants"
+        );
     }
 }

@@ -84,9 +84,10 @@ impl Agent {
     pub fn restore(&mut self, records: impl IntoIterator<Item = RecoveredLease>) {
         for record in records {
             let phase = match record.state {
-                RecoveredState::Running { stopping } => {
-                    LeasePhase::Running { started_at: None, stopping }
-                }
+                RecoveredState::Running { stopping } => LeasePhase::Running {
+                    started_at: None,
+                    stopping,
+                },
                 RecoveredState::Finished(outcome) => {
                     LeasePhase::Finished(Box::new(enforce_size_limit(outcome)))
                 }
@@ -130,7 +131,9 @@ impl Agent {
 
     /// The time of the next turn if no input comes before it; None without a stream.
     pub fn next_wakeup(&self) -> Option<BootTime> {
-        let flush_at = self.outcomes_wait_since.map(|since| since + OUTCOME_BATCH_DELAY);
+        let flush_at = self
+            .outcomes_wait_since
+            .map(|since| since + OUTCOME_BATCH_DELAY);
         let stream = self.stream.as_ref().map(Stream::next_wakeup);
         let is_established = self.stream.as_ref().is_some_and(Stream::is_established);
         let check_at = self.residents.next_check().filter(|_| is_established);
@@ -139,8 +142,10 @@ impl Agent {
 
     /// Every fence that the leader has not acknowledged, as a hello lists them.
     pub fn fences(&self) -> Vec<HeldFence> {
-        let held =
-            |(fence, lease): (Fence, &Lease)| HeldFence { fence, state: lease.phase.as_held() };
+        let held = |(fence, lease): (Fence, &Lease)| HeldFence {
+            fence,
+            state: lease.phase.as_held(),
+        };
         self.fences.iter().map(held).collect()
     }
 
@@ -156,9 +161,10 @@ impl Agent {
 
     fn handle(&mut self, input: AgentInput, out: &mut Vec<AgentOutput>) {
         match input {
-            AgentInput::Connected { stream, local_session } => {
-                self.on_connected(stream, local_session, out)
-            }
+            AgentInput::Connected {
+                stream,
+                local_session,
+            } => self.on_connected(stream, local_session, out),
             AgentInput::Disconnected { stream } => {
                 if self.is_current(stream) {
                     self.stream = None;
@@ -187,7 +193,9 @@ impl Agent {
     }
 
     fn is_current(&self, stream: StreamNo) -> bool {
-        self.stream.as_ref().is_some_and(|current| current.number == stream)
+        self.stream
+            .as_ref()
+            .is_some_and(|current| current.number == stream)
     }
 
     /// Opens a stream and sends the hello on it. Nothing more is read from an older stream.
@@ -220,13 +228,18 @@ impl Agent {
 
     fn disconnect(&mut self, reason: DisconnectReason, out: &mut Vec<AgentOutput>) {
         if let Some(stream) = self.stream.take() {
-            out.push(AgentOutput::Close { stream: stream.number, reason });
+            out.push(AgentOutput::Close {
+                stream: stream.number,
+                reason,
+            });
         }
     }
 
     fn on_received(&mut self, message: Sequenced<ToWorker>, out: &mut Vec<AgentOutput>) {
         let now = self.now.boot;
-        let Some(stream) = &mut self.stream else { return };
+        let Some(stream) = &mut self.stream else {
+            return;
+        };
         if !stream.check_sequence(&message) {
             self.disconnect(DisconnectReason::OutOfOrder, out);
             return;
@@ -235,7 +248,8 @@ impl Agent {
             ToWorker::HelloResponse(response) => self.on_hello_response(response, out),
             ToWorker::HeartbeatAck { number } => {
                 let sent = stream.on_heartbeat_ack(number, now);
-                sent.into_iter().for_each(|sent| self.extend_exclusive_deadline(sent, out));
+                sent.into_iter()
+                    .for_each(|sent| self.extend_exclusive_deadline(sent, out));
             }
             ToWorker::Start(starts) => {
                 self.outbox.outcomes.reserve(starts.len());
@@ -292,8 +306,14 @@ impl Agent {
         for (fence, lease) in self.fences.iter() {
             match lease.phase {
                 // The hello has no times, and the trial may have been queued by then.
-                LeasePhase::Running { started_at: Some(at), .. } => {
-                    self.outbox.started.push(StartedTrial { fence, started_at: at });
+                LeasePhase::Running {
+                    started_at: Some(at),
+                    ..
+                } => {
+                    self.outbox.started.push(StartedTrial {
+                        fence,
+                        started_at: at,
+                    });
                 }
                 LeasePhase::Queued | LeasePhase::Running { .. } => {}
                 _ => ended.push(fence),
@@ -310,19 +330,26 @@ impl Agent {
             return;
         }
         if self.is_stale || self.is_shutting_down || self.unhealthy.is_some() {
-            self.fences.insert(fence, Lease::new(None, 0, LeasePhase::Gone { started: false }));
+            self.fences.insert(
+                fence,
+                Lease::new(None, 0, LeasePhase::Gone { started: false }),
+            );
             self.report(fence);
             return;
         }
         let namespace = &start.name.namespace;
         if !self.identity.namespaces.contains(namespace) {
             let reason = format!("this worker does not serve the namespace `{namespace}`");
-            self.fences.insert(fence, Lease::new(None, 0, LeasePhase::NotStaged(reason.into())));
+            self.fences.insert(
+                fence,
+                Lease::new(None, 0, LeasePhase::NotStaged(reason.into())),
+            );
             self.report(fence);
             return;
         }
         if start.task.function == Function::Noop {
-            self.fences.insert(fence, Lease::new(None, 0, LeasePhase::NoOp(self.now.wall)));
+            self.fences
+                .insert(fence, Lease::new(None, 0, LeasePhase::NoOp(self.now.wall)));
             self.report(fence);
             return;
         }
@@ -357,7 +384,10 @@ impl Agent {
     /// Forgets fences that the leader answered. A trial that still runs or waits is kept.
     fn on_acknowledged(&mut self, mut fences: Vec<Fence>, out: &mut Vec<AgentOutput>) {
         fences.retain(|fence| {
-            let has_ended = self.fences.get(*fence).is_some_and(|lease| lease.phase.has_ended());
+            let has_ended = self
+                .fences
+                .get(*fence)
+                .is_some_and(|lease| lease.phase.has_ended());
             let Some(lease) = has_ended.then(|| self.fences.remove(*fence)).flatten() else {
                 return false;
             };
@@ -378,7 +408,10 @@ impl Agent {
             Some(_) => {}
             None => {
                 // The start never arrived, and the leader will not send it after a cancel.
-                self.fences.insert(fence, Lease::new(None, 0, LeasePhase::Gone { started: false }));
+                self.fences.insert(
+                    fence,
+                    Lease::new(None, 0, LeasePhase::Gone { started: false }),
+                );
                 self.report(fence);
             }
         }
@@ -398,8 +431,12 @@ impl Agent {
 
     /// Asks for a stop once for each reason. A lost lease outweighs a cancelled run.
     fn stop(&mut self, fence: Fence, reason: StopCause, out: &mut Vec<AgentOutput>) {
-        let Some(lease) = self.fences.get_mut(fence) else { return };
-        let LeasePhase::Running { stopping, .. } = &mut lease.phase else { return };
+        let Some(lease) = self.fences.get_mut(fence) else {
+            return;
+        };
+        let LeasePhase::Running { stopping, .. } = &mut lease.phase else {
+            return;
+        };
         if stopping.is_none_or(|current| current < reason) {
             *stopping = Some(reason);
             out.push(AgentOutput::Stop { fence, reason });
@@ -412,7 +449,9 @@ impl Agent {
         for fence in fences {
             match self.fences.get(fence).map(|lease| &lease.phase) {
                 Some(LeasePhase::Queued) => self.return_queued(fence),
-                Some(LeasePhase::Running { started_at: None, .. }) => dispatched.push(fence),
+                Some(LeasePhase::Running {
+                    started_at: None, ..
+                }) => dispatched.push(fence),
                 _ => {}
             }
         }
@@ -422,7 +461,9 @@ impl Agent {
     }
 
     fn return_queued(&mut self, fence: Fence) {
-        let Some(lease) = self.fences.get_mut(fence) else { return };
+        let Some(lease) = self.fences.get_mut(fence) else {
+            return;
+        };
         if matches!(lease.phase, LeasePhase::Queued) {
             lease.phase = LeasePhase::Gone { started: false };
             self.admission.remove(fence);
@@ -434,8 +475,12 @@ impl Agent {
     fn become_stale(&mut self) {
         self.is_stale = true;
         let queued = |lease: &Lease| matches!(lease.phase, LeasePhase::Queued);
-        let queued: Vec<Fence> =
-            self.fences.iter().filter(|(_, lease)| queued(lease)).map(|(fence, _)| fence).collect();
+        let queued: Vec<Fence> = self
+            .fences
+            .iter()
+            .filter(|(_, lease)| queued(lease))
+            .map(|(fence, _)| fence)
+            .collect();
         for fence in queued {
             self.admission.remove(fence);
             self.fences.remove(fence);
@@ -443,16 +488,23 @@ impl Agent {
     }
 
     fn on_process_started(&mut self, fence: Fence, at: WallTime) {
-        let Some(lease) = self.fences.get_mut(fence) else { return };
+        let Some(lease) = self.fences.get_mut(fence) else {
+            return;
+        };
         if let LeasePhase::Running { started_at, .. } = &mut lease.phase {
             *started_at = Some(at);
-            self.outbox.started.push(StartedTrial { fence, started_at: at });
+            self.outbox.started.push(StartedTrial {
+                fence,
+                started_at: at,
+            });
         }
     }
 
     fn on_process_ended(&mut self, mut outcome: Outcome) {
         let fence = outcome.fence;
-        let Some(stopping) = self.release_process(fence) else { return };
+        let Some(stopping) = self.release_process(fence) else {
+            return;
+        };
         match stopping {
             Some(StopCause::NotLeased) => {
                 self.transition(fence, LeasePhase::Gone { started: true });
@@ -462,7 +514,10 @@ impl Agent {
             Some(StopCause::Cancelled) => outcome.status = TrialStatus::Cancelled,
             None => {}
         }
-        self.transition(fence, LeasePhase::Finished(Box::new(enforce_size_limit(outcome))));
+        self.transition(
+            fence,
+            LeasePhase::Finished(Box::new(enforce_size_limit(outcome))),
+        );
     }
 
     fn on_process_gone(&mut self, fence: Fence, started: bool) {
@@ -475,7 +530,9 @@ impl Agent {
     /// None if the executor did not have this fence.
     fn release_process(&mut self, fence: Fence) -> Option<Option<StopCause>> {
         let lease = self.fences.get(fence)?;
-        let LeasePhase::Running { stopping, .. } = lease.phase else { return None };
+        let LeasePhase::Running { stopping, .. } = lease.phase else {
+            return None;
+        };
         self.admission.release(lease);
         Some(stopping)
     }
@@ -490,16 +547,22 @@ impl Agent {
     /// Asserts the invariants that hold between any two turns.
     pub fn check(&self) {
         self.fences.check();
-        let queued =
-            self.fences.iter().filter(|(_, lease)| matches!(lease.phase, LeasePhase::Queued));
+        let queued = self
+            .fences
+            .iter()
+            .filter(|(_, lease)| matches!(lease.phase, LeasePhase::Queued));
         let queued: Vec<Fence> = queued.map(|(fence, _)| fence).collect();
         let running = self.fences.iter().filter(|(_, lease)| lease.is_running());
-        self.admission.check(&queued, running.map(|(_, lease)| lease.cpu_millis));
+        self.admission
+            .check(&queued, running.map(|(_, lease)| lease.cpu_millis));
         if let Some(stream) = &self.stream {
             let reported = self.fences.iter().filter(|(_, lease)| lease.start_reported);
             stream.check(reported.fold(0, |sum, (fence, _)| sum ^ fence.hash()));
         }
-        assert!(!self.is_stale || queued.is_empty(), "a stale worker has a queue");
+        assert!(
+            !self.is_stale || queued.is_empty(),
+            "a stale worker has a queue"
+        );
         assert_eq!(self.admission.capacity_millis(), self.identity.cpu_millis);
     }
 }
@@ -521,13 +584,22 @@ fn enforce_size_limit(outcome: Outcome) -> Outcome {
     if outcome.bytes() <= OUTCOME_BYTES_MAX {
         return outcome;
     }
-    let bytes: usize = outcome.outputs.iter().map(|output| output.value.raw_json().len()).sum();
+    let bytes: usize = outcome
+        .outputs
+        .iter()
+        .map(|output| output.value.raw_json().len())
+        .sum();
     let reason = format!("the outputs of this step are {bytes} bytes, but the limit is 64 KiB");
     let ending = match outcome.status {
         TrialStatus::Succeeded => TrialStatus::Failed(ExitReason::InvalidOutput),
         other => other,
     };
-    Outcome { status: ending, outputs: Vec::new(), last_lines: reason.into(), ..outcome }
+    Outcome {
+        status: ending,
+        outputs: Vec::new(),
+        last_lines: reason.into(),
+        ..outcome
+    }
 }
 
 impl Agent {

@@ -65,20 +65,29 @@ impl FileSystemStats {
         let amounts = |step: &DiskUse| match shortage {
             DiskShortage::NoInodes => {
                 let inodes = step.before.free_inodes.zip(self.free_inodes);
-                (step.files, inodes.map_or(0, |(before, now)| before.saturating_sub(now)))
+                (
+                    step.files,
+                    inodes.map_or(0, |(before, now)| before.saturating_sub(now)),
+                )
             }
-            _ => (step.bytes, step.before.free_bytes.saturating_sub(self.free_bytes)),
+            _ => (
+                step.bytes,
+                step.before.free_bytes.saturating_sub(self.free_bytes),
+            ),
         };
         let minimum = match shortage {
-            DiskShortage::LowSpace { min_free_bytes } => {
-                min_free_bytes.saturating_sub(self.free_bytes).max(self.free_bytes)
-            }
+            DiskShortage::LowSpace { min_free_bytes } => min_free_bytes
+                .saturating_sub(self.free_bytes)
+                .max(self.free_bytes),
             DiskShortage::NoInodes => CULPRIT_FILES_MIN,
             DiskShortage::ReadOnly => return None,
         };
         let total: u64 = steps.iter().map(|step| amounts(step).0).sum();
-        let (index, (written, lost)) =
-            steps.iter().map(amounts).enumerate().max_by_key(|it| it.1)?;
+        let (index, (written, lost)) = steps
+            .iter()
+            .map(amounts)
+            .enumerate()
+            .max_by_key(|it| it.1)?;
         (written >= minimum && total >= lost / 2).then_some(index)
     }
 
@@ -86,9 +95,9 @@ impl FileSystemStats {
     /// it again.
     pub fn bytes_to_evict(&self, shortage: DiskShortage) -> u64 {
         match shortage {
-            DiskShortage::LowSpace { min_free_bytes } => {
-                min_free_bytes.saturating_mul(2).saturating_sub(self.free_bytes)
-            }
+            DiskShortage::LowSpace { min_free_bytes } => min_free_bytes
+                .saturating_mul(2)
+                .saturating_sub(self.free_bytes),
             DiskShortage::NoInodes => u64::MAX,
             DiskShortage::ReadOnly => 0,
         }
@@ -111,12 +120,20 @@ mod tests {
 
     #[test]
     fn the_default_minimum_scales_down_for_small_disks() {
-        let below = |mb| Some(DiskShortage::LowSpace { min_free_bytes: mb * MB });
+        let below = |mb| {
+            Some(DiskShortage::LowSpace {
+                min_free_bytes: mb * MB,
+            })
+        };
         assert_eq!(disk(300, 1_000_000).shortage(None), None);
         assert_eq!(disk(249, 1_000_000).shortage(None), below(250));
         assert_eq!(disk(1, 20).shortage(None), None);
         assert_eq!(disk(0, 20).shortage(None), below(1));
-        assert_eq!(disk(0, 0).shortage(None), None, "some file systems report no size");
+        assert_eq!(
+            disk(0, 0).shortage(None),
+            None,
+            "some file systems report no size"
+        );
         assert_eq!(disk(300, 1_000).shortage(Some(400 * MB)), below(400));
         assert_eq!(disk(0, 1_000).shortage(Some(0)), None);
     }
@@ -125,27 +142,59 @@ mod tests {
     fn only_a_step_that_explains_a_shortage_is_blamed() {
         let culprit = |(before_mb, free_mb), written_mb: &[u64]| {
             let (before, disk) = (disk(before_mb, 1_000_000), disk(free_mb, 1_000_000));
-            let steps = written_mb.iter().map(|mb| DiskUse { bytes: mb * MB, files: 1, before });
+            let steps = written_mb.iter().map(|mb| DiskUse {
+                bytes: mb * MB,
+                files: 1,
+                before,
+            });
             disk.culprit(disk.shortage(None).unwrap(), &steps.collect::<Vec<_>>())
         };
         assert_eq!(culprit((10_000, 0), &[300, 9_000, 1]), Some(1));
-        assert_eq!(culprit((10_000, 0), &[3_000, 3_000, 3_001]), Some(2), "they did it together");
-        assert_eq!(culprit((10_000, 0), &[300, 1]), None, "something else has filled it");
-        assert_eq!(culprit((200, 0), &[200]), None, "the disk would still be short");
-        assert_eq!(culprit((251, 249), &[2]), None, "it only happened to write last");
+        assert_eq!(
+            culprit((10_000, 0), &[3_000, 3_000, 3_001]),
+            Some(2),
+            "they did it together"
+        );
+        assert_eq!(
+            culprit((10_000, 0), &[300, 1]),
+            None,
+            "something else has filled it"
+        );
+        assert_eq!(
+            culprit((200, 0), &[200]),
+            None,
+            "the disk would still be short"
+        );
+        assert_eq!(
+            culprit((251, 249), &[2]),
+            None,
+            "it only happened to write last"
+        );
         assert_eq!(culprit((10_000, 0), &[]), None);
 
-        let steps = [999, 1_000].map(|files| DiskUse { files, ..DiskUse::default() });
+        let steps = [999, 1_000].map(|files| DiskUse {
+            files,
+            ..DiskUse::default()
+        });
         assert_eq!(disk(0, 1).culprit(DiskShortage::NoInodes, &steps), Some(1));
-        assert_eq!(disk(0, 1).culprit(DiskShortage::NoInodes, &steps[..1]), None);
+        assert_eq!(
+            disk(0, 1).culprit(DiskShortage::NoInodes, &steps[..1]),
+            None
+        );
         assert_eq!(disk(0, 1).culprit(DiskShortage::ReadOnly, &steps), None);
     }
 
     #[test]
     fn exhausted_inodes_and_read_only_disks_are_shortages() {
-        let without_inodes = FileSystemStats { free_inodes: Some(3), ..disk(900, 1_000) };
+        let without_inodes = FileSystemStats {
+            free_inodes: Some(3),
+            ..disk(900, 1_000)
+        };
         assert_eq!(without_inodes.shortage(None), Some(DiskShortage::NoInodes));
-        let read_only = FileSystemStats { is_read_only: true, ..disk(900, 1_000) };
+        let read_only = FileSystemStats {
+            is_read_only: true,
+            ..disk(900, 1_000)
+        };
         assert_eq!(read_only.shortage(None), Some(DiskShortage::ReadOnly));
     }
 }

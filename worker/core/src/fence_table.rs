@@ -23,7 +23,11 @@ impl TrialKey {
     pub fn new(run: RunNo, path: Arc<str>) -> Self {
         let seed = 0xcbf2_9ce4_8422_2325 ^ run.0;
         let mix = |sum: u64, byte: u8| (sum ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-        TrialKey { path_hash: path.bytes().fold(seed, mix), run, path }
+        TrialKey {
+            path_hash: path.bytes().fold(seed, mix),
+            run,
+            path,
+        }
     }
 
     pub fn from_name(name: &TrialName) -> Self {
@@ -55,7 +59,10 @@ pub(crate) enum LeasePhase {
 }
 
 impl LeasePhase {
-    pub const DISPATCHED: LeasePhase = LeasePhase::Running { started_at: None, stopping: None };
+    pub const DISPATCHED: LeasePhase = LeasePhase::Running {
+        started_at: None,
+        stopping: None,
+    };
 
     /// Whether only the leader's answer is missing.
     pub fn has_ended(&self) -> bool {
@@ -190,23 +197,41 @@ impl FenceTable {
 
     /// The fence of `trial` whose process may still run on this host.
     pub fn running_fence(&self, trial: &TrialKey) -> Option<Fence> {
-        self.fences_of(trial).find(|fence| self.get(*fence).is_some_and(Lease::is_running))
+        self.fences_of(trial)
+            .find(|fence| self.get(*fence).is_some_and(Lease::is_running))
     }
 
     pub fn check(&self) {
         for (fence, lease) in &self.leases {
-            let listed =
-                lease.trial.as_ref().map(|trial| self.trials.contains(&(trial.clone(), *fence)));
+            let listed = lease
+                .trial
+                .as_ref()
+                .map(|trial| self.trials.contains(&(trial.clone(), *fence)));
             assert_ne!(listed, Some(false), "fence {fence} is not under its trial");
             let needs_trial =
                 matches!(lease.phase, LeasePhase::Queued | LeasePhase::Running { .. });
-            assert!(listed.is_some() || !needs_trial, "fence {fence} has no trial");
+            assert!(
+                listed.is_some() || !needs_trial,
+                "fence {fence} has no trial"
+            );
         }
-        let with_trial = self.leases.values().filter(|lease| lease.trial.is_some()).count();
-        assert_eq!(with_trial, self.trials.len(), "a trial lists a fence that is not held");
+        let with_trial = self
+            .leases
+            .values()
+            .filter(|lease| lease.trial.is_some())
+            .count();
+        assert_eq!(
+            with_trial,
+            self.trials.len(),
+            "a trial lists a fence that is not held"
+        );
         let mut running = BTreeSet::new();
         for lease in self.leases.values().filter(|lease| lease.is_running()) {
-            assert!(running.insert(&lease.trial), "two processes of {:?}", lease.trial);
+            assert!(
+                running.insert(&lease.trial),
+                "two processes of {:?}",
+                lease.trial
+            );
         }
     }
 }

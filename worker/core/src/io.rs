@@ -54,7 +54,10 @@ pub enum AgentInput {
 
 /// An action that the driver carries out for its agent, in order.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each trial")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost an allocation for each trial"
+)]
 pub enum AgentOutput {
     Send {
         stream: StreamNo,
@@ -70,10 +73,7 @@ pub enum AgentOutput {
     Run(StartTrial),
     /// Send TERM to the group, and KILL after the grace period. Answered by `ProcessEnded` or
     /// `ProcessStopped`.
-    Stop {
-        fence: Fence,
-        reason: StopCause,
-    },
+    Stop { fence: Fence, reason: StopCause },
     /// Recall these trials from the supervisor if they have not started. Answered by
     /// `ProcessNotStarted`, or not at all.
     Recall(Vec<Fence>),

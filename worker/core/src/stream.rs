@@ -79,8 +79,14 @@ impl Stream {
         if !matches!(message, FromWorker::Hello(_)) {
             self.sent += 1;
         }
-        let message = Sequenced { sequence: self.sent, message };
-        out.push(AgentOutput::Send { stream: self.number, message });
+        let message = Sequenced {
+            sequence: self.sent,
+            message,
+        };
+        out.push(AgentOutput::Send {
+            stream: self.number,
+            message,
+        });
     }
 
     /// Adds a fence to the sum of started trials, or removes it.
@@ -97,17 +103,31 @@ impl Stream {
             self.next_heartbeat = now + WORKER_HEARTBEAT_INTERVAL;
             let (received, sent, started_checksum) =
                 (self.received, self.sent, self.started_checksum);
-            self.send(FromWorker::Heartbeat(Heartbeat { received, sent, started_checksum }), out);
+            self.send(
+                FromWorker::Heartbeat(Heartbeat {
+                    received,
+                    sent,
+                    started_checksum,
+                }),
+                out,
+            );
             self.heartbeats.push_back((self.sent, now));
         }
     }
 
     pub fn next_wakeup(&self) -> BootTime {
         let timeout_at = self.last_contact + LEADER_SILENCE_TIMEOUT;
-        if self.is_established() { timeout_at.min(self.next_heartbeat) } else { timeout_at }
+        if self.is_established() {
+            timeout_at.min(self.next_heartbeat)
+        } else {
+            timeout_at
+        }
     }
 
     pub fn check(&self, started_checksum: u64) {
-        assert_eq!(self.started_checksum, started_checksum, "the checksum of started fences");
+        assert_eq!(
+            self.started_checksum, started_checksum,
+            "the checksum of started fences"
+        );
     }
 }

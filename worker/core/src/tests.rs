@@ -36,13 +36,22 @@ impl Harness {
     fn new() -> Self {
         let agent = Agent::new(WorkerIdentity {
             worker: Default::default(),
-            incarnation: Incarnation { number: 1, nonce: 1 },
+            incarnation: Incarnation {
+                number: 1,
+                nonce: 1,
+            },
             name: "test".into(),
             cpu_millis: 2_000,
             labels: Vec::new(),
             ..WorkerIdentity::default()
         });
-        Harness { agent, seconds: 0, stream: 0, message_count: 0, actions: Vec::new() }
+        Harness {
+            agent,
+            seconds: 0,
+            stream: 0,
+            message_count: 0,
+            actions: Vec::new(),
+        }
     }
 
     fn ready() -> Self {
@@ -63,15 +72,21 @@ impl Harness {
     }
 
     fn stop_fillers(&mut self) {
-        FILLER_FENCES
-            .for_each(|fence| self.feed(AgentInput::ProcessStopped { fence: Fence(fence) }));
+        FILLER_FENCES.for_each(|fence| {
+            self.feed(AgentInput::ProcessStopped {
+                fence: Fence(fence),
+            })
+        });
         self.message_count(ToWorker::Recorded(FILLER_FENCES.map(Fence).collect()));
         self.actions.clear();
     }
 
     fn connect(&mut self, local_session: Option<Session>) {
         (self.stream, self.message_count) = (self.stream + 1, 0);
-        self.feed(AgentInput::Connected { stream: StreamNo(self.stream), local_session });
+        self.feed(AgentInput::Connected {
+            stream: StreamNo(self.stream),
+            local_session,
+        });
     }
 
     fn feed(&mut self, input: AgentInput) {
@@ -81,15 +96,28 @@ impl Harness {
     fn turn(&mut self, mut inputs: Vec<AgentInput>) {
         let boot = BootTime(self.seconds * 1_000_000);
         let mut out = Vec::new();
-        self.agent.turn(Now { boot, wall: WallTime(7) }, &mut inputs, &mut out);
+        self.agent.turn(
+            Now {
+                boot,
+                wall: WallTime(7),
+            },
+            &mut inputs,
+            &mut out,
+        );
         self.agent.check();
         self.actions.extend(out.iter().map(describe));
     }
 
     fn input(&mut self, message: ToWorker) -> AgentInput {
         self.message_count += 1;
-        let message = Sequenced { sequence: self.message_count, message };
-        AgentInput::Received { stream: StreamNo(self.stream), message }
+        let message = Sequenced {
+            sequence: self.message_count,
+            message,
+        };
+        AgentInput::Received {
+            stream: StreamNo(self.stream),
+            message,
+        }
     }
 
     fn message_count(&mut self, message: ToWorker) {
@@ -98,7 +126,10 @@ impl Harness {
     }
 
     fn respond_to_hello(&mut self, verdicts: &[(u64, LeaseVerdict)]) {
-        let verdicts = verdicts.iter().map(|(fence, verdict)| (Fence(*fence), *verdict)).collect();
+        let verdicts = verdicts
+            .iter()
+            .map(|(fence, verdict)| (Fence(*fence), *verdict))
+            .collect();
         self.message_count(ToWorker::HelloResponse(HelloResponse {
             session: Session(2),
             verdicts,
@@ -124,21 +155,28 @@ fn describe(output: &AgentOutput) -> String {
     match output {
         AgentOutput::Send { message, .. } => match &message.message {
             FromWorker::Hello(hello) => {
-                let held =
-                    hello.held.iter().map(|held| format!(" {}={:?}", held.fence, held.state));
+                let held = hello
+                    .held
+                    .iter()
+                    .map(|held| format!(" {}={:?}", held.fence, held.state));
                 format!("hello{}", held.collect::<String>())
             }
             FromWorker::Heartbeat(_) => "beat".into(),
             FromWorker::Idle(function) => format!("idle {}", function.path),
             FromWorker::Started(started) => {
-                format!("begun {:?}", started.iter().map(|one| one.fence.0).collect::<Vec<_>>())
+                format!(
+                    "begun {:?}",
+                    started.iter().map(|one| one.fence.0).collect::<Vec<_>>()
+                )
             }
             FromWorker::Outcomes(outcomes) => {
                 let one = |outcome: &Outcome| format!(" {}:{:?}", outcome.fence, outcome.status);
                 format!("outcomes{}", outcomes.iter().map(one).collect::<String>())
             }
             FromWorker::Returned(returned) => {
-                let one = returned.iter().map(|one| format!(" {}:{}", one.fence, one.started));
+                let one = returned
+                    .iter()
+                    .map(|one| format!(" {}:{}", one.fence, one.started));
                 format!("returned{}", one.collect::<String>())
             }
         },
@@ -146,10 +184,16 @@ fn describe(output: &AgentOutput) -> String {
         AgentOutput::Run(start) => format!("runs {}", start.fence),
         AgentOutput::Stop { fence, reason } => format!("stops {fence} {reason:?}"),
         AgentOutput::Forget(fences) => {
-            format!("forgets {:?}", fences.iter().map(|fence| fence.0).collect::<Vec<_>>())
+            format!(
+                "forgets {:?}",
+                fences.iter().map(|fence| fence.0).collect::<Vec<_>>()
+            )
         }
         AgentOutput::Recall(fences) => {
-            format!("takes back {:?}", fences.iter().map(|fence| fence.0).collect::<Vec<_>>())
+            format!(
+                "takes back {:?}",
+                fences.iter().map(|fence| fence.0).collect::<Vec<_>>()
+            )
         }
         AgentOutput::ReleaseResidents(function) => format!("releases {}", function.path),
         AgentOutput::Rejoin => "rejoins".into(),
@@ -215,7 +259,12 @@ fn noop(fence: u64) -> StartTrial {
 }
 
 fn process(fence: u64, path: &str, cpu_millis: u32) -> StartTrial {
-    start_of(fence, path, Function::Process(TaskCommand::Argv(vec!["true".into()])), cpu_millis)
+    start_of(
+        fence,
+        path,
+        Function::Process(TaskCommand::Argv(vec!["true".into()])),
+        cpu_millis,
+    )
 }
 
 #[test]
@@ -235,7 +284,10 @@ fn a_trial_is_started_reported_and_forgotten() {
     let mut harness = Harness::ready();
     harness.message_count(ToWorker::Start(vec![process(1, "a", 1_000)]));
     harness.assert_actions("runs 1");
-    harness.feed(AgentInput::ProcessStarted { fence: Fence(1), at: WallTime(3) });
+    harness.feed(AgentInput::ProcessStarted {
+        fence: Fence(1),
+        at: WallTime(3),
+    });
     harness.assert_actions("begun [1]");
     harness.end_process(1, TrialStatus::Failed(ExitReason::TimeLimit));
     harness.assert_actions("outcomes 1:Failed(TimeLimit)");
@@ -247,10 +299,17 @@ fn a_trial_is_started_reported_and_forgotten() {
 #[test]
 fn small_trials_do_not_overtake_a_big_one_that_waits() {
     let mut harness = Harness::busy();
-    let starts = vec![process(1, "a", 1_000), process(2, "b", 2_000), process(3, "c", 250)];
+    let starts = vec![
+        process(1, "a", 1_000),
+        process(2, "b", 2_000),
+        process(3, "c", 250),
+    ];
     harness.message_count(ToWorker::Start(starts));
     harness.assert_actions("runs 1");
-    harness.message_count(ToWorker::Start(vec![process(4, "d", 0), process(5, "e", 9_000)]));
+    harness.message_count(ToWorker::Start(vec![
+        process(4, "d", 0),
+        process(5, "e", 9_000),
+    ]));
     harness.assert_actions("runs 4");
     harness.end_process(1, TrialStatus::Succeeded);
     harness.assert_actions("runs 2");
@@ -277,21 +336,28 @@ fn a_trial_that_waits_at_the_supervisor_can_be_cancelled() {
     harness.assert_actions(&runs.join(", "));
     harness.message_count(ToWorker::Cancel(vec![Fence(limit)]));
     harness.assert_actions(&format!("stops {limit} Cancelled"));
-    harness.feed(AgentInput::ProcessNotStarted { fence: Fence(limit) });
+    harness.feed(AgentInput::ProcessNotStarted {
+        fence: Fence(limit),
+    });
     harness.assert_actions(&format!("runs {}, returned {limit}:false", limit + 1));
 }
 
 #[test]
 fn outcomes_are_delayed_only_while_trials_wait() {
     let mut harness = Harness::busy();
-    let starts: Vec<_> = (1..=9).map(|fence| process(fence, &format!("s{fence}"), 1_000)).collect();
+    let starts: Vec<_> = (1..=9)
+        .map(|fence| process(fence, &format!("s{fence}"), 1_000))
+        .collect();
     harness.message_count(ToWorker::Start(starts));
     harness.assert_actions("runs 1, runs 2");
     harness.end_process(1, TrialStatus::Succeeded);
     harness.end_process(2, TrialStatus::Succeeded);
     harness.assert_actions("runs 3, runs 4");
     let due = harness.agent.next_wakeup();
-    assert_eq!(due, Some(BootTime(harness.seconds * 1_000_000) + OUTCOME_BATCH_DELAY));
+    assert_eq!(
+        due,
+        Some(BootTime(harness.seconds * 1_000_000) + OUTCOME_BATCH_DELAY)
+    );
     harness.seconds += 1;
     harness.turn(Vec::new());
     harness.assert_actions("outcomes 1:Succeeded 2:Succeeded");
@@ -301,9 +367,14 @@ fn outcomes_are_delayed_only_while_trials_wait() {
 fn a_new_leader_receives_the_start_times_of_trials() {
     let mut harness = Harness::ready();
     harness.message_count(ToWorker::Start(vec![process(1, "a", 1_000)]));
-    harness.feed(AgentInput::ProcessStarted { fence: Fence(1), at: WallTime(3) });
+    harness.feed(AgentInput::ProcessStarted {
+        fence: Fence(1),
+        at: WallTime(3),
+    });
     harness.assert_actions("runs 1, begun [1]");
-    harness.feed(AgentInput::Disconnected { stream: StreamNo(1) });
+    harness.feed(AgentInput::Disconnected {
+        stream: StreamNo(1),
+    });
     harness.connect(None);
     harness.assert_actions("hello 1=Running");
     harness.respond_to_hello(&[(1, LeaseVerdict::Keep)]);
@@ -313,18 +384,31 @@ fn a_new_leader_receives_the_start_times_of_trials() {
 #[test]
 fn a_hello_lists_every_fence_and_nothing_follows_before_its_answer() {
     let mut harness = Harness::busy();
-    let starts = vec![process(1, "a", 1_000), process(2, "b", 1_000), process(3, "c", 1_000)];
+    let starts = vec![
+        process(1, "a", 1_000),
+        process(2, "b", 1_000),
+        process(3, "c", 1_000),
+    ];
     harness.message_count(ToWorker::Start(starts));
     harness.end_process(1, TrialStatus::Succeeded);
     harness.assert_actions("runs 1, runs 2, runs 3");
     harness.message_count(ToWorker::Start(vec![process(4, "d", 1_000)]));
-    harness.feed(AgentInput::Disconnected { stream: StreamNo(1) });
+    harness.feed(AgentInput::Disconnected {
+        stream: StreamNo(1),
+    });
     harness.connect(None);
-    let others: Vec<_> = FILLER_FENCES.map(|fence| format!("{fence}=Running")).collect();
+    let others: Vec<_> = FILLER_FENCES
+        .map(|fence| format!("{fence}=Running"))
+        .collect();
     let others = others.join(" ");
-    harness.assert_actions(&format!("hello 1=Finished 2=Running 3=Running 4=Queued {others}"));
+    harness.assert_actions(&format!(
+        "hello 1=Finished 2=Running 3=Running 4=Queued {others}"
+    ));
     harness.end_process(2, TrialStatus::Succeeded);
-    harness.feed(AgentInput::ProcessStarted { fence: Fence(4), at: WallTime(3) });
+    harness.feed(AgentInput::ProcessStarted {
+        fence: Fence(4),
+        at: WallTime(3),
+    });
     harness.assert_actions("runs 4");
     harness.respond_to_hello(&[
         (1, LeaseVerdict::Report),
@@ -345,7 +429,9 @@ fn an_older_stream_is_not_read() {
     harness.assert_actions("leaves Replaced, hello");
     harness.feed(late);
     harness.assert_actions("");
-    harness.feed(AgentInput::Disconnected { stream: StreamNo(1) });
+    harness.feed(AgentInput::Disconnected {
+        stream: StreamNo(1),
+    });
     harness.respond_to_hello(&[]);
     harness.assert_actions("beat");
 }
@@ -374,7 +460,10 @@ fn a_sequence_gap_or_timeout_closes_the_stream() {
 #[test]
 fn cancel_stops_running_trials_and_returns_waiting_ones() {
     let mut harness = Harness::busy();
-    harness.message_count(ToWorker::Start(vec![process(1, "a", 2_000), process(2, "b", 1_000)]));
+    harness.message_count(ToWorker::Start(vec![
+        process(1, "a", 2_000),
+        process(2, "b", 1_000),
+    ]));
     harness.assert_actions("runs 1");
     harness.message_count(ToWorker::Cancel(vec![Fence(1), Fence(2), Fence(3)]));
     harness.assert_actions("stops 1 Cancelled, returned 2:false 3:false");
@@ -389,7 +478,10 @@ fn cancel_stops_running_trials_and_returns_waiting_ones() {
 #[test]
 fn recall_returns_only_waiting_trials() {
     let mut harness = Harness::busy();
-    harness.message_count(ToWorker::Start(vec![process(1, "a", 2_000), process(2, "b", 1_000)]));
+    harness.message_count(ToWorker::Start(vec![
+        process(1, "a", 2_000),
+        process(2, "b", 1_000),
+    ]));
     harness.message_count(ToWorker::Recall(vec![Fence(1), Fence(2), Fence(9)]));
     // The supervisor knows whether the first one has started.
     harness.assert_actions("runs 1, takes back [1], returned 2:false");
@@ -404,7 +496,10 @@ fn two_fences_of_a_trial_never_run_concurrently() {
     let mut harness = Harness::ready();
     harness.message_count(ToWorker::Start(vec![process(5, "a", 1_000)]));
     harness.assert_actions("runs 5");
-    harness.message_count(ToWorker::Start(vec![process(8, "a", 1_000), process(6, "b", 1_000)]));
+    harness.message_count(ToWorker::Start(vec![
+        process(8, "a", 1_000),
+        process(6, "b", 1_000),
+    ]));
     harness.assert_actions("runs 6");
     // A fence older than one in the table never starts.
     harness.message_count(ToWorker::Start(vec![process(7, "a", 1_000)]));
@@ -437,7 +532,10 @@ fn a_start_that_could_not_be_recorded_is_returned() {
 #[test]
 fn a_stale_worker_finishes_running_trials_and_rejoins() {
     let mut harness = Harness::busy();
-    harness.message_count(ToWorker::Start(vec![process(1, "a", 2_000), process(2, "b", 1_000)]));
+    harness.message_count(ToWorker::Start(vec![
+        process(1, "a", 2_000),
+        process(2, "b", 1_000),
+    ]));
     harness.message_count(ToWorker::Stale);
     harness.assert_actions("runs 1");
     harness.message_count(ToWorker::Start(vec![noop(3)]));
@@ -464,9 +562,17 @@ fn a_new_daemon_restores_its_recorded_fences() {
     };
     harness.agent.restore([
         record(1, RecoveredState::Running { stopping: None }),
-        record(2, RecoveredState::Finished(outcome(2, TrialStatus::Succeeded))),
+        record(
+            2,
+            RecoveredState::Finished(outcome(2, TrialStatus::Succeeded)),
+        ),
         record(3, RecoveredState::Gone { started: true }),
-        record(4, RecoveredState::Running { stopping: Some(StopCause::Cancelled) }),
+        record(
+            4,
+            RecoveredState::Running {
+                stopping: Some(StopCause::Cancelled),
+            },
+        ),
     ]);
     harness.connect(None);
     harness.assert_actions("hello 1=Running 2=Finished 3=Gone 4=Running");
@@ -487,7 +593,11 @@ fn an_oversized_outcome_becomes_a_failure() {
     harness.message_count(ToWorker::Start(vec![process(1, "a", 1_000)]));
     let mut outcome = outcome(1, TrialStatus::Succeeded);
     let value = Value::text(&"x".repeat(70_000));
-    outcome.outputs.push(OutputValue { key: "big".into(), value, source: OutputSource::File });
+    outcome.outputs.push(OutputValue {
+        key: "big".into(),
+        value,
+        source: OutputSource::File,
+    });
     harness.feed(AgentInput::ProcessEnded(outcome));
     harness.assert_actions("runs 1, outcomes 1:Failed(InvalidOutput)");
 }
@@ -495,7 +605,10 @@ fn an_oversized_outcome_becomes_a_failure() {
 #[test]
 fn a_waiting_fence_is_returned_for_a_newer_one_of_its_trial() {
     let mut harness = Harness::busy();
-    harness.message_count(ToWorker::Start(vec![process(1, "a", 2_000), process(2, "b", 1_000)]));
+    harness.message_count(ToWorker::Start(vec![
+        process(1, "a", 2_000),
+        process(2, "b", 1_000),
+    ]));
     harness.message_count(ToWorker::Start(vec![process(3, "b", 1_000)]));
     harness.assert_actions("runs 1, returned 2:false");
     harness.end_process(1, TrialStatus::Succeeded);
@@ -505,7 +618,10 @@ fn a_waiting_fence_is_returned_for_a_newer_one_of_its_trial() {
 #[test]
 fn a_lost_lease_outweighs_a_cancelled_run() {
     let mut harness = Harness::ready();
-    harness.message_count(ToWorker::Start(vec![process(1, "a", 1_000), process(2, "b", 1_000)]));
+    harness.message_count(ToWorker::Start(vec![
+        process(1, "a", 1_000),
+        process(2, "b", 1_000),
+    ]));
     harness.message_count(ToWorker::Cancel(vec![Fence(1)]));
     harness.message_count(ToWorker::Kill(vec![Fence(1), Fence(2)]));
     harness

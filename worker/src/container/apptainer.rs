@@ -46,7 +46,9 @@ pub fn file_id(image: &str, project: &Path) -> Option<String> {
     File::open(path).ok()?.read_exact_at(&mut header, 0).ok()?;
     let uuid = u128::from_be_bytes(*header[48..].first_chunk()?);
     let modified = u64::from_le_bytes(*header.last_chunk()?);
-    header[32..].starts_with(MAGIC).then(|| format!("{FILE_ID_PREFIX}{uuid:032x}-{modified}"))
+    header[32..]
+        .starts_with(MAGIC)
+        .then(|| format!("{FILE_ID_PREFIX}{uuid:032x}-{modified}"))
 }
 
 /// The image as Apptainer names it, and its identity for the run log. Apptainer does not say to
@@ -58,13 +60,26 @@ fn resolve(spec: &ContainerSpec) -> Result<(OsString, String), String> {
         let id = file_id(&spec.image, &spec.project)
             .ok_or_else(|| format!("{} is missing, or is not a SIF image", path.display()))?;
         if recorded.is_some_and(|recorded| *recorded != id) {
-            eprintln!("dagmar: image {} has changed; using the current file", spec.image);
+            eprintln!(
+                "dagmar: image {} has changed; using the current file",
+                spec.image
+            );
         }
         return Ok((path.into(), id));
     }
-    let name = recorded.filter(|recorded| recorded.contains('@')).unwrap_or(&spec.image);
-    let url = if name.contains("://") { name.clone() } else { format!("docker://{name}") };
-    let id = if name.contains('@') { name.clone() } else { url.clone() };
+    let name = recorded
+        .filter(|recorded| recorded.contains('@'))
+        .unwrap_or(&spec.image);
+    let url = if name.contains("://") {
+        name.clone()
+    } else {
+        format!("docker://{name}")
+    };
+    let id = if name.contains('@') {
+        name.clone()
+    } else {
+        url.clone()
+    };
     Ok((url.into(), id))
 }
 
@@ -75,11 +90,23 @@ pub fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
     let files = PrivateFiles::create().map_err(mount_error)?;
     let mut command = run_as::command(PROGRAM);
     // No home directory, /tmp or variables of the host, and no shell expansion of the arguments.
-    command.args(["--silent", "exec", "--containall", "--no-eval", "--no-privs"]);
+    command.args([
+        "--silent",
+        "exec",
+        "--containall",
+        "--no-eval",
+        "--no-privs",
+    ]);
     // Otherwise the container's /tmp is a few megabytes of memory.
-    command.arg("--workdir").arg(&files.0).arg("--pwd").arg(&spec.working_dir);
+    command
+        .arg("--workdir")
+        .arg(&files.0)
+        .arg("--pwd")
+        .arg(&spec.working_dir);
     for (index, mount) in mounts(spec).map_err(mount_error)?.iter().enumerate() {
-        command.arg("--mount").arg(files.mount_option(index, mount).map_err(mount_error)?);
+        command
+            .arg("--mount")
+            .arg(files.mount_option(index, mount).map_err(mount_error)?);
     }
     // Not as options, since everybody can read the secrets in a command line.
     let passed = variables::of_step(&spec.variables);
@@ -91,7 +118,9 @@ pub fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
     let status = status.map_err(|error| format!("cannot run `{PROGRAM}`: {error}"))?;
     super::report(code_identity::IMAGE, &id)?;
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
-    Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX))
+    Ok(code
+        .and_then(|code| u8::try_from(code).ok())
+        .unwrap_or(u8::MAX))
 }
 
 /// The directory with the container's /tmp, and with the empty files that hide others.
@@ -116,7 +145,9 @@ impl PrivateFiles {
         let quoted = |path: &Path| path.to_string_lossy().replace('"', "\"\"");
         let (source, target) = (quoted(source), quoted(&mount.target));
         let access = if mount.is_read_only { ",ro" } else { "" };
-        Ok(format!("type=bind,\"src={source}\",\"dst={target}\"{access}"))
+        Ok(format!(
+            "type=bind,\"src={source}\",\"dst={target}\"{access}"
+        ))
     }
 }
 

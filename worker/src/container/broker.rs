@@ -117,7 +117,11 @@ impl Broker {
             set_mode(&path, 0o660).map(|()| socket)
         };
         let socket = listen().map_err(|error| Error::storage("make", &path, &error))?;
-        Ok(Broker { socket, root: root.to_owned(), user: format!("{}:{}", user.uid, user.gid) })
+        Ok(Broker {
+            socket,
+            root: root.to_owned(),
+            user: format!("{}:{}", user.uid, user.gid),
+        })
     }
 
     /// Starts to serve the clients of these attempts.
@@ -129,7 +133,9 @@ impl Broker {
             limits,
             processes: Slots::default(),
         };
-        self.socket.serve("broker", move |connection, token| gatekeeper.admit(connection, token))
+        self.socket.serve("broker", move |connection, token| {
+            gatekeeper.admit(connection, token)
+        })
     }
 }
 
@@ -143,11 +149,16 @@ impl Gatekeeper {
 
         // A process lasts as long as its connection, which a step can pass on to another.
         let slot = self.processes.take(fence, |holders| {
-            let lingering = holders.iter().filter(|holder| !self.attempts.is_running(**holder));
+            let lingering = holders
+                .iter()
+                .filter(|holder| !self.attempts.is_running(**holder));
             !holders.contains(&fence) && lingering.count() < LINGERING_CONTAINERS_MAX
         })?;
         let limits = ContainerLimits::new(task, self.limits.for_task(task));
-        let grant = Grant { user: self.user.clone(), limits };
+        let grant = Grant {
+            user: self.user.clone(),
+            limits,
+        };
         let mut child = self.spawn(connection, &grant).map_err(|error| {
             tracing::warn!("cannot start a container: {error}; retrying");
             Refusal::Busy
@@ -187,7 +198,9 @@ fn engine_sockets() -> impl Iterator<Item = PathBuf> {
 
 /// The groups whose members can use an engine of this host.
 pub fn engine_groups() -> impl Iterator<Item = u32> {
-    engine_sockets().flat_map(fs::metadata).map(|socket| socket.gid())
+    engine_sockets()
+        .flat_map(fs::metadata)
+        .map(|socket| socket.gid())
 }
 
 /// In a client: runs the command line `argv` in the specified container.
@@ -202,7 +215,12 @@ pub async fn request(
     let request = Request {
         spec: spec.clone(),
         process: ContainerProcess::of_step(&declared, argv),
-        hidden_dirs: spec.hidden.iter().filter(|path| path.is_dir()).cloned().collect(),
+        hidden_dirs: spec
+            .hidden
+            .iter()
+            .filter(|path| path.is_dir())
+            .cloned()
+            .collect(),
     };
     let connection = connect(socket).map_err(to_message)?;
     let mut next_interrupt = client::supervisor_interrupts()?;
@@ -265,10 +283,18 @@ pub async fn serve(mut arguments: impl Iterator<Item = OsString>) -> io::Result<
     let connection = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let request = Request::receive(&connection)?;
     let mut connection = into_async(connection)?;
-    let next_interrupt =
-        async || connection.read_u8().await.map_or(Interrupt::Abandon, |_| Interrupt::Terminate);
+    let next_interrupt = async || {
+        connection
+            .read_u8()
+            .await
+            .map_or(Interrupt::Abandon, |_| Interrupt::Terminate)
+    };
     let reply = match Engine::connect().await {
-        Ok(engine) => Reply::Ended(request.run(&engine, &grant, root.into(), next_interrupt).await),
+        Ok(engine) => Reply::Ended(
+            request
+                .run(&engine, &grant, root.into(), next_interrupt)
+                .await,
+        ),
         Err(reason) => Reply::NoEngine(reason),
     };
     connection.write_all(&serde_json::to_vec(&reply)?).await
@@ -287,7 +313,12 @@ impl Request {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&outputs));
-        sendmsg(connection, &[IoSlice::new(&length)], &mut control, SendFlags::empty())?;
+        sendmsg(
+            connection,
+            &[IoSlice::new(&length)],
+            &mut control,
+            SendFlags::empty(),
+        )?;
         connection.write_all(&text)
     }
 
@@ -295,7 +326,12 @@ impl Request {
     fn receive(connection: &UnixStream) -> io::Result<Request> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
         let (mut control, mut length) = (RecvAncillaryBuffer::new(&mut space), [0; 4]);
-        recvmsg(connection, &mut [IoSliceMut::new(&mut length)], &mut control, RecvFlags::WAITALL)?;
+        recvmsg(
+            connection,
+            &mut [IoSliceMut::new(&mut length)],
+            &mut control,
+            RecvFlags::WAITALL,
+        )?;
         let Some(RecvAncillaryMessage::ScmRights(outputs)) = control.drain().next() else {
             return Err(io::ErrorKind::InvalidData.into());
         };
@@ -303,11 +339,16 @@ impl Request {
         let mut pipes = outputs.filter(|output| {
             rustix::fs::fstat(output).is_ok_and(|it| FileType::from_raw_mode(it.st_mode).is_fifo())
         });
-        let (stdout, stderr) = pipes.next().zip(pipes.next()).ok_or(io::ErrorKind::InvalidData)?;
+        let (stdout, stderr) = pipes
+            .next()
+            .zip(pipes.next())
+            .ok_or(io::ErrorKind::InvalidData)?;
         rustix::stdio::dup2_stdout(stdout)?;
         rustix::stdio::dup2_stderr(stderr)?;
         let length = u32::from_le_bytes(length).min(REQUEST_BYTES_MAX);
-        Ok(serde_json::from_reader(io::BufReader::new(connection.take(length.into())))?)
+        Ok(serde_json::from_reader(io::BufReader::new(
+            connection.take(length.into()),
+        ))?)
     }
 
     async fn run(
@@ -317,7 +358,11 @@ impl Request {
         root: PathBuf,
         mut next_interrupt: impl AsyncFnMut() -> Interrupt,
     ) -> Result<ContainerExit, String> {
-        let spec = ContainerSpec { tools: None, limits: grant.limits, ..self.spec };
+        let spec = ContainerSpec {
+            tools: None,
+            limits: grant.limits,
+            ..self.spec
+        };
         let mut names = spec.recorded_image.iter().chain([&spec.image]);
         if let Some(invalid) = names.find(|name| !images::is_reference(name)) {
             return Err(format!("`{invalid}` is not a valid name for an image"));
@@ -326,14 +371,20 @@ impl Request {
             image = images::resolve(engine, &spec) => image?,
             _ = next_interrupt() => return Err("the step was stopped".to_owned()),
         };
-        let mut mounts =
-            vec![Mount { source: Source::Host(root.clone()), target: root, is_read_only: false }];
+        let mut mounts = vec![Mount {
+            source: Source::Host(root.clone()),
+            target: root,
+            is_read_only: false,
+        }];
         let hide = |path: &PathBuf| Mount::hiding(path.clone(), self.hidden_dirs.contains(path));
         mounts.extend(spec.hidden.iter().map(hide));
         let mut body = client::create_body(&spec, self.process, &grant.user, mounts);
         client::forbid_privileges(&mut body);
         body.host_config.get_or_insert_default().cap_drop = Some(vec!["ALL".to_owned()]);
-        let name = format!("dagmar-{:016x}", getrandom::u64().map_err(|error| error.to_string())?);
+        let name = format!(
+            "dagmar-{:016x}",
+            getrandom::u64().map_err(|error| error.to_string())?
+        );
         let exit = client::execute(engine, &name, &spec, image, body, next_interrupt).await;
         engine.remove(&name).await;
         exit

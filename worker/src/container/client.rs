@@ -65,7 +65,12 @@ impl ContainerProcess {
     pub fn of_step(declared: &BTreeSet<String>, argv: Vec<String>) -> ContainerProcess {
         let env = variables::of_step(declared).map(|(name, value)| format!("{name}={value}"));
         let [run, step] = ["DAGMAR_RUN", "DAGMAR_STEP"].map(|it| env::var(it).unwrap_or_default());
-        ContainerProcess { argv, env: env.collect(), run, step }
+        ContainerProcess {
+            argv,
+            env: env.collect(),
+            run,
+            step,
+        }
     }
 }
 
@@ -74,7 +79,9 @@ impl ContainerExit {
     pub fn report(self) -> Result<u8, String> {
         report(code_identity::IMAGE, &self.image)?;
         // Without a sample the usage is unknown, and must not be mistaken for that of this process.
-        let usage = self.usage.map(|(cpu_us, peak_memory)| format!("{cpu_us} {peak_memory}"));
+        let usage = self
+            .usage
+            .map(|(cpu_us, peak_memory)| format!("{cpu_us} {peak_memory}"));
         report(code_identity::USAGE, usage.as_deref().unwrap_or("unknown"))?;
         if self.was_oom_killed {
             report(code_identity::OUT_OF_MEMORY, "killed")?;
@@ -87,7 +94,10 @@ impl ContainerExit {
 pub fn supervisor_interrupts() -> Result<impl AsyncFnMut() -> Interrupt, String> {
     let signal_error = |error| format!("cannot install a signal handler: {error}");
     let mut sigterm = signal(SignalKind::terminate()).map_err(signal_error)?;
-    let (parent, mut ticks) = (rustix::process::getppid(), tokio::time::interval(POLL_INTERVAL));
+    let (parent, mut ticks) = (
+        rustix::process::getppid(),
+        tokio::time::interval(POLL_INTERVAL),
+    );
     Ok(async move || {
         while rustix::process::getppid() == parent {
             tokio::select! {
@@ -116,8 +126,12 @@ pub async fn run(engine: &Engine, spec: &ContainerSpec, argv: Vec<String>) -> Re
         .map_err(|error| format!("cannot start the cleanup process: {error}"))?;
     let mounts =
         mounts::mounts(spec).map_err(|error| format!("cannot prepare the mounts: {error}"))?;
-    let mut body =
-        create_body(spec, ContainerProcess::of_step(&spec.variables, argv), &user, mounts);
+    let mut body = create_body(
+        spec,
+        ContainerProcess::of_step(&spec.variables, argv),
+        &user,
+        mounts,
+    );
     // A container does not descend from its client, and would not inherit this.
     if rustix::thread::no_new_privs() == Ok(true) {
         forbid_privileges(&mut body);
@@ -139,9 +153,14 @@ pub async fn execute(
 ) -> Result<ContainerExit, String> {
     let id = image.id.clone().unwrap_or_else(|| spec.image.clone());
     let attach_stdin = spec.tools.is_some();
-    let terminal = attach_stdin.then(|| TerminalGuard::change(Termios::make_raw)).flatten();
-    let body =
-        ContainerCreateBody { image: Some(id.clone()), tty: Some(terminal.is_some()), ..body };
+    let terminal = attach_stdin
+        .then(|| TerminalGuard::change(Termios::make_raw))
+        .flatten();
+    let body = ContainerCreateBody {
+        image: Some(id.clone()),
+        tty: Some(terminal.is_some()),
+        ..body
+    };
     let to_message = |error| engine_message(&error);
     engine.create(name, body).await.map_err(to_message)?;
     let attached = engine.start(name, attach_stdin).await.map_err(to_message)?;
@@ -177,7 +196,10 @@ pub async fn execute(
     }
     Ok(ContainerExit {
         code: u8::try_from(code).unwrap_or(u8::MAX),
-        image: container_engine::digests(image).into_iter().next().unwrap_or(id),
+        image: container_engine::digests(image)
+            .into_iter()
+            .next()
+            .unwrap_or(id),
         usage: usage.map(|usage| (usage.cpu_us, usage.peak_memory)),
         was_oom_killed,
     })
@@ -206,7 +228,10 @@ pub fn create_body(
         oom_score_adj: spec.limits.is_best_effort.then_some(BEST_EFFORT_OOM_SCORE),
         mounts: Some(mounts.into_iter().map(engine_mount).collect()),
         // The client forwards the output, so the engine need not store it too.
-        log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),
+        log_config: Some(HostConfigLogConfig {
+            typ: Some("none".to_owned()),
+            config: None,
+        }),
         ..HostConfig::default()
     };
     ContainerCreateBody {
@@ -229,12 +254,24 @@ pub fn create_body(
     }
 }
 
-fn engine_mount(mounts::Mount { source, target, is_read_only }: mounts::Mount) -> Mount {
+fn engine_mount(
+    mounts::Mount {
+        source,
+        target,
+        is_read_only,
+    }: mounts::Mount,
+) -> Mount {
     let (typ, source) = match source {
         Source::Host(path) => (MountType::BIND, Some(path.to_string_lossy().into_owned())),
         Source::EmptyDirectory => (MountType::TMPFS, None),
         Source::EmptyFile => (MountType::BIND, Some("/dev/null".to_owned())),
     };
     let (typ, target) = (Some(typ), Some(target.to_string_lossy().into_owned()));
-    Mount { typ, source, target, read_only: Some(is_read_only), ..Mount::default() }
+    Mount {
+        typ,
+        source,
+        target,
+        read_only: Some(is_read_only),
+        ..Mount::default()
+    }
 }

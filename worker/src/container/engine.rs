@@ -40,11 +40,17 @@ impl Engine {
     /// Finds an image, and pulls it first if this machine does not have it.
     pub async fn ensure_image(&self, name: &str) -> Result<ImageInspect, String> {
         match self.0.inspect_image(name).await {
-            Err(Error::DockerResponseServerError { status_code: NOT_FOUND, .. }) => {}
+            Err(Error::DockerResponseServerError {
+                status_code: NOT_FOUND,
+                ..
+            }) => {}
             result => return result.map_err(|error| engine_message(&error)),
         }
         self.pull(name).await?;
-        self.0.inspect_image(name).await.map_err(|error| engine_message(&error))
+        self.0
+            .inspect_image(name)
+            .await
+            .map_err(|error| engine_message(&error))
     }
 
     /// Finds an image that this machine has.
@@ -56,8 +62,15 @@ impl Engine {
         eprintln!("pulling image {name}");
         // Without a tag the engine would pull all of them.
         let last = name.rsplit('/').next().unwrap_or(name);
-        let tag = if last.contains([':', '@']) { "" } else { "latest" };
-        let options = CreateImageOptionsBuilder::default().from_image(name).tag(tag).build();
+        let tag = if last.contains([':', '@']) {
+            ""
+        } else {
+            "latest"
+        };
+        let options = CreateImageOptionsBuilder::default()
+            .from_image(name)
+            .tag(tag)
+            .build();
         let mut pulling = Box::pin(self.0.create_image(Some(options), None, None));
         let mut layers = std::collections::BTreeMap::new();
         let mut last_report = Instant::now();
@@ -74,7 +87,11 @@ impl Engine {
             if last_report.elapsed() >= PROGRESS_INTERVAL {
                 last_report = Instant::now();
                 let sum = |of: fn(&(i64, i64)) -> i64| layers.values().map(of).sum::<i64>() >> 20;
-                eprintln!("pulled {} of {} MiB", sum(|layer| layer.0), sum(|layer| layer.1));
+                eprintln!(
+                    "pulled {} of {} MiB",
+                    sum(|layer| layer.0),
+                    sum(|layer| layer.1)
+                );
             }
         }
         Ok(())
@@ -82,7 +99,10 @@ impl Engine {
 
     pub async fn create(&self, name: &str, body: ContainerCreateBody) -> Result<(), Error> {
         let options = CreateContainerOptionsBuilder::default().name(name).build();
-        self.0.create_container(Some(options), body).await.map(|_| ())
+        self.0
+            .create_container(Some(options), body)
+            .await
+            .map(|_| ())
     }
 
     /// Starts a container and attaches to all of its output, and to its input if `attach_stdin` is set.
@@ -92,9 +112,16 @@ impl Engine {
         attach_stdin: bool,
     ) -> Result<AttachContainerResults, Error> {
         let options = AttachContainerOptionsBuilder::default();
-        let options = options.stream(true).stdin(attach_stdin).stdout(true).stderr(true).build();
+        let options = options
+            .stream(true)
+            .stdin(attach_stdin)
+            .stdout(true)
+            .stderr(true)
+            .build();
         let attached = self.0.attach_container(name, Some(options)).await?;
-        self.0.start_container(name, None::<StartContainerOptions>).await?;
+        self.0
+            .start_container(name, None::<StartContainerOptions>)
+            .await?;
         Ok(attached)
     }
 
@@ -131,27 +158,39 @@ impl Engine {
         let samples = self.0.stats(name, Some(options)).filter_map(|stats| {
             let stats = stats.ok()?;
             // The sample of a container that has exited has only zeros.
-            let cpu_ns = stats.cpu_stats?.cpu_usage?.total_usage.filter(|time| *time > 0)?;
+            let cpu_ns = stats
+                .cpu_stats?
+                .cpu_usage?
+                .total_usage
+                .filter(|time| *time > 0)?;
             let memory = stats.memory_stats?;
             // Resident memory without the page cache, by its names in both versions of cgroups.
             let names = ["anon", "file_mapped", "total_rss", "total_mapped_file"];
             let parts = memory.stats.unwrap_or_default();
             let resident = names.iter().filter_map(|name| parts.get(*name).copied());
             let peak_memory = resident.reduce(u64::saturating_add).or(memory.usage)?;
-            Some(Usage { cpu_us: cpu_ns / 1_000, peak_memory })
+            Some(Usage {
+                cpu_us: cpu_ns / 1_000,
+                peak_memory,
+            })
         });
         samples.fuse()
     }
 
     pub async fn resize(&self, name: &str, (rows, columns): (i32, i32)) {
-        let options = ResizeContainerTTYOptionsBuilder::default().h(rows).w(columns).build();
+        let options = ResizeContainerTTYOptionsBuilder::default()
+            .h(rows)
+            .w(columns)
+            .build();
         // Best effort: the next change of size tries again.
         let _ = self.0.resize_container_tty(name, options).await;
     }
 
     /// Asks the process of a container to end.
     pub async fn terminate(&self, name: &str) {
-        let options = KillContainerOptionsBuilder::default().signal("TERM").build();
+        let options = KillContainerOptionsBuilder::default()
+            .signal("TERM")
+            .build();
         // An error means that it has already exited.
         let _ = self.0.kill_container(name, Some(options)).await;
     }
@@ -165,14 +204,25 @@ impl Engine {
 
     /// Kills and removes a container.
     pub async fn remove(&self, name: &str) {
-        let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
+        let options = RemoveContainerOptionsBuilder::default()
+            .force(true)
+            .v(true)
+            .build();
         let _ = self.0.remove_container(name, Some(options)).await;
     }
 
     /// Whether root in a container maps to the user of this process.
     pub async fn is_rootless(&self) -> bool {
-        let options = self.0.info().await.ok().and_then(|info| info.security_options);
-        options.unwrap_or_default().iter().any(|option| option.contains("rootless"))
+        let options = self
+            .0
+            .info()
+            .await
+            .ok()
+            .and_then(|info| info.security_options);
+        options
+            .unwrap_or_default()
+            .iter()
+            .any(|option| option.contains("rootless"))
     }
 }
 

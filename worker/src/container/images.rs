@@ -15,21 +15,27 @@ use crate::run_as::{self, StepRights};
 pub fn local_image_id(name: &str, project: &Path) -> Option<String> {
     let has_broker = StepRights::current().is_separated();
     if has_broker && is_reference(name) && !apptainer::is_own_image(name) {
-        return container_engine::local_image_digests(name).into_iter().next();
+        return container_engine::local_image_digests(name)
+            .into_iter()
+            .next();
     }
     // A submitter's text becomes part of the request, so the engine must see the task user.
     run_as::impersonate(|| {
         if apptainer::is_own_image(name) {
             return apptainer::file_id(name, project);
         }
-        container_engine::local_image_digests(name).into_iter().next()
+        container_engine::local_image_digests(name)
+            .into_iter()
+            .next()
     })
 }
 
 /// Whether a name can only stand for an image when it is part of the URL of a request.
 pub(super) fn is_reference(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte))
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte))
         && !name.contains("..")
 }
 

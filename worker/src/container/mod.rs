@@ -47,13 +47,25 @@ if command -v bash >/dev/null 2>&1; then exec bash; else exec sh; fi"#;
 /// None if `argv`, the step's command line, starts no container. `tools` is the directory of the
 /// `step` program.
 pub fn shell_command(argv: &[String], tools: &Path) -> Option<(Vec<String>, Vec<String>)> {
-    let [_, argument, spec, command @ ..] = argv else { return None };
-    let spec: ContainerSpec = serde_json::from_str(spec).ok().filter(|_| argument == ARGUMENT)?;
-    let spec = ContainerSpec { tools: Some(tools.to_owned()), ..spec };
+    let [_, argument, spec, command @ ..] = argv else {
+        return None;
+    };
+    let spec: ContainerSpec = serde_json::from_str(spec)
+        .ok()
+        .filter(|_| argument == ARGUMENT)?;
+    let spec = ContainerSpec {
+        tools: Some(tools.to_owned()),
+        ..spec
+    };
     let tools_dir = tools.to_string_lossy().into_owned();
-    let shell_argv =
-        ["/bin/sh", "-c", SHELL_SCRIPT].map(str::to_owned).into_iter().chain([tools_dir]);
-    Some((spec.argv_prefix().into_iter().chain(shell_argv).collect(), command.to_vec()))
+    let shell_argv = ["/bin/sh", "-c", SHELL_SCRIPT]
+        .map(str::to_owned)
+        .into_iter()
+        .chain([tools_dir]);
+    Some((
+        spec.argv_prefix().into_iter().chain(shell_argv).collect(),
+        command.to_vec(),
+    ))
 }
 
 /// Runs the client of a container, its reaper, or its process of the broker.
@@ -61,7 +73,10 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let Some(first) = arguments.next().and_then(|text| text.into_string().ok()) else {
         return ExitCode::from(2);
     };
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let runtime = match tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+    {
         Ok(runtime) => runtime,
         Err(error) => return fail(&format!("cannot start the async runtime: {error}")),
     };
@@ -74,7 +89,9 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         let served = runtime.block_on(broker::serve(arguments));
         return served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
-    let argv = arguments.map(|word| word.to_string_lossy().into_owned()).collect();
+    let argv = arguments
+        .map(|word| word.to_string_lossy().into_owned())
+        .collect();
     let result = match serde_json::from_str(&first) {
         Ok(spec) => runtime.block_on(run(&spec, argv)),
         Err(error) => Err(format!("invalid container specification: {error}")),
@@ -108,7 +125,11 @@ async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
             Err(reason) => reason,
         },
     };
-    if may_fall_back { apptainer::run(spec, argv) } else { Err(no_engine) }
+    if may_fall_back {
+        apptainer::run(spec, argv)
+    } else {
+        Err(no_engine)
+    }
 }
 
 /// Tells the worker something about a container that has exited.

@@ -31,8 +31,16 @@ pub enum Source {
 impl Mount {
     /// Makes a path appear empty.
     pub fn hiding(target: PathBuf, is_dir: bool) -> Mount {
-        let source = if is_dir { Source::EmptyDirectory } else { Source::EmptyFile };
-        Mount { source, target, is_read_only: !is_dir }
+        let source = if is_dir {
+            Source::EmptyDirectory
+        } else {
+            Source::EmptyFile
+        };
+        Mount {
+            source,
+            target,
+            is_read_only: !is_dir,
+        }
     }
 }
 
@@ -44,20 +52,39 @@ pub fn mounts(spec: &ContainerSpec) -> io::Result<Vec<Mount>> {
         is_read_only,
     };
     let source = Source::Host(spec.library_source.clone());
-    let mut mounts =
-        vec![bind(&spec.project, false), Mount { source, ..bind(&spec.library, true) }];
+    let mut mounts = vec![
+        bind(&spec.project, false),
+        Mount {
+            source,
+            ..bind(&spec.library, true)
+        },
+    ];
     mounts.extend(spec.tools.iter().map(|tools| bind(tools, true)));
-    mounts.extend(spec.hidden.iter().map(|path| Mount::hiding(path.clone(), path.is_dir())));
-    let inputs = INPUT_FILES.iter().filter_map(env::var_os).map(PathBuf::from);
+    mounts.extend(
+        spec.hidden
+            .iter()
+            .map(|path| Mount::hiding(path.clone(), path.is_dir())),
+    );
+    let inputs = INPUT_FILES
+        .iter()
+        .filter_map(env::var_os)
+        .map(PathBuf::from);
     mounts.extend(inputs.map(|path| bind(&path, true)));
     if let Some(scratch) = env::var_os(variables::SCRATCH).map(PathBuf::from) {
         mounts.push(bind(&scratch, false));
         let inputs = fs::read(scratch.join(MOUNTS_FILE)).unwrap_or_default();
-        let inputs = inputs.split(|byte| *byte == 0).filter(|path| !path.is_empty());
+        let inputs = inputs
+            .split(|byte| *byte == 0)
+            .filter(|path| !path.is_empty());
         mounts.extend(inputs.map(|path| bind(Path::new(OsStr::from_bytes(path)), true)));
     }
     let socket = env::var_os(variables::DATA_SOCKET).map(PathBuf::from);
-    mounts.extend(socket.as_deref().and_then(Path::parent).map(|directory| bind(directory, true)));
+    mounts.extend(
+        socket
+            .as_deref()
+            .and_then(Path::parent)
+            .map(|directory| bind(directory, true)),
+    );
     if let Some(output) = env::var_os(OUTPUT).map(PathBuf::from) {
         // The engine mounts only what exists.
         let metrics = outputs::metrics_path(&output);

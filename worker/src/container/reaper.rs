@@ -61,7 +61,9 @@ pub async fn reap(container: Option<&str>) {
     if !released.is_empty() {
         return;
     }
-    let Some(container) = container else { return drop(hang_up()) };
+    let Some(container) = container else {
+        return drop(hang_up());
+    };
     if let Ok(engine) = Engine::connect().await {
         engine.remove(container).await;
     }

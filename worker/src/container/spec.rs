@@ -70,8 +70,17 @@ impl Executor for ContainerExecutor {
 
 impl ContainerSpec {
     fn for_launch(launch: TaskLaunch<'_>) -> ContainerSpec {
-        let TaskLaunch { task, project, python, limits } = launch;
-        let recorded = task.environment.env.iter().find(|(name, _)| name == PINNED_IMAGE_VARIABLE);
+        let TaskLaunch {
+            task,
+            project,
+            python,
+            limits,
+        } = launch;
+        let recorded = task
+            .environment
+            .env
+            .iter()
+            .find(|(name, _)| name == PINNED_IMAGE_VARIABLE);
         ContainerSpec {
             image: task.environment.container.clone().unwrap_or_default(),
             recorded_image: recorded.map(|(_, digest)| digest.clone()),
@@ -92,30 +101,42 @@ impl ContainerSpec {
     pub fn argv_prefix(&self) -> [String; 3] {
         // The supervisor starts the client, so this resolves to the supervisor's binary.
         let program = "/proc/self/exe".to_owned();
-        [program, ARGUMENT.to_owned(), serde_json::to_string(self).unwrap_or_default()]
+        [
+            program,
+            ARGUMENT.to_owned(),
+            serde_json::to_string(self).unwrap_or_default(),
+        ]
     }
 }
 
 /// The paths to hide: Dagmar's state, with all runs of the project, and secret files.
 pub fn hidden_paths(task: &Task, project: &Path) -> Vec<PathBuf> {
     let others = task.secrets.other_sources.iter().map(|(source, _)| source);
-    let secrets = std::iter::once(&task.secrets.source).chain(others).map(|source| match source {
-        SecretSource::Dotenv { file } => file,
-        SecretSource::Files { folder } => folder,
-        _ => "",
-    });
+    let secrets = std::iter::once(&task.secrets.source)
+        .chain(others)
+        .map(|source| match source {
+            SecretSource::Dotenv { file } => file,
+            SecretSource::Files { folder } => folder,
+            _ => "",
+        });
     let entries = fs::read_dir(project).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    let state = names.filter(|name| name.starts_with(STATE_PREFIX)).map(|name| project.join(name));
+    let state = names
+        .filter(|name| name.starts_with(STATE_PREFIX))
+        .map(|name| project.join(name));
     let root = fs::canonicalize(project).unwrap_or_default();
     let within_project = |path: PathBuf| {
         // A link may lead out of the project, where the container sees nothing.
         let resolved = fs::canonicalize(path).ok()?;
-        let resolved =
-            resolved.strip_prefix(&root).ok().filter(|resolved| *resolved != Path::new(""))?;
+        let resolved = resolved
+            .strip_prefix(&root)
+            .ok()
+            .filter(|resolved| *resolved != Path::new(""))?;
         Some(project.join(resolved))
     };
-    let secrets = secrets.filter(|name| !name.is_empty()).map(|name| project.join(name));
+    let secrets = secrets
+        .filter(|name| !name.is_empty())
+        .map(|name| project.join(name));
     state.chain(secrets).filter_map(within_project).collect()
 }
 
@@ -135,7 +156,9 @@ mod tests {
         }
         let check = |file: &str, expected: &[&str]| {
             let mut task = Task::default();
-            task.secrets.source = SecretSource::Dotenv { file: file.to_owned() };
+            task.secrets.source = SecretSource::Dotenv {
+                file: file.to_owned(),
+            };
             let expected: Vec<_> = expected.iter().map(|name| project.join(name)).collect();
             assert_eq!(hidden_paths(&task, project), expected, "{file}");
         };

@@ -28,7 +28,9 @@ pub async fn forward_stdin(mut input: Pin<Box<dyn AsyncWrite + Send>>) {
         }
     };
     // The read blocks even after the container has exited, so the runtime must not wait for it.
-    let _ = std::thread::Builder::new().name("stdin".to_owned()).spawn(read);
+    let _ = std::thread::Builder::new()
+        .name("stdin".to_owned())
+        .spawn(read);
     while let Some(chunk) = chunks.recv().await {
         if input.write_all(&chunk).await.is_err() || input.flush().await.is_err() {
             return;

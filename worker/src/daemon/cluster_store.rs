@@ -65,13 +65,22 @@ impl ClusterStore {
         let runtime = dagmar_client::runtime()?;
         let (endpoints, credentials) = (endpoints.clone(), credentials.clone());
         let (connection, cached) = Default::default();
-        Ok(ClusterStore { endpoints, credentials, namespace, runtime, connection, cached })
+        Ok(ClusterStore {
+            endpoints,
+            credentials,
+            namespace,
+            runtime,
+            connection,
+            cached,
+        })
     }
 
     /// Runs `work`, which must be idempotent, and blocks until it has ended.
     fn with_service<T>(&self, work: impl AsyncFn(Service) -> Result<T, Error>) -> Result<T, Error> {
         // The lease stream moves the preference to the leader.
-        let open = lock(&self.connection).clone().filter(|(to, _)| *to == self.endpoints.first());
+        let open = lock(&self.connection)
+            .clone()
+            .filter(|(to, _)| *to == self.endpoints.first());
         self.runtime.block_on(async {
             if let Some((_, mut service)) = open {
                 match work(service.clone()).await {
@@ -95,15 +104,23 @@ impl ClusterStore {
         rpc: impl AsyncFn(Service) -> Result<Response<T>, Status>,
     ) -> Result<T, Error> {
         self.with_service(async |service| {
-            rpc(service).await.map(Response::into_inner).map_err(|status| from_status(&status))
+            rpc(service)
+                .await
+                .map(Response::into_inner)
+                .map_err(|status| from_status(&status))
         })
     }
 
     /// The result of the last [`current_store`](Self::current_store), while it is fresh.
     fn known_store(&self) -> Option<(v1::GetStoreResponse, Option<SharedStore>)> {
         let cached = lock(&self.cached);
-        let is_fresh = cached.bypassed_at.is_none_or(|at| at.elapsed() < RETRY_AFTER);
-        Some((cached.description.clone().filter(|_| is_fresh)?, cached.store.clone()))
+        let is_fresh = cached
+            .bypassed_at
+            .is_none_or(|at| at.elapsed() < RETRY_AFTER);
+        Some((
+            cached.description.clone().filter(|_| is_fresh)?,
+            cached.store.clone(),
+        ))
     }
 
     /// The shared store, if there is one and this host can use it. The coordinator is asked,
@@ -114,8 +131,13 @@ impl ClusterStore {
             return Ok(None);
         }
         let description = service.get_store(v1::GetStoreRequest {}).await;
-        let description = description.map_err(|status| from_status(&status))?.into_inner();
-        if let Some((_, store)) = self.known_store().filter(|(known, _)| *known == description) {
+        let description = description
+            .map_err(|status| from_status(&status))?
+            .into_inner();
+        if let Some((_, store)) = self
+            .known_store()
+            .filter(|(known, _)| *known == description)
+        {
             return Ok(store);
         }
         check_is_private(&description.url)?;
@@ -131,15 +153,22 @@ impl ClusterStore {
             }
         };
         let bypassed_at = store.is_none().then(Instant::now);
-        *lock(&self.cached) =
-            CachedStore { description: Some(description), store: store.clone(), bypassed_at };
+        *lock(&self.cached) = CachedStore {
+            description: Some(description),
+            store: store.clone(),
+            bypassed_at,
+        };
         Ok(store)
     }
 
     /// Whether the store denied access, for example because credentials expired. If so, it is
     /// bypassed for a while.
     fn bypass_if_denied(&self, result: &Result<(), Error>) -> bool {
-        let Some(error) = result.as_ref().err().filter(|it| it.code == Code::Forbidden) else {
+        let Some(error) = result
+            .as_ref()
+            .err()
+            .filter(|it| it.code == Code::Forbidden)
+        else {
             return false;
         };
         warn_fallback(error);
@@ -169,8 +198,10 @@ fn warn_fallback(error: &Error) {
 /// Opens the cluster's store, and verifies that its URL leads to the same store on this host.
 async fn open(description: &v1::GetStoreResponse) -> Result<SharedStore, Error> {
     // The coordinator could neither read nor remove the files that root writes into its directory.
-    let directory =
-        description.url.strip_prefix("file://").and_then(|path| std::fs::metadata(path).ok());
+    let directory = description
+        .url
+        .strip_prefix("file://")
+        .and_then(|path| std::fs::metadata(path).ok());
     if run_as::current().is_some() && directory.is_some_and(|directory| directory.uid() != 0) {
         return Err(Error::new(
             Code::Forbidden,
@@ -182,7 +213,10 @@ async fn open(description: &v1::GetStoreResponse) -> Result<SharedStore, Error> 
     if store.probe(None).await? == description.store_id {
         return Ok(store);
     }
-    let message = format!("{} points to a different store on this host", description.url);
+    let message = format!(
+        "{} points to a different store on this host",
+        description.url
+    );
     Err(Error::new(Code::Storage, message)
         .with_detail("its store ID does not match the coordinator's"))
 }
@@ -236,15 +270,24 @@ impl RemoteStore for ClusterStore {
         (run, fence): (&str, Fence),
         file_list: Option<Digest>,
     ) -> Result<(), Error> {
-        let (key, digest) =
-            (key.0.to_vec(), file_list.map_or_else(Vec::new, |file_list| file_list.0.to_vec()));
-        let request =
-            v1::PutCheckpointRequest { key, fence: fence.0, digest, run_id: run.to_owned() };
-        self.call(async |mut service| service.put_checkpoint(request.clone()).await).map(drop)
+        let (key, digest) = (
+            key.0.to_vec(),
+            file_list.map_or_else(Vec::new, |file_list| file_list.0.to_vec()),
+        );
+        let request = v1::PutCheckpointRequest {
+            key,
+            fence: fence.0,
+            digest,
+            run_id: run.to_owned(),
+        };
+        self.call(async |mut service| service.put_checkpoint(request.clone()).await)
+            .map(drop)
     }
 
     fn checkpoint(&self, key: Digest) -> Result<Option<Digest>, Error> {
-        let request = v1::GetCheckpointRequest { key: key.0.to_vec() };
+        let request = v1::GetCheckpointRequest {
+            key: key.0.to_vec(),
+        };
         let response =
             self.call(async |mut service| service.get_checkpoint(request.clone()).await)?;
         Ok(<[u8; 32]>::try_from(response.digest).ok().map(Digest))
@@ -267,12 +310,18 @@ impl RemoteStore for ClusterStore {
             key: key.0.to_vec(),
             entry: entry.to_bytes(),
         });
-        let request = v1::PutCacheEntriesRequest { fence: fence.0, entries: entries.collect() };
-        self.call(async |mut service| service.put_cache_entries(request.clone()).await).map(drop)
+        let request = v1::PutCacheEntriesRequest {
+            fence: fence.0,
+            entries: entries.collect(),
+        };
+        self.call(async |mut service| service.put_cache_entries(request.clone()).await)
+            .map(drop)
     }
 
     fn cache_entry(&self, key: Digest) -> Result<CacheEntry, Error> {
-        let request = v1::GetCacheEntryRequest { key: key.0.to_vec() };
+        let request = v1::GetCacheEntryRequest {
+            key: key.0.to_vec(),
+        };
         let response = self.call(async |mut it| it.get_cache_entry(request.clone()).await)?;
         Ok(CacheEntry::from_bytes(&response.entry).unwrap_or_default())
     }
@@ -280,13 +329,18 @@ impl RemoteStore for ClusterStore {
     fn cache_salt(&self) -> Result<Option<Salt>, Error> {
         let response =
             self.call(async |mut it| it.get_cache_salt(v1::GetCacheSaltRequest {}).await)?;
-        let salt = response.salt.try_into().map_err(|_| protocol_error("invalid cache salt"))?;
+        let salt = response
+            .salt
+            .try_into()
+            .map_err(|_| protocol_error("invalid cache salt"))?;
         Ok(Some(Salt(salt)))
     }
 }
 
 async fn find_missing(service: &mut Service, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
-    let request = v1::FindMissingBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
+    let request = v1::FindMissingBlobsRequest {
+        digests: digest_bytes(blobs.iter().copied()),
+    };
     let missing = service.find_missing_blobs(request).await;
     let missing = missing.map_err(|status| from_status(&status))?.into_inner();
     digests(&missing.digests).map_err(|it| protocol_error(&it.to_string()))
@@ -294,10 +348,19 @@ async fn find_missing(service: &mut Service, blobs: &[Digest]) -> Result<Vec<Dig
 
 async fn fetch(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
     for batch in blobs.chunks(BATCH_BLOBS_MAX) {
-        let request = v1::GetBlobsRequest { digests: digest_bytes(batch.iter().copied()) };
-        let chunks = service.get_blobs(request).await.map_err(|status| from_status(&status))?;
+        let request = v1::GetBlobsRequest {
+            digests: digest_bytes(batch.iter().copied()),
+        };
+        let chunks = service
+            .get_blobs(request)
+            .await
+            .map_err(|status| from_status(&status))?;
         let (mut chunks, mut writer) = (chunks.into_inner(), store.writer()?);
-        while let Some(chunk) = chunks.message().await.map_err(|status| from_status(&status))? {
+        while let Some(chunk) = chunks
+            .message()
+            .await
+            .map_err(|status| from_status(&status))?
+        {
             let (blob, bytes, is_last) =
                 blob_chunk_from_wire(chunk).map_err(|it| protocol_error(&it.to_string()))?;
             writer.append(blob, &bytes, is_last)?;
@@ -313,7 +376,10 @@ async fn send(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Resu
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for (index, blob) in missing.iter().enumerate() {
             let path = store.path(*blob);
-            bytes += path.metadata().map_err(|error| Error::storage("read", &path, &error))?.len();
+            bytes += path
+                .metadata()
+                .map_err(|error| Error::storage("read", &path, &error))?
+                .len();
             batch.push((*blob, path));
             if bytes >= BATCH_BYTES || index + 1 == missing.len() {
                 put_blobs(&mut service, store, std::mem::take(&mut batch)).await?;
@@ -330,7 +396,9 @@ async fn put_blobs(
     files: Vec<(Digest, PathBuf)>,
 ) -> Result<(), Error> {
     let read_error = Arc::new(Mutex::new(None));
-    let sent = service.put_blobs(tokio_stream::iter(chunks(files, read_error.clone()))).await;
+    let sent = service
+        .put_blobs(tokio_stream::iter(chunks(files, read_error.clone())))
+        .await;
     match lock(&read_error).take() {
         Some(error) => Err(Error::storage("read", store.root(), &error)),
         None => sent.map(|_| ()).map_err(|status| from_status(&status)),
@@ -348,7 +416,9 @@ fn chunks(
             Ok(file) => (Some(file), None),
             Err(error) => (None, Some(Err(error))),
         };
-        file.into_iter().flat_map(move |file| blob_chunks(blob, file)).chain(error)
+        file.into_iter()
+            .flat_map(move |file| blob_chunks(blob, file))
+            .chain(error)
     });
     chunks.map_while(move |chunk| chunk.map_err(|error| *lock(&read_error) = Some(error)).ok())
 }

@@ -14,8 +14,14 @@ use crate::executor::disk_use::{DiskCulprit, measure, start_search};
 
 const CHECK_INTERVAL: Span = Span::from_secs(1);
 /// Directories in the data directory that grow with steps; each may be a mount of its own.
-const MONITORED_DIRS: [&str; 6] =
-    ["workspaces", "scratch", "blobs", "work", "logs", NAMESPACES_DIR];
+const MONITORED_DIRS: [&str; 6] = [
+    "workspaces",
+    "scratch",
+    "blobs",
+    "work",
+    "logs",
+    NAMESPACES_DIR,
+];
 
 pub struct HealthCheck {
     directories: Vec<PathBuf>,
@@ -30,8 +36,9 @@ pub struct HealthCheck {
 impl HealthCheck {
     /// Makes the first check, whose result belongs in the first hello.
     pub fn start(data_dir: &Path, min_free_bytes: Option<u64>, driver: &mut WorkerDriver) -> Self {
-        let directories =
-            [data_dir.to_owned()].into_iter().chain(MONITORED_DIRS.map(|name| data_dir.join(name)));
+        let directories = [data_dir.to_owned()]
+            .into_iter()
+            .chain(MONITORED_DIRS.map(|name| data_dir.join(name)));
         let mut health = HealthCheck {
             directories: directories.collect(),
             min_free_bytes,
@@ -71,7 +78,9 @@ impl HealthCheck {
     }
 
     fn conclude(&mut self, driver: &mut WorkerDriver) {
-        let found = self.find_fault().map(|(directory, _, fault)| (directory.to_owned(), fault));
+        let found = self
+            .find_fault()
+            .map(|(directory, _, fault)| (directory.to_owned(), fault));
         if let Some(search) = self.search.take_if(|search| search.is_finished()) {
             if found.is_some()
                 && let Ok(Some(culprit)) = search.join()
@@ -96,7 +105,11 @@ impl HealthCheck {
     fn find_fault(&self) -> Option<(&Path, FileSystemStats, DiskShortage)> {
         self.directories.iter().find_map(|directory| {
             let space = measure(directory)?;
-            Some((directory.as_path(), space, space.shortage(self.min_free_bytes)?))
+            Some((
+                directory.as_path(),
+                space,
+                space.shortage(self.min_free_bytes)?,
+            ))
         })
     }
 }

@@ -48,15 +48,20 @@ pub fn next_incarnation(
 /// different file.
 fn records_epoch(data_dir: &Path, lock: &File, worker: u128) -> io::Result<u32> {
     let (path, lock) = (data_dir.join(EPOCH_FILE), lock.metadata()?);
-    let prefix =
-        format!("{worker:032x} {} {}:{} ", trial_records::boot_id()?, lock.dev(), lock.ino());
+    let prefix = format!(
+        "{worker:032x} {} {}:{} ",
+        trial_records::boot_id()?,
+        lock.dev(),
+        lock.ino()
+    );
     let recorded = if data_dir.join(trial_records::FILE).exists() {
         fs::read_to_string(&path).unwrap_or_default()
     } else {
         String::new()
     };
-    let previous_epoch =
-        recorded.strip_prefix(&prefix).and_then(|epoch| epoch.strip_suffix('\n')?.parse().ok());
+    let previous_epoch = recorded
+        .strip_prefix(&prefix)
+        .and_then(|epoch| epoch.strip_suffix('\n')?.parse().ok());
     if let Some(epoch) = previous_epoch {
         return Ok(epoch);
     }
@@ -69,7 +74,9 @@ fn decode(bytes: &[u8]) -> Result<(u128, u64), String> {
     let (_, body) = envelope::open(EnvelopeKind::WorkerIdentity, VERSION, bytes)
         .map_err(|error| format!("the file {error}"))?;
     let wrong_length = || "the file has the wrong length".to_owned();
-    let (id, number) = body.split_first_chunk::<ID_BYTES>().ok_or_else(wrong_length)?;
+    let (id, number) = body
+        .split_first_chunk::<ID_BYTES>()
+        .ok_or_else(wrong_length)?;
     let number = number.try_into().map_err(|_| wrong_length())?;
     Ok((u128::from_be_bytes(*id), u64::from_be_bytes(number)))
 }
@@ -95,7 +102,10 @@ mod tests {
     use super::*;
 
     fn start_worker(directory: &TempDir, certified: Option<WorkerId>) -> (WorkerId, Incarnation) {
-        let lock = File::options().create(true).append(true).open(directory.path().join("lock"));
+        let lock = File::options()
+            .create(true)
+            .append(true)
+            .open(directory.path().join("lock"));
         next_incarnation(directory.path(), &lock.unwrap(), certified).unwrap()
     }
 

@@ -24,21 +24,34 @@ impl KnownCoordinators {
     ) -> KnownCoordinators {
         let path = data_dir.join(FILE);
         let text = std::fs::read_to_string(&path).unwrap_or_default();
-        let known =
-            text.split_once('\n').filter(|(saved_argument, _)| *saved_argument == join_argument);
+        let known = text
+            .split_once('\n')
+            .filter(|(saved_argument, _)| *saved_argument == join_argument);
         if let Some(Ok(known)) = known.map(|(_, addresses)| AddressList::parse(addresses)) {
             endpoints.extend(known.all());
         }
-        KnownCoordinators { path, join_argument: join_argument.to_owned() }
+        KnownCoordinators {
+            path,
+            join_argument: join_argument.to_owned(),
+        }
     }
 
     /// Fetches and persists the current coordinators, so that removed ones are forgotten.
     pub async fn refresh(self, credentials: Credentials, connection: Connection) {
-        let Ok(endpoints) = AddressList::parse(&self.join_argument) else { return };
-        if connection::discover_members(&endpoints, &credentials, connection).await.is_none() {
+        let Ok(endpoints) = AddressList::parse(&self.join_argument) else {
+            return;
+        };
+        if connection::discover_members(&endpoints, &credentials, connection)
+            .await
+            .is_none()
+        {
             return;
         }
-        let text = format!("{}\n{}\n", self.join_argument, endpoints.to_comma_separated());
+        let text = format!(
+            "{}\n{}\n",
+            self.join_argument,
+            endpoints.to_comma_separated()
+        );
         if !std::fs::read_to_string(&self.path).is_ok_and(|known| known == text)
             && let Err(error) = connection::write_private_file(&self.path, &text)
         {

@@ -71,10 +71,15 @@ pub fn start(
     eviction: Arc<Eviction>,
     events: Sender<DaemonEvent>,
 ) -> Result<Runtime, Error> {
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
     let runtime = runtime.map_err(|error| {
-        Error::new(Code::Internal, format!("cannot start the network threads: {error}"))
+        Error::new(
+            Code::Internal,
+            format!("cannot start the network threads: {error}"),
+        )
     })?;
     runtime.spawn(stop_on_signal(eviction, events.clone()));
     runtime.spawn(logs::upload_to_all(join.clone(), events.clone()));
@@ -83,9 +88,10 @@ pub fn start(
 }
 
 async fn stop_on_signal(eviction: Arc<Eviction>, events: Sender<DaemonEvent>) {
-    let (Ok(mut terminate), Ok(mut interrupt)) =
-        (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
-    else {
+    let (Ok(mut terminate), Ok(mut interrupt)) = (
+        signal(SignalKind::terminate()),
+        signal(SignalKind::interrupt()),
+    ) else {
         return;
     };
     loop {
@@ -149,13 +155,29 @@ async fn run_stream(
     // The server answers the call with the headers of its response, before any message.
     let responses = service.lease(UnboundedReceiverStream::new(requests)).await;
     let responses = responses.map_err(|status| from_status(&status))?;
-    let _ = send_event(events, DaemonEvent::Opened(stream, LeaseSender { messages, _open: open }));
+    let _ = send_event(
+        events,
+        DaemonEvent::Opened(
+            stream,
+            LeaseSender {
+                messages,
+                _open: open,
+            },
+        ),
+    );
     let mut background = JoinSet::new();
     if responses.metadata().contains_key(FORWARDED_HEADER) {
-        background.spawn(logs::upload_through(connection.clone(), join.clone(), events.clone()));
+        background.spawn(logs::upload_through(
+            connection.clone(),
+            join.clone(),
+            events.clone(),
+        ));
     }
-    background
-        .spawn(join.coordinators.clone().refresh(join.credentials.clone(), connection.clone()));
+    background.spawn(
+        join.coordinators
+            .clone()
+            .refresh(join.credentials.clone(), connection.clone()),
+    );
     background.spawn(renew(join.clone(), connection));
     let result = tokio::select! {
         result = read_responses(join, responses.into_inner(), stream, events) => result,
@@ -168,7 +190,9 @@ async fn run_stream(
 
 /// Renews the certificate when due, for as long as the connection lasts.
 async fn renew(join: JoinConfig, connection: Connection) {
-    let Credentials::Certificate(path) = &join.credentials else { return };
+    let Credentials::Certificate(path) = &join.credentials else {
+        return;
+    };
     loop {
         if let Err(error) =
             connection::renew_if_due(&join.endpoints, path, connection.clone()).await

@@ -118,12 +118,21 @@ impl Upload {
         let mut service = WorkerServiceClient::new(connection.clone());
         let mut request = Request::new(ReceiverStream::new(stream));
         if is_for_leader {
-            request.metadata_mut().insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
+            request
+                .metadata_mut()
+                .insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
         }
         let responses = service.store_logs(request).await?.into_inner();
-        let mut upload =
-            Upload { requests, responses, stored: BTreeMap::new(), has_removals: true };
-        upload.await_ack().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let mut upload = Upload {
+            requests,
+            responses,
+            stored: BTreeMap::new(),
+            has_removals: true,
+        };
+        upload
+            .await_ack()
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(upload)
     }
 
@@ -142,7 +151,10 @@ impl Upload {
                     host_error: host_fault,
                     ..v1::StoreLogsRequest::default()
                 };
-                self.requests.send(request).await.map_err(io::Error::other)?;
+                self.requests
+                    .send(request)
+                    .await
+                    .map_err(io::Error::other)?;
             }
             let total = join.segments.written();
             if written.replace(total) != Some(total) {
@@ -175,8 +187,16 @@ impl Upload {
             if data.is_empty() {
                 return Ok(());
             }
-            let request = v1::StoreLogsRequest { segment, offset, data, ..<_>::default() };
-            self.requests.send(request).await.map_err(io::Error::other)?;
+            let request = v1::StoreLogsRequest {
+                segment,
+                offset,
+                data,
+                ..<_>::default()
+            };
+            self.requests
+                .send(request)
+                .await
+                .map_err(io::Error::other)?;
             self.await_ack().await?;
             offset = self.stored.get(&segment).copied().unwrap_or(0);
         }
@@ -194,7 +214,8 @@ impl Upload {
     /// Applies a response. Returns false if it was unsolicited.
     fn apply(&mut self, response: &v1::StoreLogsResponse) -> bool {
         self.has_removals |= response.has_removals;
-        self.stored.extend(response.segments.iter().map(|it| (it.segment, it.length)));
+        self.stored
+            .extend(response.segments.iter().map(|it| (it.segment, it.length)));
         !response.has_removals
     }
 }

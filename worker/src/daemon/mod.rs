@@ -90,7 +90,12 @@ pub struct WorkerArguments {
     pub token_file: Option<PathBuf>,
     /// Run only the steps of this namespace (repeatable) [default: all if the worker runs as root,
     /// else `default`]
-    #[arg(id = "namespace", long = "namespace", global = true, value_name = "NAME")]
+    #[arg(
+        id = "namespace",
+        long = "namespace",
+        global = true,
+        value_name = "NAME"
+    )]
     pub namespaces: Vec<Namespace>,
     /// Run steps as this user (name or UID). Switching users requires root. Write ml:USER to choose
     /// the user of the namespace ml (repeatable) [default: `nobody` if the worker runs as root]
@@ -139,7 +144,12 @@ pub struct WorkerArguments {
     /// Bucket prefix that steps can read as an input, with this worker's credentials, such as
     /// s3://BUCKET/PREFIX (repeatable). Write ml:URL to grant it to the namespace ml
     /// [default: none]
-    #[arg(long, value_name = "URL", env = "DAGMAR_ALLOW_INPUT", value_delimiter = ',')]
+    #[arg(
+        long,
+        value_name = "URL",
+        env = "DAGMAR_ALLOW_INPUT",
+        value_delimiter = ','
+    )]
     #[arg(value_parser = parse_allowed_input)]
     pub allow_input: Vec<Granted<ObjectUrl>>,
     /// Let all steps read every object that this worker's credentials can read as an input
@@ -158,7 +168,10 @@ pub struct WorkerArguments {
 fn parse_allowed_input(text: &str) -> Result<Granted<ObjectUrl>, String> {
     let parse = |url: &str| {
         if url.contains(['*', '?']) {
-            return Err(Error::new(Code::Usage, "expected a prefix, without wildcards or a query"));
+            return Err(Error::new(
+                Code::Usage,
+                "expected a prefix, without wildcards or a query",
+            ));
         }
         ObjectUrl::parse(url)
     };
@@ -178,7 +191,11 @@ enum DaemonEvent {
     Received(StreamNo, Sequenced<ToWorker>),
     Closed(StreamNo),
     /// Runs with these blobs were removed. The reply has the answer of each tenant.
-    RunsRemoved(Namespace, Vec<Digest>, oneshot::Sender<Vec<oneshot::Receiver<bool>>>),
+    RunsRemoved(
+        Namespace,
+        Vec<Digest>,
+        oneshot::Sender<Vec<oneshot::Receiver<bool>>>,
+    ),
     /// Something happened in the executor.
     Wake,
     /// Stops this daemon and leaves its tasks running.
@@ -213,7 +230,11 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let lifetime = arguments.ends_in.map(|time| (LIFETIME.to_owned(), time.0));
     let (gpus, resources) =
         resources::with_overrides(arguments.resource.iter().cloned().chain(lifetime).collect());
-    let labels = arguments.secrets.labels().into_iter().chain(arguments.label.clone());
+    let labels = arguments
+        .secrets
+        .labels()
+        .into_iter()
+        .chain(arguments.label.clone());
     let (events, inputs) = unbounded();
     let tenants = Tenants {
         arguments: arguments.clone(),
@@ -230,7 +251,10 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         worker,
         incarnation,
         name: arguments.name.unwrap_or_else(host_name),
-        cpu_millis: arguments.cpus.unwrap_or_else(cpu_count).saturating_mul(1_000),
+        cpu_millis: arguments
+            .cpus
+            .unwrap_or_else(cpu_count)
+            .saturating_mul(1_000),
         labels: labels.collect::<BTreeMap<_, _>>().into_iter().collect(),
         binary_version: env!("CARGO_PKG_VERSION").to_owned(),
         protocol_version: PROTOCOL_VERSION,
@@ -240,7 +264,10 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
         namespaces,
     };
     let eviction = Arc::new(Eviction::default());
-    let is_ephemeral = arguments.exit_when_idle.or(arguments.max_lifetime).is_some();
+    let is_ephemeral = arguments
+        .exit_when_idle
+        .or(arguments.max_lifetime)
+        .is_some();
     let watched_eviction = is_ephemeral.then(|| eviction.clone());
     let mut driver = tenants.start_driver(identity.clone(), unconfined, watched_eviction)?;
     let health = HealthCheck::start(&data_dir, arguments.min_free_space, &mut driver);
@@ -258,8 +285,11 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let runtime = lease_stream::start(join_config, eviction, events)?;
     // The coordinator may be down for long, and systemd would restart a service that waits for it.
     systemd::ready(format_args!("connecting to {join}"));
-    let retirement =
-        Retirement::new(clock::boot(), arguments.exit_when_idle, arguments.max_lifetime);
+    let retirement = Retirement::new(
+        clock::boot(),
+        arguments.exit_when_idle,
+        arguments.max_lifetime,
+    );
     let daemon = Daemon {
         driver,
         lease_stream: None,
@@ -379,7 +409,10 @@ impl Daemon {
 
     fn tick(&mut self, outputs: &mut Vec<DriverOutput>) -> Result<(), Error> {
         self.driver.tick(clock::now(), outputs).map_err(|error| {
-            Error::new(Code::Internal, format!("cannot start processes on this host: {error}"))
+            Error::new(
+                Code::Internal,
+                format!("cannot start processes on this host: {error}"),
+            )
         })?;
         for output in outputs.drain(..) {
             match output {
@@ -425,8 +458,11 @@ impl Daemon {
     }
 
     fn report_faults(&self) {
-        let fault =
-            self.fault.clone().or_else(|| self.driver.publish_stall_reason()).unwrap_or_default();
+        let fault = self
+            .fault
+            .clone()
+            .or_else(|| self.driver.publish_stall_reason())
+            .unwrap_or_default();
         self.fault_sender.send_if_modified(|reported| {
             let is_new = *reported != fault;
             *reported = fault;
@@ -447,7 +483,9 @@ impl Daemon {
 pub fn stop_tasks(data_dir: &Path) -> Result<(), Error> {
     prerelease::check_directory(data_dir, [data_dir.join(identity::FILE)])?;
     let _lock = lock_data_dir(data_dir)?;
-    let confined = tenants::existing(data_dir).into_iter().map(TenantId::Confined);
+    let confined = tenants::existing(data_dir)
+        .into_iter()
+        .map(TenantId::Confined);
     let mut all = confined.chain([TenantId::Unconfined]);
     all.try_for_each(|id| tenants::stop_tasks(&tenants::directory(data_dir, &id)))
 }
@@ -456,13 +494,19 @@ pub fn stop_tasks(data_dir: &Path) -> Result<(), Error> {
 fn prepare_data_dir(data_dir: &Path) -> Result<PathBuf, Error> {
     create_private_dir(data_dir)?;
     ignore_if_empty(data_dir).map_err(|error| Error::storage("write to", data_dir, &error))?;
-    data_dir.canonicalize().map_err(|error| Error::storage("find", data_dir, &error))
+    data_dir
+        .canonicalize()
+        .map_err(|error| Error::storage("find", data_dir, &error))
 }
 
 /// Held until the process exits: two daemons must not share one identity.
 fn lock_data_dir(data_dir: &Path) -> Result<File, Error> {
     let path = data_dir.join("lock");
-    let file = File::options().create(true).truncate(false).write(true).open(&path);
+    let file = File::options()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(&path);
     let file = file.map_err(|error| Error::storage("open", &path, &error))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
@@ -481,5 +525,7 @@ fn cpu_count() -> u32 {
 
 /// Fails only if the daemon's loop has ended.
 fn send_event(events: &Sender<DaemonEvent>, event: DaemonEvent) -> io::Result<()> {
-    events.send(event).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    events
+        .send(event)
+        .map_err(|_| io::ErrorKind::BrokenPipe.into())
 }

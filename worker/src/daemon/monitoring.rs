@@ -47,8 +47,13 @@ impl Monitor {
     }
 
     pub fn update(&self, observation: Observation) {
-        let Observation { is_connected, disk_fault, host_fault, upload_fault, leases } =
-            observation;
+        let Observation {
+            is_connected,
+            disk_fault,
+            host_fault,
+            upload_fault,
+            leases,
+        } = observation;
         let error = |code, reason: Option<String>| reason.map(|reason| Error::new(code, reason));
         let disconnection = (!is_connected).then(|| COORDINATOR.problem.to_owned());
         let results = vec![
@@ -72,14 +77,20 @@ impl Monitor {
 /// Serves on a thread of its own, which responds even while the worker waits to join.
 fn serve(address: SocketAddr, health: Arc<Health>, data_dir: &Path) -> Result<(), Error> {
     let listen_error = |error| {
-        Error::new(Code::Unreachable, format!("cannot serve metrics on {address}"))
-            .with_detail(describe_io_error(&error))
-            .with_help("choose another address with --metrics-listen")
+        Error::new(
+            Code::Unreachable,
+            format!("cannot serve metrics on {address}"),
+        )
+        .with_detail(describe_io_error(&error))
+        .with_help("choose another address with --metrics-listen")
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     let runtime = runtime.map_err(listen_error)?;
-    let listener =
-        runtime.block_on(tokio::net::TcpListener::bind(address)).map_err(listen_error)?;
+    let listener = runtime
+        .block_on(tokio::net::TcpListener::bind(address))
+        .map_err(listen_error)?;
     let address = listener.local_addr().map_err(listen_error)?;
     let recorder = Recorder::install()?;
     register_metrics();
@@ -90,7 +101,9 @@ fn serve(address: SocketAddr, health: Arc<Health>, data_dir: &Path) -> Result<()
         }
     });
     tracing::info!(%address, "serving metrics and health checks");
-    spawn_thread("monitoring", move || runtime.block_on(dagmar_monitoring::serve(listener, routes)))
+    spawn_thread("monitoring", move || {
+        runtime.block_on(dagmar_monitoring::serve(listener, routes))
+    })
 }
 
 /// Counters start at zero, so that `increase` sees the first event.
@@ -98,9 +111,18 @@ fn register_metrics() {
     SharedStore::register_metrics();
     describe_gauge!(STEPS, "Number of steps on this worker, by state");
     for (name, help) in [
-        (STAGING_FAILURES, "Number of steps that were returned because they could not be staged"),
-        (SUPERVISOR_CRASHES, "Number of times that the supervisor process has died"),
-        (SECRET_FAILURES, "Number of required secrets that a provider has not returned"),
+        (
+            STAGING_FAILURES,
+            "Number of steps that were returned because they could not be staged",
+        ),
+        (
+            SUPERVISOR_CRASHES,
+            "Number of times that the supervisor process has died",
+        ),
+        (
+            SECRET_FAILURES,
+            "Number of required secrets that a provider has not returned",
+        ),
     ] {
         describe_counter!(name, help);
         counter!(name).increment(0);

@@ -108,8 +108,13 @@ impl Removals {
             _ => {
                 let (reply, answers) = oneshot::channel();
                 // Without a reply this daemon ends, and the next one asks again.
-                let _ = send_event(&self.events, DaemonEvent::RunsRemoved(namespace, blobs, reply));
-                let Ok(answers) = answers.await else { return false };
+                let _ = send_event(
+                    &self.events,
+                    DaemonEvent::RunsRemoved(namespace, blobs, reply),
+                );
+                let Ok(answers) = answers.await else {
+                    return false;
+                };
                 (Purge { number, answers }, PURGE_TIMEOUT)
             }
         };
@@ -140,7 +145,9 @@ fn purge_output(segments: &LogStore, removal: &v1::Removal) -> Result<(), Error>
         redacted.map_err(|error| to_error(error.to_string()))?;
     }
     if let Some(time) = &removal.output_cutoff_time {
-        segments.remove_before(system_time(time)).map_err(|error| to_error(error.to_string()))?;
+        segments
+            .remove_before(system_time(time))
+            .map_err(|error| to_error(error.to_string()))?;
     }
     Ok(())
 }

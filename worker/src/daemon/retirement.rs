@@ -27,7 +27,12 @@ pub enum RetirementAction {
 impl Retirement {
     pub fn new(now: BootTime, idle_timeout: Option<Span>, lifetime: Option<Span>) -> Self {
         let expires_at = lifetime.map(|lifetime| now + lifetime);
-        Retirement { idle_timeout, expires_at, idle_since: now, retired_at: None }
+        Retirement {
+            idle_timeout,
+            expires_at,
+            idle_since: now,
+            retired_at: None,
+        }
     }
 
     /// Ends the lifetime now. Returns false for a permanent worker.
@@ -49,8 +54,10 @@ impl Retirement {
             self.idle_since = now;
         }
         let is_expired = self.expires_at.is_some_and(|expires_at| now >= expires_at);
-        let is_idle_too_long =
-            is_idle && self.idle_timeout.is_some_and(|timeout| now >= self.idle_since + timeout);
+        let is_idle_too_long = is_idle
+            && self
+                .idle_timeout
+                .is_some_and(|timeout| now >= self.idle_since + timeout);
         match self.retired_at {
             None if is_expired || is_idle_too_long => {
                 self.retired_at = Some(now);
@@ -71,8 +78,11 @@ mod tests {
     /// The actions of a worker at each second. It has work at `x`, and no session at `!`.
     fn actions(idle: Option<u64>, lifetime: Option<u64>, work: &str) -> String {
         let second = |second: u64| BootTime(0) + Span::from_secs(second);
-        let mut retirement =
-            Retirement::new(second(0), idle.map(Span::from_secs), lifetime.map(Span::from_secs));
+        let mut retirement = Retirement::new(
+            second(0),
+            idle.map(Span::from_secs),
+            lifetime.map(Span::from_secs),
+        );
         let next_action = |(at, state): (u64, char)| match retirement.next_action(
             second(at),
             state != 'x',
@@ -94,7 +104,10 @@ mod tests {
         assert_eq!(actions(Some(1), None, "--!!"), "wrwe");
         let mut ephemeral = Retirement::new(BootTime(0), Some(Span::from_secs(9)), None);
         assert!(ephemeral.expire_now(BootTime(1)));
-        assert_eq!(ephemeral.next_action(BootTime(1), false, true), RetirementAction::Retire);
+        assert_eq!(
+            ephemeral.next_action(BootTime(1), false, true),
+            RetirementAction::Retire
+        );
         assert!(!Retirement::new(BootTime(0), None, None).expire_now(BootTime(1)));
     }
 }

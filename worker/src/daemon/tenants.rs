@@ -90,7 +90,9 @@ impl Tenants {
             let message = format!("{data_dir} has the files of the namespace `{other}`");
             return Err(Error::new(Code::Usage, message)
                 .with_detail("steps run as the worker's user, and could read them")
-                .with_help(format!("--namespace {other}    or another --data directory")));
+                .with_help(format!(
+                    "--namespace {other}    or another --data directory"
+                )));
         }
         let events = self.events.clone();
         // Events sent after the end have no reader.
@@ -118,13 +120,24 @@ impl Tenants {
             overlays = accounts.map_err(|error| Error::storage("write to", &root, &error))?;
             user.environment.clone_from(&environment);
         }
-        let writable = [granted(&arguments.allow_write, &namespace), vec![root.clone()]].concat();
-        let confinement = id.is_confined().then(|| Confinement::new(writable, overlays));
-        let rights = Arc::new(StepRights { user: user.map(Arc::new), confinement });
+        let writable = [
+            granted(&arguments.allow_write, &namespace),
+            vec![root.clone()],
+        ]
+        .concat();
+        let confinement = id
+            .is_confined()
+            .then(|| Confinement::new(writable, overlays));
+        let rights = Arc::new(StepRights {
+            user: user.map(Arc::new),
+            confinement,
+        });
         let _entered = rights.enter();
 
-        let secrets =
-            HostSecrets { grants: arguments.secrets.clone(), namespace: namespace.clone() };
+        let secrets = HostSecrets {
+            grants: arguments.secrets.clone(),
+            namespace: namespace.clone(),
+        };
         let (max_processes, min_free_bytes) = (arguments.max_processes, arguments.min_free_space);
         let mut limits = StepLimits::set_up(!arguments.no_cgroups, max_processes, min_free_bytes);
         let mut broker = None;
@@ -143,10 +156,15 @@ impl Tenants {
         let config = ExecutorConfig {
             environment,
             secrets: secrets.variables(),
-            homes: id.is_confined().then(|| Arc::new(RunHomes::open(root.join(HOMES_DIR)))),
+            homes: id
+                .is_confined()
+                .then(|| Arc::new(RunHomes::open(root.join(HOMES_DIR)))),
             limits: Some(limits),
             on_disconnect: keep_running(&root),
-            gpus: GpuOffer { names: self.gpus.clone(), default_visible },
+            gpus: GpuOffer {
+                names: self.gpus.clone(),
+                default_visible,
+            },
             ..ExecutorConfig::in_place(root.clone(), root.join(WORK_DIR))
         };
         let allowed_inputs = if arguments.allow_any_input {
@@ -155,10 +173,24 @@ impl Tenants {
             AllowedInputs::Below(granted(&arguments.allow_input, &namespace))
         };
         let cache_bytes_max = self.cache_bytes_max();
-        let settings = StorageSettings { allowed_inputs, secrets, cache_bytes_max, min_free_bytes };
-        let store = Box::new(ClusterStore::new(&self.endpoints, &self.credentials, namespace)?);
+        let settings = StorageSettings {
+            allowed_inputs,
+            secrets,
+            cache_bytes_max,
+            min_free_bytes,
+        };
+        let store = Box::new(ClusterStore::new(
+            &self.endpoints,
+            &self.credentials,
+            namespace,
+        )?);
         let stages = Stages::isolated(&root, store, settings)?;
-        Ok(TenantParts { rights, config, stages, broker })
+        Ok(TenantParts {
+            rights,
+            config,
+            stages,
+            broker,
+        })
     }
 }
 
@@ -171,9 +203,14 @@ pub fn directory(data_dir: &Path, id: &TenantId) -> PathBuf {
 
 /// The namespaces for which an earlier daemon has started a tenant.
 pub fn existing(data_dir: &Path) -> Vec<Namespace> {
-    let entries = fs::read_dir(data_dir.join(NAMESPACES_DIR)).into_iter().flatten().flatten();
+    let entries = fs::read_dir(data_dir.join(NAMESPACES_DIR))
+        .into_iter()
+        .flatten()
+        .flatten();
     let started = entries.filter(|entry| entry.path().join(trial_records::FILE).exists());
-    started.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+    started
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .collect()
 }
 
 /// Ends the tasks that a daemon has left in the directory of a tenant.
@@ -181,7 +218,9 @@ pub fn stop_tasks(root: &Path) -> Result<(), Error> {
     let records = root.join(trial_records::FILE);
     let leftovers = Leftovers::read(&records).map_err(|e| Error::storage("read", &records, &e))?;
     let on_disconnect = keep_running(root);
-    let Some(mark) = leftovers.mark().cloned() else { return Ok(()) };
+    let Some(mark) = leftovers.mark().cloned() else {
+        return Ok(());
+    };
     let adopted = SupervisorClient::connect(mark, 0, &on_disconnect)
         .and_then(|adopted| adopted.adopt(|_| ()));
     match adopted {
@@ -194,11 +233,18 @@ pub fn stop_tasks(root: &Path) -> Result<(), Error> {
 }
 
 fn keep_running(root: &Path) -> OnDisconnect {
-    OnDisconnect::Keep { socket: root.join(SOCKET), wait: ADOPTION_TIMEOUT }
+    OnDisconnect::Keep {
+        socket: root.join(SOCKET),
+        wait: ADOPTION_TIMEOUT,
+    }
 }
 
 fn granted<T: Clone>(grants: &[Granted<T>], namespace: &Namespace) -> Vec<T> {
-    grants.iter().filter_map(|grant| grant.to(namespace)).cloned().collect()
+    grants
+        .iter()
+        .filter_map(|grant| grant.to(namespace))
+        .cloned()
+        .collect()
 }
 
 /// Lets the user, and no other, reach the directories of steps in `root`. Everything else there is
@@ -212,13 +258,19 @@ fn grant_access(user: &RunAs, id: &TenantId, root: &Path) -> io::Result<()> {
     };
     for entry in fs::read_dir(root)? {
         let path = entry?.path();
-        if !STEP_DIRS.iter().chain(&[WORK_DIR, NAMESPACES_DIR]).any(|name| path.ends_with(name)) {
+        if !STEP_DIRS
+            .iter()
+            .chain(&[WORK_DIR, NAMESPACES_DIR])
+            .any(|name| path.ends_with(name))
+        {
             lchown(&path, Some(0), None)?;
             set_mode(&path, 0o700)?;
         }
     }
     // Files made inside get the group of these directories.
-    STEP_DIRS.iter().try_for_each(|name| set(&root.join(name), user.gid, 0o2710))?;
+    STEP_DIRS
+        .iter()
+        .try_for_each(|name| set(&root.join(name), user.gid, 0o2710))?;
     user.chown_tree(&root.join(WORK_DIR))?;
     set_mode(&root.join(WORK_DIR), 0o700)?;
     if id.is_confined() {
@@ -292,6 +344,10 @@ fn inherited_variables() -> Vec<(OsString, OsString)> {
 
 /// The values of those of `names` that are set in this process.
 fn variables<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<(OsString, OsString)> {
-    let values = names.into_iter().map(|name| (OsString::from(name), std::env::var_os(name)));
-    values.filter_map(|(name, value)| Some((name, value?))).collect()
+    let values = names
+        .into_iter()
+        .map(|name| (OsString::from(name), std::env::var_os(name)));
+    values
+        .filter_map(|(name, value)| Some((name, value?)))
+        .collect()
 }

@@ -57,9 +57,16 @@ impl TaskUsers {
         let mut requested: BTreeMap<_, _> = arguments.task_user.iter().cloned().collect();
         let choose = |name: Option<String>| RunAs::choose(name.as_deref(), geteuid(), data_dir);
         let default = choose(requested.remove(&Namespace::DEFAULT))?;
-        let named = default.map(|user| (Namespace::DEFAULT, user)).into_iter().collect();
+        let named = default
+            .map(|user| (Namespace::DEFAULT, user))
+            .into_iter()
+            .collect();
         let (uids, data_dir) = (arguments.namespace_uids.clone(), data_dir.into());
-        let mut users = TaskUsers { named, uids, data_dir };
+        let mut users = TaskUsers {
+            named,
+            uids,
+            data_dir,
+        };
         for (namespace, name) in requested {
             let user = choose(Some(name))?.filter(|_| users.can_separate());
             users.add(namespace, user.ok_or_else(cannot_separate)?)?;
@@ -116,11 +123,15 @@ impl TaskUsers {
             // These would lead to the files of other namespaces, directly or through root.
             let mut forbidden: Vec<u32> = self.named.values().map(|other| other.gid).collect();
             forbidden.extend(group_ids(&["root", "docker"]).chain(container::engine_groups()));
-            user.groups.retain(|group| !forbidden.contains(&group.as_raw()));
+            user.groups
+                .retain(|group| !forbidden.contains(&group.as_raw()));
         }
         user.check().map_err(|error| {
-            Error::new(Code::Usage, format!("cannot switch to user `{}`: {error}", user.name))
-                .with_help("granting the worker the capabilities CAP_SETUID and CAP_SETGID")
+            Error::new(
+                Code::Usage,
+                format!("cannot switch to user `{}`: {error}", user.name),
+            )
+            .with_help("granting the worker the capabilities CAP_SETUID and CAP_SETGID")
         })?;
         Ok(Some(user))
     }
@@ -133,14 +144,22 @@ impl TaskUsers {
         }
         let (RunAs { name, uid, gid, .. }, home) = (user, root.join(HOMES_DIR));
         let entries = [
-            ("passwd", format!("{name}:x:{uid}:{gid}::{}:/bin/sh", home.display())),
+            (
+                "passwd",
+                format!("{name}:x:{uid}:{gid}::{}:/bin/sh", home.display()),
+            ),
             ("group", format!("{name}:x:{gid}:")),
         ];
         fs::create_dir_all(root.join(ACCOUNTS_DIR))?;
         let mut overlays = Vec::new();
         for (original, (file, entry)) in ACCOUNT_FILES.into_iter().zip(entries) {
-            let Ok(text) = fs::read_to_string(original) else { continue };
-            let (copy, text) = (root.join(ACCOUNTS_DIR).join(file), format!("{entry}\n{text}"));
+            let Ok(text) = fs::read_to_string(original) else {
+                continue;
+            };
+            let (copy, text) = (
+                root.join(ACCOUNTS_DIR).join(file),
+                format!("{entry}\n{text}"),
+            );
             // Adopted steps keep the version that they have mounted.
             AtomicFile::write(&copy, text.as_bytes(), Durability::None)?;
             set_mode(&copy, 0o644)?;
@@ -154,10 +173,14 @@ impl TaskUsers {
             create_private_dir(dir).is_ok() && rustix::fs::access(*dir, Access::WRITE_OK).is_ok()
         };
         let own_claims = self.data_dir.join(OWN_CLAIMS_DIR);
-        let claims = Some(Path::new(HOST_CLAIMS_DIR)).filter(is_writable).unwrap_or(&own_claims);
+        let claims = Some(Path::new(HOST_CLAIMS_DIR))
+            .filter(is_writable)
+            .unwrap_or(&own_claims);
         create_private_dir(claims)?;
         let accounts = ACCOUNT_FILES.into_iter().flat_map(ids_in).map(|(_, id)| id);
-        let taken = accounts.chain(self.named.values().flat_map(|it| [it.uid, it.gid])).collect();
+        let taken = accounts
+            .chain(self.named.values().flat_map(|it| [it.uid, it.gid]))
+            .collect();
         let uid = claim(claims, root, &self.uids, &taken);
         let uid = uid.map_err(|error| Error::storage("write to", claims, &error))?;
         let user = uid.map(|uid| RunAs::new(uid, uid, &format!("dagmar-{namespace}")));
@@ -193,7 +216,9 @@ fn claim(
     taken: &BTreeSet<u32>,
 ) -> io::Result<Option<u32>> {
     let file = root.join(UID_FILE);
-    let earlier = fs::read_to_string(&file).ok().and_then(|text| text.parse().ok());
+    let earlier = fs::read_to_string(&file)
+        .ok()
+        .and_then(|text| text.parse().ok());
     // Starting at a hash also keeps workers apart that do not see each other's claims.
     let [a, b, c, d, ..] = Digest::of(root.as_os_str().as_encoded_bytes()).0;
     let (first, last) = (*range.start(), *range.end());
@@ -217,7 +242,9 @@ fn claim(
 
 fn group_ids(names: &[&str]) -> impl Iterator<Item = u32> {
     let groups = ids_in("/etc/group").into_iter();
-    groups.filter(|(name, _)| names.contains(&name.as_str())).map(|(_, id)| id)
+    groups
+        .filter(|(name, _)| names.contains(&name.as_str()))
+        .map(|(_, id)| id)
 }
 
 /// The names and IDs in `/etc/passwd` or `/etc/group`.
@@ -226,7 +253,11 @@ fn ids_in(file: &str) -> Vec<(String, u32)> {
         let mut fields = line.split(':');
         Some((fields.next()?.to_owned(), fields.nth(1)?.parse().ok()?))
     };
-    fs::read_to_string(file).unwrap_or_default().lines().filter_map(parse).collect()
+    fs::read_to_string(file)
+        .unwrap_or_default()
+        .lines()
+        .filter_map(parse)
+        .collect()
 }
 
 #[cfg(test)]
@@ -236,7 +267,11 @@ mod tests {
     use super::*;
 
     fn without_users() -> TaskUsers {
-        TaskUsers { named: BTreeMap::new(), uids: 1..=1, data_dir: Path::new("/").into() }
+        TaskUsers {
+            named: BTreeMap::new(),
+            uids: 1..=1,
+            data_dir: Path::new("/").into(),
+        }
     }
 
     #[test]
@@ -246,7 +281,10 @@ mod tests {
             claim(claims.path(), root.path(), &range, &[11].into()).unwrap()
         };
         let [first, second, third] = [&a, &b, &c].map(|root| take(&claims, root, 10..=12));
-        assert_eq!((BTreeSet::from([first, second]), third), ([Some(10), Some(12)].into(), None));
+        assert_eq!(
+            (BTreeSet::from([first, second]), third),
+            ([Some(10), Some(12)].into(), None)
+        );
         assert_eq!(take(&claims, &a, 10..=12), first);
         assert_eq!(take(&lost, &b, 20..=29), second);
     }
@@ -256,7 +294,10 @@ mod tests {
         let names = |text: &str| Vec::from_iter(text.split_whitespace().flat_map(Namespace::parse));
         for (requested, expected) in [("", Some("default")), ("ml", Some("ml")), ("ml etl", None)] {
             let served = without_users().served_namespaces(&names(requested), false);
-            assert_eq!(served.ok().map(|it| it.to_field().join(" ")).as_deref(), expected);
+            assert_eq!(
+                served.ok().map(|it| it.to_field().join(" ")).as_deref(),
+                expected
+            );
         }
     }
 
@@ -265,6 +306,9 @@ mod tests {
         let mut users = without_users();
         let added = [("a", 1, 1), ("b", 1, 2), ("c", 2, 1), ("d", 2, 2)]
             .map(|(name, uid, gid)| users.add(name.parse().unwrap(), RunAs::new(uid, gid, name)));
-        assert_eq!(added.map(|result| result.is_ok()), [true, false, false, true]);
+        assert_eq!(
+            added.map(|result| result.is_ok()),
+            [true, false, false, true]
+        );
     }
 }

@@ -21,7 +21,10 @@ use crate::executor::disk_use::{DiskCulprit, TrialFiles};
 use crate::supervisor::SupervisorProcess;
 
 /// What the driver asks of a tenant, which handles it in order.
-#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each trial")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost an allocation for each trial"
+)]
 pub(super) enum Request {
     /// With `needs_room`, the tenant reports [`Report::AwaitsRoom`] and waits for `Proceed`.
     Run {
@@ -134,7 +137,10 @@ impl Mailbox {
 
     /// Takes back the requests that the tenant has not taken and that match.
     pub fn withdraw(&self, matches: impl Fn(&Request) -> bool) -> Vec<Request> {
-        lock(&self.contents).requests.extract_if(.., |request| matches(request)).collect()
+        lock(&self.contents)
+            .requests
+            .extract_if(.., |request| matches(request))
+            .collect()
     }
 
     pub fn ring(&self) {
@@ -148,7 +154,9 @@ impl Mailbox {
     pub fn wait(&self, deadline: Instant) {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let contents = lock(&self.contents);
-        let waited = self.bell.wait_timeout_while(contents, timeout, |contents| !contents.has_rung);
+        let waited = self
+            .bell
+            .wait_timeout_while(contents, timeout, |contents| !contents.has_rung);
         waited.unwrap_or_else(PoisonError::into_inner).0.has_rung = false;
     }
 

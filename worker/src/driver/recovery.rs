@@ -33,14 +33,20 @@ impl Recovery {
         for (fence, open) in runner.take_leftovers() {
             if runner.follows_crash() && open.outcome.is_none() {
                 let has_started = open.process.is_some();
-                let state = if has_started { LeaseState::Running } else { LeaseState::Queued };
+                let state = if has_started {
+                    LeaseState::Running
+                } else {
+                    LeaseState::Queued
+                };
                 recovery.crashed.insert(fence, state);
             }
             if let Some(task) = runner.running_task(fence) {
                 recovery.tasks.insert(fence, task);
             }
             let cause = adopted.get(&fence).copied();
-            recovery.leases.push(recovered_lease(fence, tenant.clone(), open, cause));
+            recovery
+                .leases
+                .push(recovered_lease(fence, tenant.clone(), open, cause));
         }
         recovery
     }
@@ -65,7 +71,9 @@ impl Recovery {
                 held_gpus.extend(entry.gpus);
             }
             let cause = Some(ExitCause::Natural);
-            recovery.leases.push(recovered_lease(fence, tenant.clone(), open, cause));
+            recovery
+                .leases
+                .push(recovered_lease(fence, tenant.clone(), open, cause));
         }
         gpus.set(held_gpus);
         Ok(recovery)
@@ -80,7 +88,11 @@ fn recovered_lease(
     open: OpenTrial,
     adopted: Option<ExitCause>,
 ) -> RecoveredLease {
-    let RecordedTrial { run, path, cpu_millis } = open.trial;
+    let RecordedTrial {
+        run,
+        path,
+        cpu_millis,
+    } = open.trial;
     let state = match (open.outcome, adopted) {
         (Some(outcome), _) => RecoveredState::Finished(outcome),
         (None, Some(cause)) => RecoveredState::Running {
@@ -98,5 +110,12 @@ fn recovered_lease(
         },
         (None, None) => RecoveredState::Gone { started: true },
     };
-    RecoveredLease { fence, tenant, run, path, cpu_millis, state }
+    RecoveredLease {
+        fence,
+        tenant,
+        run,
+        path,
+        cpu_millis,
+        state,
+    }
 }

@@ -19,8 +19,15 @@ pub(super) struct Holdings {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum RoomRequest {
-    ShrinkIdle { tenant: TenantId, resource: String, amount_max: u64 },
-    Proceed { tenant: TenantId, fence: Fence },
+    ShrinkIdle {
+        tenant: TenantId,
+        resource: String,
+        amount_max: u64,
+    },
+    Proceed {
+        tenant: TenantId,
+        fence: Fence,
+    },
 }
 
 #[derive(Default)]
@@ -42,7 +49,10 @@ struct Waiter {
 
 impl Room {
     pub fn new(totals: Vec<(String, u64)>) -> Room {
-        Room { totals, ..Room::default() }
+        Room {
+            totals,
+            ..Room::default()
+        }
     }
 
     /// Returns whether the trial holds any resource.
@@ -61,7 +71,13 @@ impl Room {
 
     pub fn wait(&mut self, tenant: TenantId, fence: Fence) {
         if self.leased.contains_key(&fence) {
-            self.waiting.insert(fence, Waiter { tenant, awaited_pools: None });
+            self.waiting.insert(
+                fence,
+                Waiter {
+                    tenant,
+                    awaited_pools: None,
+                },
+            );
         }
     }
 
@@ -72,7 +88,10 @@ impl Room {
 
     /// Whether a trial may be waiting for this tenant to free something.
     pub fn is_blocked_by(&self, tenant: &TenantId) -> bool {
-        let has_exiting = self.holdings.get(tenant).is_some_and(|held| !held.exiting.is_empty());
+        let has_exiting = self
+            .holdings
+            .get(tenant)
+            .is_some_and(|held| !held.exiting.is_empty());
         !self.waiting.is_empty() && (has_exiting || self.asked.contains_key(tenant))
     }
 
@@ -84,12 +103,16 @@ impl Room {
                 waiter.awaited_pools = Some(self.exiting_beside(&waiter.tenant).collect());
             }
             let is_awaited = |awaited: &Vec<u64>| {
-                self.exiting_beside(&waiter.tenant).any(|pool| awaited.contains(&pool))
+                self.exiting_beside(&waiter.tenant)
+                    .any(|pool| awaited.contains(&pool))
             };
             if waiter.awaited_pools.as_ref().is_none_or(is_awaited) {
                 self.waiting.insert(fence, waiter);
             } else {
-                requests.push(RoomRequest::Proceed { tenant: waiter.tenant, fence });
+                requests.push(RoomRequest::Proceed {
+                    tenant: waiter.tenant,
+                    fence,
+                });
             }
         }
         requests
@@ -98,7 +121,9 @@ impl Room {
     /// Returns whether the idle processes fit beside the dispatched trials, in all resources of
     /// this trial.
     fn make_room(&mut self, fence: Fence, requests: &mut Vec<RoomRequest>) -> bool {
-        let Some(task) = self.leased.get(&fence).cloned() else { return true };
+        let Some(task) = self.leased.get(&fence).cloned() else {
+            return true;
+        };
         let mut has_room = true;
         for (resource, _) in &task.placement.amounts {
             has_room &= self.shrink_idle(resource, requests);
@@ -108,12 +133,18 @@ impl Room {
 
     /// The tenant whose idle processes hold the most goes first.
     fn shrink_idle(&mut self, resource: &str, requests: &mut Vec<RoomRequest>) -> bool {
-        let leased = self.leased.values().map(|task| amount_of(&task.placement.amounts, resource));
+        let leased = self
+            .leased
+            .values()
+            .map(|task| amount_of(&task.placement.amounts, resource));
         let spare = leased.fold(amount_of(&self.totals, resource), u64::saturating_sub);
         let holders = self.holdings.iter().filter_map(|(tenant, holdings)| {
             holdings.idle.get(resource).map(|amount| (tenant, *amount))
         });
-        let idle = holders.clone().map(|(_, amount)| amount).fold(0, u64::saturating_add);
+        let idle = holders
+            .clone()
+            .map(|(_, amount)| amount)
+            .fold(0, u64::saturating_add);
         let excess = idle.saturating_sub(spare);
         if excess == 0 {
             return true;
@@ -122,7 +153,10 @@ impl Room {
         if let Some((tenant, amount)) = holders.max_by_key(|(_, amount)| *amount) {
             let amount_max = amount.saturating_sub(excess);
             let asked = self.asked.entry(tenant.clone()).or_default();
-            if asked.get(resource).is_none_or(|earlier| amount_max < *earlier) {
+            if asked
+                .get(resource)
+                .is_none_or(|earlier| amount_max < *earlier)
+            {
                 asked.insert(resource.to_owned(), amount_max);
                 requests.push(RoomRequest::ShrinkIdle {
                     tenant: tenant.clone(),
@@ -136,7 +170,10 @@ impl Room {
 
     /// A tenant's supervisor waits for its own pools.
     fn exiting_beside(&self, tenant: &TenantId) -> impl Iterator<Item = u64> {
-        let others = self.holdings.iter().filter(move |(other, _)| *other != tenant);
+        let others = self
+            .holdings
+            .iter()
+            .filter(move |(other, _)| *other != tenant);
         others.flat_map(|(_, holdings)| holdings.exiting.iter().copied())
     }
 }
@@ -152,7 +189,10 @@ mod tests {
     }
 
     fn holdings(idle_gpus: u64, exiting: &[u64]) -> Holdings {
-        Holdings { idle: [(GPUS.to_owned(), idle_gpus)].into(), exiting: exiting.to_vec() }
+        Holdings {
+            idle: [(GPUS.to_owned(), idle_gpus)].into(),
+            exiting: exiting.to_vec(),
+        }
     }
 
     fn wait_for_gpus(room: &mut Room, fence: Fence, count: u64) {
@@ -166,16 +206,29 @@ mod tests {
     fn a_trial_proceeds_when_the_idle_processes_in_its_way_have_exited() {
         let mut room = Room::new(vec![(GPUS.to_owned(), 4)]);
         room.set_holdings(tenant("etl"), holdings(3, &[]));
-        let proceed = |fence| [RoomRequest::Proceed { tenant: tenant("ml"), fence }];
+        let proceed = |fence| {
+            [RoomRequest::Proceed {
+                tenant: tenant("ml"),
+                fence,
+            }]
+        };
 
         wait_for_gpus(&mut room, Fence(1), 1);
         assert_eq!(room.advance(), proceed(Fence(1)));
 
         wait_for_gpus(&mut room, Fence(2), 2);
         let resource = GPUS.to_owned();
-        let shrink = RoomRequest::ShrinkIdle { tenant: tenant("etl"), resource, amount_max: 1 };
+        let shrink = RoomRequest::ShrinkIdle {
+            tenant: tenant("etl"),
+            resource,
+            amount_max: 1,
+        };
         assert_eq!(room.advance(), [shrink]);
-        assert_eq!(room.advance(), [], "a tenant that does not answer is asked once");
+        assert_eq!(
+            room.advance(),
+            [],
+            "a tenant that does not answer is asked once"
+        );
         assert!(room.is_blocked_by(&tenant("etl")));
 
         room.set_holdings(tenant("etl"), holdings(1, &[7]));

@@ -132,9 +132,15 @@ pub(super) fn spawn(
             let tenant = Tenant::start(id.clone(), parts, host.clone(), own_mailbox);
             tenant.and_then(Tenant::serve).map_err(TenantError::Start)
         });
-        host.report(id, vec![result.map_or_else(Report::Failed, |()| Report::Exited)]);
+        host.report(
+            id,
+            vec![result.map_or_else(Report::Failed, |()| Report::Exited)],
+        );
     };
-    thread::Builder::new().name("tenant".to_owned()).stack_size(STACK_BYTES).spawn(work)?;
+    thread::Builder::new()
+        .name("tenant".to_owned())
+        .stack_size(STACK_BYTES)
+        .spawn(work)?;
     Ok(mailbox)
 }
 
@@ -155,7 +161,12 @@ impl Tenant {
         host: Host,
         mailbox: Arc<Mailbox>,
     ) -> io::Result<Tenant> {
-        let TenantParts { mut config, mut stages, broker, .. } = parts;
+        let TenantParts {
+            mut config,
+            mut stages,
+            broker,
+            ..
+        } = parts;
         config.secret_caches = stages.secret_caches();
         config.read_large_value = stages.large_value_reader();
         config.attempts = Some(stages.attempts());
@@ -167,7 +178,10 @@ impl Tenant {
         stages.set_wake(move || bell.ring());
 
         let (sender, trial_reports) = unbounded();
-        let report_sender = ReportSender { reports: sender, mailbox: mailbox.clone() };
+        let report_sender = ReportSender {
+            reports: sender,
+            mailbox: mailbox.clone(),
+        };
         let listener = report_sender.clone().listener();
         let logs = host.logs.clone();
         let mut runner =
@@ -185,7 +199,10 @@ impl Tenant {
         }
 
         let recovery = Recovery::take_from(&mut runner, &id);
-        let cgroups = config.limits.as_ref().and_then(|limits| limits.cgroups.as_ref());
+        let cgroups = config
+            .limits
+            .as_ref()
+            .and_then(|limits| limits.cgroups.as_ref());
         let mut cpu_weight = cgroups.and_then(CpuWeight::of);
         if let Some(weight) = &mut cpu_weight {
             for (fence, task) in &recovery.tasks {
@@ -282,14 +299,21 @@ impl Tenant {
             Request::ReleaseResidents(function) => {
                 self.runner.release_residents(function.run, &function.path);
             }
-            Request::ShrinkIdle { resource, amount_max } => {
+            Request::ShrinkIdle {
+                resource,
+                amount_max,
+            } => {
                 self.runner.shrink_idle(&resource, amount_max);
                 // The driver waits for an answer, also if nothing has changed.
                 self.reported.holdings = None;
             }
             Request::ResizeCaches(bytes_max) => self.stages.resize_caches(bytes_max)?,
             Request::EvictCaches { bytes, is_idle } => self.evict_caches(bytes, is_idle),
-            Request::Purge { blobs, is_idle, reply } => {
+            Request::Purge {
+                blobs,
+                is_idle,
+                reply,
+            } => {
                 let is_purged = self.purge(&blobs, is_idle).unwrap_or_else(|error| {
                     warn!("cannot delete the files of removed runs: {error}; retrying");
                     false
@@ -306,8 +330,10 @@ impl Tenant {
 
     /// Sends the driver what is new. Holdings travel with the ends and starts that changed them.
     fn report(&mut self) {
-        let holdings =
-            Holdings { idle: self.runner.idle_amounts(), exiting: self.runner.exiting_pools() };
+        let holdings = Holdings {
+            idle: self.runner.idle_amounts(),
+            exiting: self.runner.exiting_pools(),
+        };
         if self.reported.holdings.as_ref() != Some(&holdings) {
             self.reported.holdings = Some(holdings.clone());
             self.outbox.push(Report::Holdings(holdings));
@@ -323,7 +349,8 @@ impl Tenant {
         }
 
         if !self.outbox.is_empty() {
-            self.host.report(self.id.clone(), std::mem::take(&mut self.outbox));
+            self.host
+                .report(self.id.clone(), std::mem::take(&mut self.outbox));
         }
     }
 
@@ -347,7 +374,9 @@ impl Tenant {
     }
 
     fn expire_homes(&mut self, idle_time: Duration) {
-        let Some(homes) = &self.config.homes else { return };
+        let Some(homes) = &self.config.homes else {
+            return;
+        };
         for home in homes.expire(Instant::now(), idle_time) {
             if let Err(error) = self.stages.remove_later(home) {
                 warn!("cannot remove the home directory of a run: {error}");
@@ -360,7 +389,11 @@ impl Tenant {
         let mut inputs = std::mem::take(&mut self.inputs);
         for input in &mut inputs {
             if let AgentInput::ProcessEnded(Outcome { fence, status, .. }) = input
-                && self.host.eviction.as_ref().is_some_and(|eviction| eviction.caused(status))
+                && self
+                    .host
+                    .eviction
+                    .as_ref()
+                    .is_some_and(|eviction| eviction.caused(status))
             {
                 *input = AgentInput::ProcessStopped { fence: *fence };
             }
@@ -381,7 +414,9 @@ impl Tenant {
     }
 
     fn update_cpu_weight(&mut self, inputs: &[AgentInput]) {
-        let Some(weight) = &mut self.cpu_weight else { return };
+        let Some(weight) = &mut self.cpu_weight else {
+            return;
+        };
         for input in inputs {
             if let AgentInput::ProcessStarted { fence, .. } = *input
                 && let Some(task) = self.runner.running_task(fence)
@@ -397,7 +432,9 @@ impl Tenant {
     fn run(&mut self, start: StartTrial, needs_room: bool) -> io::Result<()> {
         let fence = start.fence;
         // Without one, it waits for a resident process.
-        let Some(admitted) = self.runner.admit(start, &self.stages) else { return Ok(()) };
+        let Some(admitted) = self.runner.admit(start, &self.stages) else {
+            return Ok(());
+        };
         if !needs_room {
             return self.begin_admitted(admitted);
         }
@@ -423,7 +460,9 @@ impl Tenant {
 
     fn begin_in_resident(&mut self, (start, files): Assignment) -> io::Result<()> {
         self.stages.assign_resident(&start, &files);
-        let Some(workspace) = self.stages.ready_workspace(&start) else { return self.begin(start) };
+        let Some(workspace) = self.stages.ready_workspace(&start) else {
+            return self.begin(start);
+        };
         self.runner.assign_workspace(start.fence, workspace);
         self.requests.starts.push(start);
         Ok(())
@@ -472,7 +511,10 @@ impl Tenant {
             if let Some(eviction) = &self.host.eviction {
                 eviction.invalidate_successes(&mut reports, &self.runner.supervisor);
             }
-            if reports.iter().any(|report| !matches!(report, TrialReport::Started(_))) {
+            if reports
+                .iter()
+                .any(|report| !matches!(report, TrialReport::Started(_)))
+            {
                 self.stages.note_process_end();
             }
             for report in reports {
@@ -493,7 +535,8 @@ impl Tenant {
         self.needs_supervisor = true;
         if was_ready {
             error!("the supervisor died; returning its steps to the queue");
-            self.outbox.push(Report::Owner(DriverOutput::SupervisorLost));
+            self.outbox
+                .push(Report::Owner(DriverOutput::SupervisorLost));
         } else {
             self.fault = Some(NO_SUPERVISOR.to_owned());
             thread::sleep(RESTART_DELAY);
@@ -514,7 +557,10 @@ impl Tenant {
                 self.needs_supervisor = false;
             }
             Err(error) => {
-                if !matches!(error.kind(), WouldBlock | OutOfMemory | StorageFull | QuotaExceeded) {
+                if !matches!(
+                    error.kind(),
+                    WouldBlock | OutOfMemory | StorageFull | QuotaExceeded
+                ) {
                     return Err(error);
                 }
                 self.fault = Some(format!("cannot start the supervisor process: {error}"));
@@ -566,7 +612,8 @@ impl Tenant {
                         let reason = reason.replace('\n', "; ");
                         let output = DriverOutput::StagingFailed(reason.clone());
                         self.outbox.push(Report::Owner(output));
-                        self.inputs.push(AgentInput::StagingFailed { fence, reason });
+                        self.inputs
+                            .push(AgentInput::StagingFailed { fence, reason });
                         continue;
                     }
                     let text = error_text("cannot fetch the input files of this step", &error);
@@ -578,7 +625,11 @@ impl Tenant {
     }
 
     fn dispatch(&mut self) {
-        let ExecutorRequests { starts, cancels, kills } = &mut self.requests;
+        let ExecutorRequests {
+            starts,
+            cancels,
+            kills,
+        } = &mut self.requests;
         if !starts.is_empty() {
             if !self.needs_supervisor {
                 self.fault = None;
@@ -615,16 +666,19 @@ impl ReportSender {
 
 fn to_agent_input(report: TrialReport) -> Option<AgentInput> {
     match report {
-        TrialReport::Started(started) => {
-            Some(AgentInput::ProcessStarted { fence: started.fence, at: started.started_at })
-        }
+        TrialReport::Started(started) => Some(AgentInput::ProcessStarted {
+            fence: started.fence,
+            at: started.started_at,
+        }),
         TrialReport::Finished(outcome) => Some(AgentInput::ProcessEnded(outcome)),
-        TrialReport::Returned { fence, started: true } => {
-            Some(AgentInput::ProcessStopped { fence })
-        }
-        TrialReport::Returned { fence, started: false } => {
-            Some(AgentInput::ProcessNotStarted { fence })
-        }
+        TrialReport::Returned {
+            fence,
+            started: true,
+        } => Some(AgentInput::ProcessStopped { fence }),
+        TrialReport::Returned {
+            fence,
+            started: false,
+        } => Some(AgentInput::ProcessNotStarted { fence }),
         TrialReport::StagingFailed { fence, reason } => {
             Some(AgentInput::StagingFailed { fence, reason })
         }

@@ -71,7 +71,8 @@ impl TenantHandle {
     /// Sends a request that supersedes those of its kind, so that they cannot pile up.
     pub fn replace(&mut self, request: Request) {
         let kind = std::mem::discriminant(&request);
-        self.mailbox.withdraw(|earlier| std::mem::discriminant(earlier) == kind);
+        self.mailbox
+            .withdraw(|earlier| std::mem::discriminant(earlier) == kind);
         self.send(request);
     }
 
@@ -98,7 +99,11 @@ impl TenantHandle {
         self.silent_checks = if is_silent { self.silent_checks + 1 } else { 0 };
 
         let is_overdue = is_silent || blocks_others || !self.stopping.is_empty();
-        self.overdue_checks = if is_overdue { self.overdue_checks + 1 } else { 0 };
+        self.overdue_checks = if is_overdue {
+            self.overdue_checks + 1
+        } else {
+            0
+        };
         let is_lost = self.overdue_checks >= checks_in(TENANT_LOST_AFTER);
         if is_lost {
             self.overdue_checks = 0;

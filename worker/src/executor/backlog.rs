@@ -53,7 +53,10 @@ impl Backlog {
     }
 
     pub fn wait_for_room(&self) {
-        drop(self.changed.wait_while(lock(&self.state), |state| state.is_full()));
+        drop(
+            self.changed
+                .wait_while(lock(&self.state), |state| state.is_full()),
+        );
     }
 
     /// Lets the listener read to the end, because nothing will be published any more.

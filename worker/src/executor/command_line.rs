@@ -41,14 +41,23 @@ pub(super) fn command_line(
     terminal: Option<&Path>,
     report: Option<&Path>,
 ) -> Result<CommandLine, String> {
-    let TaskLaunch { task, project, python, .. } = launch;
+    let TaskLaunch {
+        task,
+        project,
+        python,
+        ..
+    } = launch;
     let mut line = base_command_line(command, task, python, environment.as_ref(), project);
     if let Some(report) = report {
         let [program, argument] = ["/proc/self/exe", dagmar_tracer::ARGUMENT].map(OsStr::new);
         line = line.and_then(|line| line.prefixed_with(&[program, argument, report.as_os_str()]));
     }
     // A plugin may run the step on another host, which cannot reach the terminal.
-    let executor = if terminal.is_some() { super::built_in(task) } else { super::for_task(task) };
+    let executor = if terminal.is_some() {
+        super::built_in(task)
+    } else {
+        super::for_task(task)
+    };
     let launcher = executor.launcher(launch);
     if !launcher.is_empty() {
         line = line.and_then(|line| line.prefixed_with(&launcher));
@@ -62,7 +71,10 @@ pub(super) fn command_line(
         line = line.and_then(|line| line.prefixed_with(&environment.argv_prefix()));
     }
     let line = line.ok_or("the command is empty or contains a NUL character")?;
-    Ok(CommandLine { virtual_env: environment, ..line })
+    Ok(CommandLine {
+        virtual_env: environment,
+        ..line
+    })
 }
 
 impl CommandLine {
@@ -74,22 +86,35 @@ impl CommandLine {
         inherited: &[(OsString, OsString)],
         secrets: &[(String, Vec<u8>)],
     ) -> Vec<(String, Vec<u8>)> {
-        let active = self.virtual_env.iter().flat_map(|it| it.variables(task, inherited));
+        let active = self
+            .virtual_env
+            .iter()
+            .flat_map(|it| it.variables(task, inherited));
         active.chain(secrets.iter().cloned()).collect()
     }
 
     /// Prepends a launcher that runs before the command or wraps it.
     fn prefixed_with(self, prefix: &[impl AsRef<OsStr>]) -> Option<CommandLine> {
         let mut argv = PackedStrings::new();
-        let is_valid = prefix.iter().all(|word| argv.push(word.as_ref().as_bytes()))
-            && self.argv.view().iter().all(|word| argv.push(word.to_bytes()));
+        let is_valid = prefix
+            .iter()
+            .all(|word| argv.push(word.as_ref().as_bytes()))
+            && self
+                .argv
+                .view()
+                .iter()
+                .all(|word| argv.push(word.to_bytes()));
         is_valid.then_some(CommandLine { argv, ..self })
     }
 
     /// Connects the process to a terminal. Outside of its session the terminal stops no reader in
     /// the background, so nothing else has to change.
     fn on_terminal(self, terminal: &Path) -> Option<CommandLine> {
-        let script = if terminal.is_dir() { DUMP_ENVIRONMENT_SCRIPT } else { REDIRECT_SCRIPT };
+        let script = if terminal.is_dir() {
+            DUMP_ENVIRONMENT_SCRIPT
+        } else {
+            REDIRECT_SCRIPT
+        };
         let [shell, flag, script] = ["/bin/sh", "-c", script].map(OsStr::new);
         self.prefixed_with(&[shell, flag, script, terminal.as_os_str()])
     }
@@ -111,11 +136,21 @@ fn base_command_line(
         }
         TaskCommand::Python(function) => {
             let (argv, program) = python.function_argv(function, task, directory, environment)?;
-            Some(CommandLine { argv, program, collects_exports: false, virtual_env: None })
+            Some(CommandLine {
+                argv,
+                program,
+                collects_exports: false,
+                virtual_env: None,
+            })
         }
         TaskCommand::Notebook(notebook) => {
             let (argv, program) = python.notebook_argv(notebook, task, directory, environment)?;
-            Some(CommandLine { argv, program, collects_exports: false, virtual_env: None })
+            Some(CommandLine {
+                argv,
+                program,
+                collects_exports: false,
+                virtual_env: None,
+            })
         }
         TaskCommand::Script { text, shell } => {
             let (text, collects_exports) = match shell {
@@ -127,9 +162,11 @@ fn base_command_line(
             };
             let text = &*text;
             match shell {
-                Shell::Sh => {
-                    pack(&["/bin/sh", "-e", "-c", text, "sh"], "/bin/sh", collects_exports)
-                }
+                Shell::Sh => pack(
+                    &["/bin/sh", "-e", "-c", text, "sh"],
+                    "/bin/sh",
+                    collects_exports,
+                ),
                 Shell::ShNoErrexit => {
                     pack(&["/bin/sh", "-c", text, "sh"], "/bin/sh", collects_exports)
                 }
@@ -150,7 +187,14 @@ fn base_command_line(
 
 fn pack(argv: &[impl AsRef<str>], program: &str, collects_exports: bool) -> Option<CommandLine> {
     let mut packed = PackedStrings::new();
-    let is_valid = argv.iter().all(|word| packed.push(word.as_ref().as_bytes()));
+    let is_valid = argv
+        .iter()
+        .all(|word| packed.push(word.as_ref().as_bytes()));
     let (argv, program) = (packed, program.to_owned());
-    is_valid.then_some(CommandLine { argv, program, collects_exports, virtual_env: None })
+    is_valid.then_some(CommandLine {
+        argv,
+        program,
+        collects_exports,
+        virtual_env: None,
+    })
 }

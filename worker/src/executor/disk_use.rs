@@ -54,14 +54,19 @@ pub(crate) fn start_search(
     min_free_bytes: Option<u64>,
     lists: Receiver<Vec<(Fence, TrialFiles)>>,
 ) -> io::Result<JoinHandle<Option<DiskCulprit>>> {
-    thread::Builder::new().name("disk-use".to_owned()).spawn(move || {
-        let deadline = Instant::now() + LIST_TIMEOUT;
-        let lists = iter::from_fn(|| lists.recv_deadline(deadline).ok());
-        let trials: Vec<(Fence, TrialFiles)> = lists.flatten().collect();
-        let files = trials.iter().map(|(_, files)| files);
-        let (index, message) = find_culprit(&directory, min_free_bytes, files)?;
-        Some(DiskCulprit { fence: trials[index].0, message })
-    })
+    thread::Builder::new()
+        .name("disk-use".to_owned())
+        .spawn(move || {
+            let deadline = Instant::now() + LIST_TIMEOUT;
+            let lists = iter::from_fn(|| lists.recv_deadline(deadline).ok());
+            let trials: Vec<(Fence, TrialFiles)> = lists.flatten().collect();
+            let files = trials.iter().map(|(_, files)| files);
+            let (index, message) = find_culprit(&directory, min_free_bytes, files)?;
+            Some(DiskCulprit {
+                fence: trials[index].0,
+                message,
+            })
+        })
 }
 
 /// The trial that is to blame if the disk of `directory` is short of space, and its error message.
@@ -72,10 +77,16 @@ fn find_culprit<'a>(
     trials: impl Iterator<Item = &'a TrialFiles>,
 ) -> Option<(usize, String)> {
     let disk = measure(directory)?;
-    let (shortage, device) = (disk.shortage(min_free_bytes)?, fs::metadata(directory).ok()?.dev());
+    let (shortage, device) = (
+        disk.shortage(min_free_bytes)?,
+        fs::metadata(directory).ok()?.dev(),
+    );
     let uses: Vec<DiskUse> = trials.map(|trial| trial.written(device)).collect();
     let index = disk.culprit(shortage, &uses)?;
-    let (bytes, files) = (format_bytes(uses[index].bytes), format_count(uses[index].files, "file"));
+    let (bytes, files) = (
+        format_bytes(uses[index].bytes),
+        format_count(uses[index].files, "file"),
+    );
     let message = format!(
         "dagmar: the step filled the worker's disk, with {bytes} in {files}; write less, or \
          require a worker with a larger disk"
@@ -90,19 +101,30 @@ impl TrialFiles {
             let disk = path.ancestors().find_map(measure).unwrap_or_default();
             (path, disk)
         });
-        TrialFiles { rights: StepRights::current(), directories: directories.collect(), started_at }
+        TrialFiles {
+            rights: StepRights::current(),
+            directories: directories.collect(),
+            started_at,
+        }
     }
 
     /// The error message, if this trial has filled the disk of one of its directories.
     pub fn fault(&self, min_free_bytes: Option<u64>) -> Option<String> {
         let blame =
             |(path, _): &(PathBuf, _)| find_culprit(path, min_free_bytes, [self].into_iter());
-        self.directories.iter().find_map(blame).map(|(_, message)| message)
+        self.directories
+            .iter()
+            .find_map(blame)
+            .map(|(_, message)| message)
     }
 
     /// What was written since the start. The project and the inputs are older.
     fn written(&self, device: u64) -> DiskUse {
-        let walk = |root| WalkDir::new(root).follow_root_links(false).same_file_system(true);
+        let walk = |root| {
+            WalkDir::new(root)
+                .follow_root_links(false)
+                .same_file_system(true)
+        };
         let since_us = self.started_at.0.saturating_sub(FILE_CLOCK_LAG_US);
         let is_new = |file: &fs::Metadata| {
             file.ctime().saturating_mul(1_000_000) + file.ctime_nsec() / 1_000 >= since_us
@@ -111,9 +133,15 @@ impl TrialFiles {
         let _entered = self.rights.enter();
         run_as::impersonate(|| {
             let mut total = DiskUse::default();
-            for (root, disk) in self.directories.iter().filter(|(path, _)| is_on_device(path)) {
+            for (root, disk) in self
+                .directories
+                .iter()
+                .filter(|(path, _)| is_on_device(path))
+            {
                 total.before = *disk;
-                let files = walk(root).into_iter().filter_map(|entry| entry.ok()?.metadata().ok());
+                let files = walk(root)
+                    .into_iter()
+                    .filter_map(|entry| entry.ok()?.metadata().ok());
                 for file in files.filter(|file| !file.is_dir() && is_new(file)) {
                     total.bytes += file.blocks() * 512 / file.nlink().max(1);
                     total.files += 1;

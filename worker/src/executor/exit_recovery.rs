@@ -26,7 +26,9 @@ const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Waits until the supervisor of an earlier process has written the file.
 pub fn wait_for_writer(root: &Path) {
-    let Ok(file) = File::open(root.join(FILE)) else { return };
+    let Ok(file) = File::open(root.join(FILE)) else {
+        return;
+    };
     let deadline = Instant::now() + WRITER_TIMEOUT;
     while flock(&file, FlockOperation::NonBlockingLockShared).is_err() && Instant::now() < deadline
     {
@@ -66,7 +68,10 @@ pub fn recover(
             || !output.exists() && !exported_variables::exports_path(&output).exists();
         let running = restore_running(config, *fence, entry, None, output, None);
         // Its inputs would have to be checked.
-        let has_inputs = running.attempt.as_ref().is_some_and(|attempt| attempt.has_inputs());
+        let has_inputs = running
+            .attempt
+            .as_ref()
+            .is_some_and(|attempt| attempt.has_inputs());
         if !started_fences.contains(fence) || !is_readable || running.publishes || has_inputs {
             return false;
         }
@@ -76,7 +81,10 @@ pub fn recover(
     });
     for_each_event(&path, |event| {
         let (Event::Started(Started { fence, .. })
-        | Event::Output { header: OutputHeader { fence, .. }, .. }
+        | Event::Output {
+            header: OutputHeader { fence, .. },
+            ..
+        }
         | Event::Exited(Exited { fence, .. })) = event
         else {
             return;

@@ -29,7 +29,10 @@ pub struct GpuClaims {
 
 impl GpuClaims {
     pub fn of_tenant(&self, tenant: &TenantId) -> GpuClaims {
-        GpuClaims { table: self.table.clone(), tenant: tenant.clone() }
+        GpuClaims {
+            table: self.table.clone(),
+            tenant: tenant.clone(),
+        }
     }
 
     pub fn set(&self, names: Vec<String>) {
@@ -40,11 +43,19 @@ impl GpuClaims {
     fn claim(&self, offered: &[String], count: usize) -> Option<Vec<String>> {
         let mut table = lock(&self.table);
         let is_free = |name: &&String| !table.values().flatten().any(|held| held == *name);
-        let names: Vec<String> = offered.iter().filter(is_free).take(count).cloned().collect();
+        let names: Vec<String> = offered
+            .iter()
+            .filter(is_free)
+            .take(count)
+            .cloned()
+            .collect();
         if names.len() < count {
             return None;
         }
-        table.entry(self.tenant.clone()).or_default().extend(names.iter().cloned());
+        table
+            .entry(self.tenant.clone())
+            .or_default()
+            .extend(names.iter().cloned());
         Some(names)
     }
 }
@@ -60,7 +71,11 @@ pub(super) struct GpuAllocator {
 
 impl GpuAllocator {
     pub fn new(offered: GpuOffer, claims: GpuClaims) -> Self {
-        GpuAllocator { offered, claims, ..GpuAllocator::default() }
+        GpuAllocator {
+            offered,
+            claims,
+            ..GpuAllocator::default()
+        }
     }
 
     /// Allocates the GPUs that a task requests. Returns false if too few are free: a stopping
@@ -70,7 +85,9 @@ impl GpuAllocator {
         if count == 0 {
             return true;
         }
-        let Some(names) = self.claims.claim(&self.offered.names, count) else { return false };
+        let Some(names) = self.claims.claim(&self.offered.names, count) else {
+            return false;
+        };
         self.holders.insert(fence, names);
         true
     }
@@ -145,7 +162,10 @@ mod tests {
     fn each_gpu_belongs_to_one_trial() {
         let names = ["0", "1", "2"].map(str::to_owned).to_vec();
         let mut gpus = GpuAllocator::new(
-            GpuOffer { names, default_visible: Some(String::new()) },
+            GpuOffer {
+                names,
+                default_visible: Some(String::new()),
+            },
             GpuClaims::default(),
         );
         let allocate = |gpus: &mut GpuAllocator, fence, count| {
@@ -158,7 +178,10 @@ mod tests {
         assert!(allocate(&mut gpus, 3, 1));
         assert!(allocate(&mut gpus, 4, 0));
         let visible = |gpus: &GpuAllocator, fence| gpus.visible_to(Fence(fence)).unwrap();
-        assert_eq!([1, 3, 4].map(|fence| visible(&gpus, fence)), ["0,1", "2", ""]);
+        assert_eq!(
+            [1, 3, 4].map(|fence| visible(&gpus, fence)),
+            ["0,1", "2", ""]
+        );
         gpus.release(Fence(1));
         assert!(allocate(&mut gpus, 5, 1));
         assert_eq!(visible(&gpus, 5), "0");

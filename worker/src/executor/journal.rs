@@ -66,14 +66,26 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
                 }
             };
         rest = remainder;
-        let Some((segment, lines, message)) = split_record(body) else { break };
+        let Some((segment, lines, message)) = split_record(body) else {
+            break;
+        };
         match decoder.decode_bytes(message) {
             Ok(starts) => entries.extend(starts.into_iter().map(|start| {
                 let fence = start.fence;
-                let gpus = words_after(lines, &fence.to_string()).map(str::to_owned).collect();
+                let gpus = words_after(lines, &fence.to_string())
+                    .map(str::to_owned)
+                    .collect();
                 let pool =
                     words_after(lines, &format!("pool-{fence}")).find_map(|it| it.parse().ok());
-                (fence, JournalEntry { start, segment, gpus, pool })
+                (
+                    fence,
+                    JournalEntry {
+                        start,
+                        segment,
+                        gpus,
+                        pool,
+                    },
+                )
             })),
             Err(error) => {
                 warn!("cannot read the journal of running steps: {error}");
@@ -88,13 +100,20 @@ fn split_record(body: &[u8]) -> Option<(u32, &str, &[u8])> {
     let (segment, rest) = body.split_first_chunk()?;
     let (length, rest) = rest.split_first_chunk()?;
     let (lines, message) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-    Some((u32::from_le_bytes(*segment), std::str::from_utf8(lines).ok()?, message))
+    Some((
+        u32::from_le_bytes(*segment),
+        std::str::from_utf8(lines).ok()?,
+        message,
+    ))
 }
 
 /// The rest of the line that starts with the word `first`.
 fn words_after<'a>(lines: &'a str, first: &str) -> impl Iterator<Item = &'a str> + use<'a> {
     let mut lines = lines.lines().map(|line| line.split(' '));
-    lines.find_map(|mut words| (words.next()? == first).then_some(words)).into_iter().flatten()
+    lines
+        .find_map(|mut words| (words.next()? == first).then_some(words))
+        .into_iter()
+        .flatten()
 }
 
 impl Journal {
@@ -107,14 +126,22 @@ impl Journal {
         let file = AtomicFile::write(path, &bytes, Durability::None)?;
         let length = bytes.len() as u64;
         let compact_at = FILE_BYTES_MAX.max(2 * length);
-        Ok(Journal { path: path.to_owned(), file, length, compact_at, encoder, running })
+        Ok(Journal {
+            path: path.to_owned(),
+            file,
+            length,
+            compact_at,
+            encoder,
+            running,
+        })
     }
 
     /// Records trials before the supervisor is asked to start them.
     pub fn add(&mut self, starts: Vec<JournalEntry>) -> io::Result<()> {
         let mut bytes = Vec::new();
         seal(&mut self.encoder, &starts, &mut bytes);
-        self.running.extend(starts.into_iter().map(|entry| (entry.start.fence, entry)));
+        self.running
+            .extend(starts.into_iter().map(|entry| (entry.start.fence, entry)));
         let end = self.length + bytes.len() as u64;
         if end > self.compact_at || self.file.write_all_at(&bytes, self.length).is_err() {
             // Also after a failed write: later records refer to what this one defines.
@@ -143,8 +170,9 @@ fn seal(encoder: &mut StartEncoder, entries: &[JournalEntry], out: &mut Vec<u8>)
     let Some(first) = entries.first() else { return };
     let with_gpus = entries.iter().filter(|entry| !entry.gpus.is_empty());
     let gpus = with_gpus.map(|entry| format!("{} {}\n", entry.start.fence, entry.gpus.join(" ")));
-    let pools =
-        entries.iter().filter_map(|it| Some(format!("pool-{} {}\n", it.start.fence, it.pool?)));
+    let pools = entries
+        .iter()
+        .filter_map(|it| Some(format!("pool-{} {}\n", it.start.fence, it.pool?)));
     let lines: String = gpus.chain(pools).collect();
     let starts = entries.iter().map(|entry| entry.start.clone());
     let mut body = first.segment.to_le_bytes().to_vec();
@@ -162,12 +190,20 @@ mod tests {
     use crate::testing;
 
     fn entry(fence: u64, segment: u32) -> JournalEntry {
-        JournalEntry { start: testing::start(fence, "true"), segment, gpus: Vec::new(), pool: None }
+        JournalEntry {
+            start: testing::start(fence, "true"),
+            segment,
+            gpus: Vec::new(),
+            pool: None,
+        }
     }
 
     fn fences(path: &Path) -> Vec<(u64, u32)> {
         let entries = read(path).unwrap();
-        entries.values().map(|entry| (entry.start.fence.0, entry.segment)).collect()
+        entries
+            .values()
+            .map(|entry| (entry.start.fence.0, entry.segment))
+            .collect()
     }
 
     #[test]
@@ -177,13 +213,21 @@ mod tests {
         assert_eq!(fences(&path), []);
         let first = entry(1, 1);
         let task = first.start.task.clone();
-        let start = StartTrial { fence: Fence(2), ..first.start.clone() };
+        let start = StartTrial {
+            fence: Fence(2),
+            ..first.start.clone()
+        };
         let gpus = vec!["0".to_owned(), "GPU-7".to_owned()];
         let mut journal = Journal::create(&path, BTreeMap::new()).unwrap();
         journal.add(vec![first]).unwrap();
         let first_length = journal.length as usize;
         journal
-            .add(vec![JournalEntry { start, segment: 3, gpus: gpus.clone(), pool: Some(9) }])
+            .add(vec![JournalEntry {
+                start,
+                segment: 3,
+                gpus: gpus.clone(),
+                pool: Some(9),
+            }])
             .unwrap();
         let bytes = fs::read(&path).unwrap();
         for end in 0..=bytes.len() {
@@ -193,9 +237,15 @@ mod tests {
             assert_eq!(fences(&path), expected[..count], "cut at {end}");
         }
         let read = read(&path).unwrap();
-        assert_eq!((read[&Fence(1)].pool, read[&Fence(2)].pool), (None, Some(9)));
+        assert_eq!(
+            (read[&Fence(1)].pool, read[&Fence(2)].pool),
+            (None, Some(9))
+        );
         assert_eq!(read[&Fence(1)].start.task, task);
-        assert_eq!((&read[&Fence(1)].gpus, &read[&Fence(2)].gpus), (&Vec::new(), &gpus));
+        assert_eq!(
+            (&read[&Fence(1)].gpus, &read[&Fence(2)].gpus),
+            (&Vec::new(), &gpus)
+        );
     }
 
     #[test]
@@ -216,14 +266,28 @@ mod tests {
 
     #[test]
     fn a_journal_matches_the_golden_file() {
-        let mut written =
-            JournalEntry { gpus: vec!["GPU-7".to_owned()], pool: Some(9), ..entry(2, 3) };
+        let mut written = JournalEntry {
+            gpus: vec!["GPU-7".to_owned()],
+            pool: Some(9),
+            ..entry(2, 3)
+        };
         written.start.name.namespace = "ml".parse().unwrap();
         let (file, mut bytes) = (tempfile::NamedTempFile::new().unwrap(), Vec::new());
-        seal(&mut StartEncoder::default(), std::slice::from_ref(&written), &mut bytes);
-        fs::write(&file, dagmar_golden::frozen("worker-journal-v1.bin", &bytes)).unwrap();
+        seal(
+            &mut StartEncoder::default(),
+            std::slice::from_ref(&written),
+            &mut bytes,
+        );
+        fs::write(
+            &file,
+            dagmar_golden::frozen("worker-journal-v1.bin", &bytes),
+        )
+        .unwrap();
         let found = read(file.path()).unwrap().remove(&Fence(2)).unwrap();
-        assert_eq!((found.segment, found.gpus, found.pool), (3, written.gpus, Some(9)));
+        assert_eq!(
+            (found.segment, found.gpus, found.pool),
+            (3, written.gpus, Some(9))
+        );
         assert_eq!(found.start.name.namespace, written.start.name.namespace);
         assert_eq!(found.start.task, written.start.task);
     }

@@ -39,7 +39,11 @@ pub struct Listener {
 
 impl Listener {
     pub fn new(shared: Arc<Shared>) -> Self {
-        Listener { shared, reports: Vec::new(), reported_outputs: Vec::new() }
+        Listener {
+            shared,
+            reports: Vec::new(),
+            reported_outputs: Vec::new(),
+        }
     }
 
     /// Handles all further messages, and passes each batch of reports to `report`.
@@ -72,13 +76,18 @@ impl Listener {
                 return Vec::new();
             }
             SupervisorMessage::EndOfBatch => {}
-            SupervisorMessage::Closed { expected, was_ready } => {
-                self.on_closed(expected, was_ready)
-            }
+            SupervisorMessage::Closed {
+                expected,
+                was_ready,
+            } => self.on_closed(expected, was_ready),
             // Another daemon reports the running trials from now on.
             SupervisorMessage::Detached => self.shared.trials().supervisor_lost = true,
         }
-        if self.reports.iter().any(|report| !matches!(report, TrialReport::Started(_))) {
+        if self
+            .reports
+            .iter()
+            .any(|report| !matches!(report, TrialReport::Started(_)))
+        {
             self.shared.logs.flush_sealed();
         }
         let records = &mut self.shared.trials().records;
@@ -107,12 +116,23 @@ impl Listener {
                     protocol::Stream::Stderr => LogStream::Stderr,
                 };
                 let at = Some(WallTime(header.at_us));
-                let text = LogText { stream, at, omitted_bytes: header.omitted, bytes };
-                self.shared.logs.append_at(Fence(header.fence), header.position, text);
+                let text = LogText {
+                    stream,
+                    at,
+                    omitted_bytes: header.omitted,
+                    bytes,
+                };
+                self.shared
+                    .logs
+                    .append_at(Fence(header.fence), header.position, text);
             }
             Event::Started(started) => self.on_started(&started),
             Event::Exited(exited) => self.on_exited(&exited),
-            Event::SpawnFailed { fence, stage, errno } => {
+            Event::SpawnFailed {
+                fence,
+                stage,
+                errno,
+            } => {
                 self.on_spawn_failed(Fence(fence), stage, errno);
             }
             Event::Dequeued { fence } => self.return_trial(Fence(fence), false),
@@ -136,27 +156,42 @@ impl Listener {
         tasks.iter().for_each(|task| {
             unconfirmed.remove(&Fence(task.fence));
         });
-        unconfirmed.into_iter().for_each(|fence| self.return_trial(fence, false));
+        unconfirmed
+            .into_iter()
+            .for_each(|fence| self.return_trial(fence, false));
     }
 
     fn on_started(&mut self, started: &Started) {
         let (fence, at) = (Fence(started.fence), WallTime(started.wall_us));
         let mut trials = self.shared.trials();
-        let Some(running) = trials.running.get_mut(&fence) else { return };
+        let Some(running) = trials.running.get_mut(&fence) else {
+            return;
+        };
         debug!(%fence, pid = started.pid, "process started");
         running.set_started(at, self.shared.limits.is_some());
-        let process = RecordedProcess { fence, pid: started.pid, boot_us: started.boot_us };
+        let process = RecordedProcess {
+            fence,
+            pid: started.pid,
+            boot_us: started.boot_us,
+        };
         trials.records.started(process);
-        self.reports.push(TrialReport::Started(StartedTrial { fence, started_at: at }));
+        self.reports.push(TrialReport::Started(StartedTrial {
+            fence,
+            started_at: at,
+        }));
     }
 
     fn on_exited(&mut self, exited: &Exited) {
         let fence = Fence(exited.fence);
         debug!(%fence, exit = ?exited.exit, cause = ?exited.cause, "process exited");
-        let Some(running) = self.shared.trials().remove(fence) else { return };
+        let Some(running) = self.shared.trials().remove(fence) else {
+            return;
+        };
         running.close_metrics(&self.shared.logs);
         let disk_fault = self.disk_fault(&running, exited);
-        let out_of_disk = disk_fault.as_ref().map(|_| TrialStatus::Failed(ExitReason::OutOfDisk));
+        let out_of_disk = disk_fault
+            .as_ref()
+            .map(|_| TrialStatus::Failed(ExitReason::OutOfDisk));
         let exit_status = out_of_disk.or_else(|| status_of(exited));
         // Such a trial is not published.
         if matches!(exit_status, None | Some(TrialStatus::Cancelled))
@@ -167,13 +202,24 @@ impl Listener {
         let has_output_files = exit_status == Some(TrialStatus::Succeeded);
         let report = |bytes: &[u8]| {
             let (stream, at) = (LogStream::Stderr, Some(clock::wall()));
-            self.shared.logs.append(fence, LogText { stream, at, omitted_bytes: 0, bytes });
+            self.shared.logs.append(
+                fence,
+                LogText {
+                    stream,
+                    at,
+                    omitted_bytes: 0,
+                    bytes,
+                },
+            );
         };
         let (status, mut outputs, message) = match exit_status {
             None => {
                 self.shared.logs.finish(fence, exited.omitted, false);
                 running.remove_outputs();
-                self.reports.push(TrialReport::Returned { fence, started: true });
+                self.reports.push(TrialReport::Returned {
+                    fence,
+                    started: true,
+                });
                 return;
             }
             Some(TrialStatus::Succeeded) => collect_outputs(&running, &report),
@@ -192,15 +238,26 @@ impl Listener {
                 let timeout = running.task_and_dir.0.time_limit;
                 let timeout = timeout.filter(|_| exited.cause == ExitCause::LoadTimeLimit);
                 let message = timeout.map(load_timeout).unwrap_or_default();
-                (if is_oom { out_of_memory } else { status }, code_outputs, message)
+                (
+                    if is_oom { out_of_memory } else { status },
+                    code_outputs,
+                    message,
+                )
             }
         };
         let usage = usage_of(&running.task_and_dir.0, exited.usage, &mut outputs);
-        self.shared.trials().cold_steps.record_status(running.fork_step, &status);
-        let has_environment =
-            running.attempt.as_ref().is_none_or(|attempt| attempt.add_environment(&mut outputs));
+        self.shared
+            .trials()
+            .cold_steps
+            .record_status(running.fork_step, &status);
+        let has_environment = running
+            .attempt
+            .as_ref()
+            .is_none_or(|attempt| attempt.add_environment(&mut outputs));
         let failed = matches!(status, TrialStatus::Failed(_));
-        running.metrics.summarize(&self.shared.logs, &running.returns, &mut outputs);
+        running
+            .metrics
+            .summarize(&self.shared.logs, &running.returns, &mut outputs);
         // The last line of a failed attempt is shown as its error.
         if !failed {
             running.metrics.report_losses(&self.shared.logs);
@@ -222,17 +279,30 @@ impl Listener {
         let publishes = running.publishes
             || !has_environment
             || outputs::needs_catalog(&outcome.outputs)
-            || outcome.outputs.iter().any(|output| names_data(output, &running.kinds))
-            || running.attempt.as_ref().is_some_and(|attempt| attempt.has_inputs());
+            || outcome
+                .outputs
+                .iter()
+                .any(|output| names_data(output, &running.kinds))
+            || running
+                .attempt
+                .as_ref()
+                .is_some_and(|attempt| attempt.has_inputs());
         // A trial that publishes files needs its output files until it is published.
         if has_output_files && !publishes {
-            self.reported_outputs.push((running.output.clone(), running.parameters.is_some()));
+            self.reported_outputs
+                .push((running.output.clone(), running.parameters.is_some()));
         }
         let report = if publishes && status != TrialStatus::Cancelled {
             let (task, directory) = running.task_and_dir;
             let (output, workspace) = (running.output, running.workspace);
             let masks = running.masks.map(Box::new);
-            let ended = EndedTrial { task, directory, output, workspace, masks };
+            let ended = EndedTrial {
+                task,
+                directory,
+                output,
+                workspace,
+                masks,
+            };
             self.shared.trials().ended.insert(fence, ended);
             self.shared.backlog.add(fence, outcome.bytes());
             TrialReport::NeedsPublishing(outcome)
@@ -253,8 +323,14 @@ impl Listener {
             }
             _ => None,
         }?;
-        let step = running.attempt.as_ref().map(|attempt| attempt.step_reference());
-        warn!("step {} has filled the disk, and fails", step.unwrap_or_default());
+        let step = running
+            .attempt
+            .as_ref()
+            .map(|attempt| attempt.step_reference());
+        warn!(
+            "step {} has filled the disk, and fails",
+            step.unwrap_or_default()
+        );
         Some(fault)
     }
 
@@ -262,15 +338,17 @@ impl Listener {
         let task = &running.task_and_dir.0;
         match exited.cause {
             ExitCause::MemoryLimit => Some(step_limits::memory_message(task)),
-            ExitCause::ProcessLimit => {
-                Some(step_limits::processes_message(self.shared.limits_of(task).processes))
-            }
+            ExitCause::ProcessLimit => Some(step_limits::processes_message(
+                self.shared.limits_of(task).processes,
+            )),
             _ => None,
         }
     }
 
     fn on_spawn_failed(&mut self, fence: Fence, stage: SpawnStage, errno: i32) {
-        let Some(running) = self.shared.trials().remove(fence) else { return };
+        let Some(running) = self.shared.trials().remove(fence) else {
+            return;
+        };
         self.shared.logs.finish(fence, 0, false);
         let (program, error) = (&running.program, Errno::from_raw_os_error(errno));
         let text = match (stage, error) {
@@ -306,9 +384,15 @@ impl Listener {
         if is_host_fault(error) {
             running.remove_outputs();
             warn!("{text}; retrying the step");
-            self.reports.push(TrialReport::Returned { fence, started: false });
+            self.reports.push(TrialReport::Returned {
+                fence,
+                started: false,
+            });
         } else {
-            self.reports.push(TrialReport::Finished(spawn_failure_outcome(fence, &text, errno)));
+            self.reports
+                .push(TrialReport::Finished(spawn_failure_outcome(
+                    fence, &text, errno,
+                )));
         }
     }
 
@@ -316,7 +400,8 @@ impl Listener {
         debug!(%fence, started, "returning a step to the queue");
         let was_running = self.shared.trials().remove(fence).is_some();
         self.shared.logs.finish(fence, 0, false);
-        self.reports.extend(was_running.then_some(TrialReport::Returned { fence, started }));
+        self.reports
+            .extend(was_running.then_some(TrialReport::Returned { fence, started }));
     }
 
     /// Returns every trial without an outcome, since no process of this supervisor runs any more.
@@ -329,13 +414,18 @@ impl Listener {
         let mut fences: Vec<Fence> = trials.running.keys().copied().collect();
         fences.sort_unstable();
         for fence in fences {
-            let Some(running) = trials.remove(fence) else { continue };
+            let Some(running) = trials.remove(fence) else {
+                continue;
+            };
             running.close_metrics(&self.shared.logs);
             running.remove_outputs();
             self.shared.logs.finish(fence, 0, false);
             // Its start event may be lost, so the trial counts as started, unless the supervisor
             // itself never came up, as on a host that has run out of processes.
-            self.reports.push(TrialReport::Returned { fence, started: was_ready });
+            self.reports.push(TrialReport::Returned {
+                fence,
+                started: was_ready,
+            });
         }
         if !expected {
             self.reports.push(TrialReport::SupervisorLost { was_ready });
@@ -386,7 +476,10 @@ fn usage_of(task: &Task, measured: Usage, outputs: &mut Vec<OutputValue>) -> Opt
         _ if task.environment.executor.is_some() => return None,
         Some(report) => {
             let (cpu_us, peak_memory) = report.split_once(' ')?;
-            Usage { cpu_us: cpu_us.parse().ok()?, peak_memory: peak_memory.parse().ok()? }
+            Usage {
+                cpu_us: cpu_us.parse().ok()?,
+                peak_memory: peak_memory.parse().ok()?,
+            }
         }
         None => measured,
     };
@@ -424,7 +517,12 @@ fn collect_outputs(
     report: &dyn Fn(&[u8]),
 ) -> (TrialStatus, Vec<OutputValue>, String) {
     let parameters = running.parameters.as_ref();
-    let collected = outputs::collect(&running.output, parameters, &running.returns, &running.kinds);
+    let collected = outputs::collect(
+        &running.output,
+        parameters,
+        &running.returns,
+        &running.kinds,
+    );
     match collected {
         Ok(mut outputs) => {
             if let Some(masks) = &running.masks {
@@ -433,9 +531,16 @@ fn collect_outputs(
             (TrialStatus::Succeeded, outputs, String::new())
         }
         Err(error) => {
-            let masked = running.masks.as_ref().map(|masks| masks.mask_str(&error.to_string()));
+            let masked = running
+                .masks
+                .as_ref()
+                .map(|masks| masks.mask_str(&error.to_string()));
             let message = masked.unwrap_or_else(|| error.to_string());
-            (TrialStatus::Failed(ExitReason::InvalidOutput), Vec::new(), message)
+            (
+                TrialStatus::Failed(ExitReason::InvalidOutput),
+                Vec::new(),
+                message,
+            )
         }
     }
 }

@@ -81,5 +81,9 @@ pub fn for_task(task: &Task) -> &dyn Executor {
 }
 
 fn built_in(task: &Task) -> &'static dyn Executor {
-    if task.environment.container.is_some() { &ContainerExecutor } else { &ProcessExecutor }
+    if task.environment.container.is_some() {
+        &ContainerExecutor
+    } else {
+        &ProcessExecutor
+    }
 }

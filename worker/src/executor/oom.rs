@@ -43,13 +43,19 @@ impl OomDetector {
         let cgroup = fs::read_to_string(proc.join("self/cgroup")).unwrap_or_default();
         let cgroup = cgroup.lines().find_map(|line| line.strip_prefix("0::/"));
         let events = cgroup.map(|cgroup| cgroups.join(cgroup).join("memory.events"));
-        let file = events.filter(|file| file.exists()).unwrap_or_else(|| proc.join("vmstat"));
+        let file = events
+            .filter(|file| file.exists())
+            .unwrap_or_else(|| proc.join("vmstat"));
         OomDetector::reading(file)
     }
 
     fn reading(file: PathBuf) -> OomDetector {
         let now = read_counter(&file);
-        let counts = Mutex::new(Counts { older: now, recent: now, sampled_at: Instant::now() });
+        let counts = Mutex::new(Counts {
+            older: now,
+            recent: now,
+            sampled_at: Instant::now(),
+        });
         OomDetector { file, counts }
     }
 
@@ -86,11 +92,18 @@ mod tests {
     #[test]
     fn an_oom_kill_is_attributed_to_a_recent_exit() {
         let directory = TempDir::new().unwrap();
-        let (cgroups, proc) = (directory.path().join("cgroup"), directory.path().join("proc"));
+        let (cgroups, proc) = (
+            directory.path().join("cgroup"),
+            directory.path().join("proc"),
+        );
         let cgroup = cgroups.join("system.slice/dagmar.service");
         fs::create_dir_all(&cgroup).unwrap();
         fs::create_dir_all(proc.join("self")).unwrap();
-        fs::write(proc.join("self/cgroup"), "0::/system.slice/dagmar.service\n").unwrap();
+        fs::write(
+            proc.join("self/cgroup"),
+            "0::/system.slice/dagmar.service\n",
+        )
+        .unwrap();
         fs::write(proc.join("vmstat"), "nr_free_pages 5\noom_kill 7\n").unwrap();
         let killed = |times: u32| {
             let events = format!("low 0\noom 9\noom_kill {times}\noom_group_kill 0\n");
@@ -112,6 +125,9 @@ mod tests {
         fs::remove_file(cgroup.join("memory.events")).unwrap();
         let kills = OomDetector::new(&cgroups, &proc);
         fs::write(proc.join("vmstat"), "nr_free_pages 5\noom_kill 8\n").unwrap();
-        assert!(kills.claim_kill(), "without cgroups of version 2, the machine counts");
+        assert!(
+            kills.claim_kill(),
+            "without cgroups of version 2, the machine counts"
+        );
     }
 }

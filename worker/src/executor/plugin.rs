@@ -35,13 +35,19 @@ impl Executor for Plugin {
         });
         let worker_path = env::var("PATH").unwrap_or_default();
         let launcher = ["/proc/self/exe", ARGUMENT].map(str::to_owned);
-        [&launcher[..], &[self.to_string(), worker_path, params.to_string()]].concat()
+        [
+            &launcher[..],
+            &[self.to_string(), worker_path, params.to_string()],
+        ]
+        .concat()
     }
 }
 
 /// Runs the launcher, which returns only if the step cannot start.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    let arguments: Vec<_> = arguments.map(|word| word.to_string_lossy().into_owned()).collect();
+    let arguments: Vec<_> = arguments
+        .map(|word| word.to_string_lossy().into_owned())
+        .collect();
     let Err(error) = launch(&arguments);
     eprintln!("dagmar: cannot start this step: {error}");
     ExitCode::from(LAUNCH_FAILED_EXIT_CODE)
@@ -53,11 +59,17 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
     };
     let (plugin, mut params): (Plugin, Json) = (plugin.parse()?, serde_json::from_str(params)?);
     let declared: BTreeSet<String> = serde_json::from_value(params["variables"].take())?;
-    params["variables"] = variables::of_step(&declared).map(|(name, _)| name).collect();
+    params["variables"] = variables::of_step(&declared)
+        .map(|(name, _)| name)
+        .collect();
     params["command"] = command.into();
     params["run_id"] = env::var("DAGMAR_RUN")?.into();
     params["step"] = env::var("DAGMAR_STEP")?.into();
-    let call = PluginCall { plugin: &plugin, operation: PluginOperation::PrepareCommand, params };
+    let call = PluginCall {
+        plugin: &plugin,
+        operation: PluginOperation::PrepareCommand,
+        params,
+    };
     // In the process group of the step, so that a cancellation reaches the plugin too. The step's
     // own PATH must neither hide the plugin nor replace it.
     let result = call.send(|program| {
@@ -67,9 +79,14 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
     })?;
     let argv = strings(&result["command"]).unwrap_or_default();
     let [program, rest @ ..] = &argv[..] else {
-        return Err(call.invalid_result("a list of strings in `result.command`").into());
+        return Err(call
+            .invalid_result("a list of strings in `result.command`")
+            .into());
     };
     let error = run_as::command(program).args(rest).exec();
-    Err(format!("cannot run `{program}`, the command from `{}`: {error}", plugin.binary_name())
-        .into())
+    Err(format!(
+        "cannot run `{program}`, the command from `{}`: {error}",
+        plugin.binary_name()
+    )
+    .into())
 }

@@ -113,7 +113,11 @@ impl TrialRunner {
         if killed > 0 {
             warn!("killed {killed} processes left by a previous worker");
         }
-        if let Some(cgroups) = config.limits.as_ref().and_then(|limits| limits.cgroups.as_ref()) {
+        if let Some(cgroups) = config
+            .limits
+            .as_ref()
+            .and_then(|limits| limits.cgroups.as_ref())
+        {
             cgroups.parents().remove_abandoned();
         }
         let mark = SupervisorMark::random()?;
@@ -148,7 +152,10 @@ impl TrialRunner {
         supervisor.send_initial(&hello)?;
         let follows_crash = leftovers.is_from_this_boot();
         let runner = TrialRunner::new(config, supervisor, shared, leftovers.open, BTreeMap::new())?;
-        Ok(TrialRunner { follows_crash, ..runner })
+        Ok(TrialRunner {
+            follows_crash,
+            ..runner
+        })
     }
 
     fn new(
@@ -167,7 +174,10 @@ impl TrialRunner {
         }
         let project = config.directory.clone();
         let python = config.install_python()?;
-        shared.limits.iter().for_each(|limits| limits.share_with(&supervisor));
+        shared
+            .limits
+            .iter()
+            .for_each(|limits| limits.share_with(&supervisor));
         Ok(TrialRunner {
             _backlog: BacklogGuard(shared.backlog.clone()),
             supervisor,
@@ -210,7 +220,11 @@ impl TrialRunner {
             trials.journal.remove(*fence);
         }
         if self.outlives_daemon {
-            self.send_all(fences.iter().map(|fence| Request::Acknowledge { fence: fence.0 }));
+            self.send_all(
+                fences
+                    .iter()
+                    .map(|fence| Request::Acknowledge { fence: fence.0 }),
+            );
         }
     }
 
@@ -278,7 +292,10 @@ impl TrialRunner {
         let is_durable = starts.iter().any(|start| !start.task.guarantees.is_none());
         let segment = self.shared.logs.current();
         let journaled = trials.journal_starts(starts, segment);
-        let recorded = trials.records.write().and_then(|()| trials.records.sync(is_durable));
+        let recorded = trials
+            .records
+            .write()
+            .and_then(|()| trials.records.sync(is_durable));
         if let Err(error) = journaled.and(recorded) {
             // Lease rule L10: without a start record no start.
             let reason = format!("cannot record step starts: {error}");
@@ -286,13 +303,21 @@ impl TrialRunner {
                 if let Some(running) = trials.remove(fence) {
                     running.remove_outputs();
                 }
-                reports.push(TrialReport::StagingFailed { fence, reason: reason.clone() });
+                reports.push(TrialReport::StagingFailed {
+                    fence,
+                    reason: reason.clone(),
+                });
             }
             spawns.clear();
         } else {
-            requested.iter().for_each(|fence| self.shared.logs.start(*fence));
+            requested
+                .iter()
+                .for_each(|fence| self.shared.logs.start(*fence));
         }
-        debug!(trials = requested_count, "sending start requests to the supervisor");
+        debug!(
+            trials = requested_count,
+            "sending start requests to the supervisor"
+        );
         // Sent under the lock, so that no spawn overtakes the environment that it names. This
         // does not block for long, because the supervisor never stops reading.
         let mut batch = std::mem::take(&mut trials.pending_requests);
@@ -321,7 +346,10 @@ impl TrialRunner {
         let project = self.base_dir(workspace.as_ref());
         let report = self.tracer_report(trials, start);
         let line = self.command_line_for(start, command, workspace.as_ref(), report.as_deref())?;
-        let (roots, secret_cache) = ([project, &self.project], self.secret_caches.for_trial(start));
+        let (roots, secret_cache) = (
+            [project, &self.project],
+            self.secret_caches.for_trial(start),
+        );
         let secrets = secrets::look_up(&start.task, &self.environment, &secret_cache, roots)
             .map_err(|reason| StartRefusal::permanent(fence, &reason, Errno::NOKEY))?;
         if !self.secret_caches.has_room_for_masks(&secrets) {
@@ -335,7 +363,10 @@ impl TrialRunner {
         }
         let lock = self.pool_lock(start)?;
         let mut own_variables = PackedStrings::new();
-        let attempt = self.attempts.as_ref().map(|it| it.begin(start, &mut own_variables));
+        let attempt = self
+            .attempts
+            .as_ref()
+            .map(|it| it.begin(start, &mut own_variables));
         let write_failed = |error| StartRefusal::write_failed("the scratch directories", &error);
         let attempt = attempt.transpose().map_err(write_failed)?;
         self.add_python_environment(attempt.as_deref(), &line, project, &mut own_variables);
@@ -343,14 +374,29 @@ impl TrialRunner {
         let home_variables = Vec::from_iter(home.iter().flat_map(|it| it.variables(&start.task)));
         let found = [&home_variables[..], &secrets.variables].concat();
         let variables = &line.variables(&start.task, &self.environment, &found);
-        let (pool, pending) = (self.residents().pool_of(fence), &mut trials.pending_requests);
+        let (pool, pending) = (
+            self.residents().pool_of(fence),
+            &mut trials.pending_requests,
+        );
         let prepared = match pool {
-            Some(_) => trials.environments.prepare_resident(start, variables, pending),
-            None => trials.environments.prepare(start, line.collects_exports, variables, pending),
+            Some(_) => trials
+                .environments
+                .prepare_resident(start, variables, pending),
+            None => trials
+                .environments
+                .prepare(start, line.collects_exports, variables, pending),
         };
         let prepared = prepared.map_err(|error| StartRefusal::parameters_failed(fence, &error))?;
-        let TrialEnvironment { key, id: environment_id, mut additions, output } = prepared;
-        own_variables.view().iter().for_each(|entry| _ = additions.push(entry.to_bytes()));
+        let TrialEnvironment {
+            key,
+            id: environment_id,
+            mut additions,
+            output,
+        } = prepared;
+        own_variables
+            .view()
+            .iter()
+            .for_each(|entry| _ = additions.push(entry.to_bytes()));
         trials.gpus.add_variable(start, &mut additions);
         if let Some(report) = &report {
             additions.push_entry(TRACED, b"1");
@@ -364,7 +410,9 @@ impl TrialRunner {
         let may_fork = self.terminal.is_none() && !self.is_adopted && report.is_none();
         let fork = (may_fork && pool.is_none()).then(|| {
             let home = &home_variables;
-            trials.cold_steps.request_fork(python, start, project_dir, home, &mut additions, spawns)
+            trials
+                .cold_steps
+                .request_fork(python, start, project_dir, home, &mut additions, spawns)
         });
         let directory = self.working_dir_of(start, workspace.as_ref());
         let publishes = publishes(start, workspace.as_ref(), &output)?;
@@ -388,7 +436,9 @@ impl TrialRunner {
             metrics: Arc::new(MetricFile::new(fence, &output, masks.clone())),
             key,
             output,
-            parameters: line.collects_exports.then(|| given_parameters(start, attempt.as_deref())),
+            parameters: line
+                .collects_exports
+                .then(|| given_parameters(start, attempt.as_deref())),
             returns: start.task.returns.clone(),
             masks,
             kinds: Arc::clone(&start.kinds),
@@ -408,7 +458,11 @@ impl TrialRunner {
     }
 
     fn acquire_home(&self, start: &StartTrial) -> Result<Option<Arc<RunHome>>, StartRefusal> {
-        let home = self.homes.as_ref().map(|homes| homes.acquire(start.name.run)).transpose();
+        let home = self
+            .homes
+            .as_ref()
+            .map(|homes| homes.acquire(start.name.run))
+            .transpose();
         home.map_err(|error| StartRefusal::write_failed("the home directories", &error))
     }
 
@@ -452,7 +506,12 @@ impl TrialRunner {
         let (task, python) = (&start.task, &self.python);
         let (project, terminal) = (self.base_dir(workspace), self.terminal.as_deref());
         let environment = workspace.map_or_else(|| python.environment(task), Workspace::python);
-        let launch = TaskLaunch { task, project, python, limits: self.shared.limits_of(task) };
+        let launch = TaskLaunch {
+            task,
+            project,
+            python,
+            limits: self.shared.limits_of(task),
+        };
         let line = environment.and_then(|environment| {
             run_as::impersonate(|| command_line(command, launch, environment, terminal, report))
         });
@@ -475,7 +534,9 @@ impl TrialRunner {
             Some(_) => base.to_owned(),
         };
         let mut directory = PackedStrings::new();
-        directory.push(path.as_os_str().as_bytes()).then_some(directory)
+        directory
+            .push(path.as_os_str().as_bytes())
+            .then_some(directory)
     }
 
     /// The directory to which the working directory of a task is relative.
@@ -503,22 +564,35 @@ impl TrialRunner {
     /// Sends TERM, then KILL after the grace period. The trials are reported as cancelled, or as
     /// returned if they never started.
     pub fn cancel(&self, fences: &[Fence]) {
-        debug!(trials = fences.len(), "sending stop requests to the supervisor");
+        debug!(
+            trials = fences.len(),
+            "sending stop requests to the supervisor"
+        );
         let grace_us = self.grace_us;
-        self.send_all(fences.iter().map(|fence| Request::Stop { fence: fence.0, grace_us }));
+        self.send_all(fences.iter().map(|fence| Request::Stop {
+            fence: fence.0,
+            grace_us,
+        }));
         self.supervisor.resume();
     }
 
     /// Sends KILL at once. The trials are reported as returned.
     pub fn kill(&self, fences: &[Fence]) {
-        debug!(trials = fences.len(), "sending kill requests to the supervisor");
+        debug!(
+            trials = fences.len(),
+            "sending kill requests to the supervisor"
+        );
         self.send_all(fences.iter().map(|fence| Request::Kill { fence: fence.0 }));
     }
 
     /// Where the running trials write.
     pub(crate) fn trial_files(&self) -> Vec<(Fence, TrialFiles)> {
         let trials = self.shared.trials();
-        trials.running.iter().filter_map(|(fence, it)| Some((*fence, it.files.clone()?))).collect()
+        trials
+            .running
+            .iter()
+            .filter_map(|(fence, it)| Some((*fence, it.files.clone()?)))
+            .collect()
     }
 
     /// Kills a trial for filling the disk, unless it has ended. It fails.
@@ -532,7 +606,11 @@ impl TrialRunner {
 
     /// Recalls trials that have not started.
     pub fn recall(&self, fences: &[Fence]) {
-        self.send_all(fences.iter().map(|fence| Request::Recall { fence: fence.0 }));
+        self.send_all(
+            fences
+                .iter()
+                .map(|fence| Request::Recall { fence: fence.0 }),
+        );
     }
 
     /// Moves the time at which the supervisor ends exclusive tasks.
@@ -553,7 +631,9 @@ impl TrialRunner {
 
     fn send_all<'a>(&self, requests: impl IntoIterator<Item = Request<'a>>) {
         let mut batch = RequestBatch::default();
-        requests.into_iter().for_each(|request| batch.push(&request));
+        requests
+            .into_iter()
+            .for_each(|request| batch.push(&request));
         self.send(&batch);
     }
 
@@ -588,7 +668,11 @@ fn given_parameters(start: &StartTrial, attempt: Option<&Attempt>) -> Scope {
 
 fn recorded_trial(start: &StartTrial) -> RecordedTrial {
     let cpu_millis = start.task.resources.cpu_millis;
-    RecordedTrial { run: start.name.run, path: start.name.path.clone(), cpu_millis }
+    RecordedTrial {
+        run: start.name.run,
+        path: start.name.path.clone(),
+        cpu_millis,
+    }
 }
 
 /// Sends what the supervisor must know before it starts a trial.
@@ -599,9 +683,15 @@ fn push_lock_and_secrets(
     spawns: &mut RequestBatch,
 ) {
     if let Some(lock) = lock {
-        spawns.push(&Request::Lock { fence: fence.0, lock: lock.view() });
+        spawns.push(&Request::Lock {
+            fence: fence.0,
+            lock: lock.view(),
+        });
     }
     if !secrets.view().is_empty() {
-        spawns.push(&Request::Secrets { fence: fence.0, values: secrets.view() });
+        spawns.push(&Request::Secrets {
+            fence: fence.0,
+            values: secrets.view(),
+        });
     }
 }

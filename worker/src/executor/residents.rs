@@ -71,7 +71,11 @@ impl Group {
 
 impl Residents {
     pub fn new(cpu_millis: u32, totals: Vec<(String, u64)>) -> Self {
-        Residents { cpu_millis, totals, ..Residents::default() }
+        Residents {
+            cpu_millis,
+            totals,
+            ..Residents::default()
+        }
     }
 
     /// Adds a trial, and returns it unless it has to wait for a process.
@@ -118,7 +122,9 @@ impl Residents {
     pub fn withdraw(&mut self, fence: Fence) -> bool {
         self.groups.values_mut().any(|group| {
             let index = group.waiting.iter().position(|start| start.fence == fence);
-            index.and_then(|index| group.waiting.remove(index)).is_some()
+            index
+                .and_then(|index| group.waiting.remove(index))
+                .is_some()
         })
     }
 
@@ -153,10 +159,14 @@ impl Residents {
             return;
         }
         let trials = running.chain([(fence, task)]);
-        let fresh: Vec<_> = trials.filter(|(it, _)| !self.assigned.contains_key(it)).collect();
+        let fresh: Vec<_> = trials
+            .filter(|(it, _)| !self.assigned.contains_key(it))
+            .collect();
         for (name, _) in &task.placement.amounts {
             let held = |group: &Group| amount_of(&group.amounts, name);
-            let of_trials = fresh.iter().map(|(_, task)| amount_of(&task.placement.amounts, name));
+            let of_trials = fresh
+                .iter()
+                .map(|(_, task)| amount_of(&task.placement.amounts, name));
             let of_trials = of_trials.fold(0, u64::saturating_add);
             loop {
                 let of_pools = self.groups.values();
@@ -196,7 +206,10 @@ impl Residents {
     fn idle_holders(&self, resource: &str) -> impl Iterator<Item = &Pool> {
         self.groups.values().flat_map(move |group| {
             let amount = amount_of(&group.amounts, resource);
-            group.pools.iter().filter(move |pool| amount > 0 && pool.trials == 0)
+            group
+                .pools
+                .iter()
+                .filter(move |pool| amount > 0 && pool.trials == 0)
         })
     }
 
@@ -207,16 +220,27 @@ impl Residents {
 
     /// Gives the first waiting trial of a group a pool, if one is free or can be added.
     fn assign_next(&mut self, key: GroupKey, stages: &Stages) -> Option<Assignment> {
-        let group = self.groups.get_mut(&key).filter(|group| !group.waiting.is_empty())?;
+        let group = self
+            .groups
+            .get_mut(&key)
+            .filter(|group| !group.waiting.is_empty())?;
         let is_shared = group.has_one_pool();
-        let free = group.pools.iter().enumerate().filter(|(_, it)| is_shared || it.trials == 0);
+        let free = group
+            .pools
+            .iter()
+            .enumerate()
+            .filter(|(_, it)| is_shared || it.trials == 0);
         let index = match free.max_by_key(|(_, pool)| pool.last_used) {
             Some((index, _)) => index,
             None if group.pools.len() < group.pools_max => {
                 // Random, because the supervisor may still have pools of an earlier daemon.
                 let id = RandomState::new().hash_one(self.clock);
                 let files = stages.resident_files(id, group.has_directories);
-                group.pools.push(Pool { files, trials: 0, last_used: 0 });
+                group.pools.push(Pool {
+                    files,
+                    trials: 0,
+                    last_used: 0,
+                });
                 group.pools.len() - 1
             }
             None => return None,
@@ -230,14 +254,20 @@ impl Residents {
 
     /// Releases what is not needed after a trial of this group has ended.
     fn release_surplus(&mut self, key: GroupKey) {
-        if self.groups.get(&key).is_some_and(|group| group.is_released || group.pools.is_empty()) {
+        if self
+            .groups
+            .get(&key)
+            .is_some_and(|group| group.is_released || group.pools.is_empty())
+        {
             self.release_idle(|_, group, _| group.is_released);
         }
         let idle = || self.groups.iter().filter(|(_, group)| group.is_idle());
         if self.groups.len() > IDLE_RESIDENT_GROUPS_MAX && idle().count() > IDLE_RESIDENT_GROUPS_MAX
         {
             let last_used = |group: &Group| group.pools.iter().map(|pool| pool.last_used).max();
-            let oldest = idle().min_by_key(|(_, group)| last_used(group)).map(|(key, _)| *key);
+            let oldest = idle()
+                .min_by_key(|(_, group)| last_used(group))
+                .map(|(key, _)| *key);
             self.release_idle(|key, _, _| Some(key) == oldest);
         }
     }
@@ -245,19 +275,32 @@ impl Residents {
     fn release_idle(&mut self, is_selected: impl Fn(GroupKey, &Group, &Pool) -> bool) {
         for (key, group) in &mut self.groups {
             let is_released = |pool: &Pool| pool.trials == 0 && is_selected(*key, group, pool);
-            let selected: Vec<usize> =
-                (0..group.pools.len()).rev().filter(|it| is_released(&group.pools[*it])).collect();
-            self.released.extend(selected.into_iter().map(|index| group.pools.remove(index).files));
+            let selected: Vec<usize> = (0..group.pools.len())
+                .rev()
+                .filter(|it| is_released(&group.pools[*it]))
+                .collect();
+            self.released.extend(
+                selected
+                    .into_iter()
+                    .map(|index| group.pools.remove(index).files),
+            );
         }
         self.groups.retain(|_, group| !group.pools.is_empty());
-        self.step_variables.retain(|(run, _), _| self.groups.keys().any(|key| key.0 == *run));
+        self.step_variables
+            .retain(|(run, _), _| self.groups.keys().any(|key| key.0 == *run));
     }
 
     /// Everything that a process takes from its first trial, and cannot change for the next.
     fn key_of(&mut self, start: &StartTrial, function: &PythonFunction, is_copy: bool) -> GroupKey {
         let (task, mut hasher) = (&*start.task, DefaultHasher::new());
         let environment = &task.environment;
-        let PythonFunction { path, interpreter, import_as, conversion, .. } = function;
+        let PythonFunction {
+            path,
+            interpreter,
+            import_as,
+            conversion,
+            ..
+        } = function;
         (path, interpreter, import_as, conversion).hash(&mut hasher);
         (&environment.python, &environment.working_dir, &task.secrets).hash(&mut hasher);
         (task.resources, &task.placement.amounts, task.is_traced()).hash(&mut hasher);

@@ -25,18 +25,27 @@ pub struct StepLimits {
 impl StepLimits {
     /// Uses the best mechanism that this host offers. `max_processes` is 0 for no limit.
     pub fn set_up(may_use_cgroups: bool, max_processes: u32, min_free_bytes: Option<u64>) -> Self {
-        let cgroups = may_use_cgroups.then(Cgroups::set_up).transpose().unwrap_or_else(|error| {
-            info!("cannot use cgroups, so a watchdog enforces the limits of steps: {error}");
-            None
-        });
+        let cgroups = may_use_cgroups
+            .then(Cgroups::set_up)
+            .transpose()
+            .unwrap_or_else(|error| {
+                info!("cannot use cgroups, so a watchdog enforces the limits of steps: {error}");
+                None
+            });
         let max_processes = Some(max_processes).filter(|limit| *limit > 0);
-        StepLimits { cgroups, max_processes, min_free_bytes }
+        StepLimits {
+            cgroups,
+            max_processes,
+            min_free_bytes,
+        }
     }
 
     /// Keeps the steps from taking the CPU time that those of other namespaces have requested.
     pub fn group_cpu_time(&mut self) {
-        let cgroups =
-            self.cgroups.as_mut().ok_or_else(|| io::Error::other("cgroups are not in use"));
+        let cgroups = self
+            .cgroups
+            .as_mut()
+            .ok_or_else(|| io::Error::other("cgroups are not in use"));
         if let Err(error) = cgroups.and_then(Cgroups::group_cpu_time) {
             warn!(
                 "steps can take CPU time from other namespaces without the `cpu` controller: {error}"
@@ -52,7 +61,9 @@ impl StepLimits {
     }
 
     pub fn enforcement(&self) -> Enforcement {
-        self.cgroups.as_ref().map_or(Enforcement::Watchdog, Cgroups::enforcement)
+        self.cgroups
+            .as_ref()
+            .map_or(Enforcement::Watchdog, Cgroups::enforcement)
     }
 
     pub(crate) fn for_task(&self, task: &Task) -> Limits {
@@ -74,7 +85,10 @@ impl StepLimits {
             directories.push(directory.as_os_str().as_bytes());
         }
         let mut batch = RequestBatch::default();
-        batch.push(&Request::UseCgroups { version: parents.version, parents: directories.view() });
+        batch.push(&Request::UseCgroups {
+            version: parents.version,
+            parents: directories.view(),
+        });
         let admitted = cgroups.admit_supervisor(supervisor.pid());
         if let Err(error) = admitted.and_then(|()| supervisor.send_initial(&batch)) {
             warn!("the supervisor cannot use cgroups, so its watchdog enforces limits: {error}");

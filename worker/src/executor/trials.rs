@@ -124,12 +124,18 @@ pub(super) struct RunningTrial {
 impl RunningTrial {
     /// Copies the last metrics to the log. Call it before the outputs are removed.
     pub(super) fn close_metrics(&self, logs: &LogStore) {
-        let exported = self.parameters.as_ref().map(|_| outputs::exported_metrics(&self.output));
+        let exported = self
+            .parameters
+            .as_ref()
+            .map(|_| outputs::exported_metrics(&self.output));
         self.metrics.close(logs, exported.unwrap_or_default());
     }
 
     pub(super) fn set_started(&mut self, at: WallTime, is_limited: bool) {
-        let workspace = self.workspace.iter().map(|workspace| workspace.path().to_owned());
+        let workspace = self
+            .workspace
+            .iter()
+            .map(|workspace| workspace.path().to_owned());
         let scratch = self.attempt.iter().map(|attempt| attempt.scratch.clone());
         let home = self.home.iter().map(|home| home.path().to_owned());
         self.files = is_limited.then(|| TrialFiles::new(workspace.chain(scratch).chain(home), at));
@@ -149,7 +155,13 @@ impl Shared {
     ) -> Arc<Self> {
         let oom = OomDetector::detect(limits.as_ref().and_then(|limits| limits.cgroups.as_ref()));
         let backlog = Arc::default();
-        let shared = Arc::new(Shared { trials: Mutex::new(trials), logs, backlog, oom, limits });
+        let shared = Arc::new(Shared {
+            trials: Mutex::new(trials),
+            logs,
+            backlog,
+            oom,
+            limits,
+        });
         let (weak, logs) = (Arc::downgrade(&shared), shared.logs.clone());
         let work = run_as::inherit(move || follow_metrics(&weak, &logs));
         if let Err(error) = spawn_thread("metrics", work) {
@@ -159,7 +171,10 @@ impl Shared {
     }
 
     pub(super) fn limits_of(&self, task: &Task) -> Limits {
-        self.limits.as_ref().map(|limits| limits.for_task(task)).unwrap_or_default()
+        self.limits
+            .as_ref()
+            .map(|limits| limits.for_task(task))
+            .unwrap_or_default()
     }
 
     pub(super) fn trials(&self) -> MutexGuard<'_, Trials> {
@@ -181,14 +196,18 @@ fn follow_metrics(shared: &Weak<Shared>, logs: &LogStore) {
 impl Trials {
     /// The metrics of the trials that have started; None once the supervisor is gone.
     fn metric_files(&self) -> Option<Vec<Arc<MetricFile>>> {
-        let started = self.running.values().filter(|running| running.started_at.is_some());
+        let started = self
+            .running
+            .values()
+            .filter(|running| running.started_at.is_some());
         (!self.supervisor_lost).then(|| started.map(|running| running.metrics.clone()).collect())
     }
 
     /// Removes a trial that no longer runs, and releases its environment.
     pub(super) fn remove(&mut self, fence: Fence) -> Option<RunningTrial> {
         let running = self.running.remove(&fence)?;
-        self.environments.release(running.key, &mut self.pending_requests);
+        self.environments
+            .release(running.key, &mut self.pending_requests);
         self.records.process_gone(fence);
         self.gpus.release(fence);
         // A trial with files is needed until its outcome is recorded.
@@ -211,7 +230,8 @@ impl Trials {
     /// Drops ended trials from the parameter files, the records and the journal.
     pub(super) fn compact(&mut self, is_idle: bool) -> io::Result<()> {
         let is_idle = is_idle && self.running.is_empty() && self.ended.is_empty();
-        self.environments.clean(is_idle, &mut self.pending_requests)?;
+        self.environments
+            .clean(is_idle, &mut self.pending_requests)?;
         self.records.compact_if_needed()?;
         self.journal.compact()
     }
@@ -220,8 +240,16 @@ impl Trials {
     pub(super) fn journal_starts(&mut self, starts: &[StartTrial], segment: u32) -> io::Result<()> {
         let entries = starts.iter().map(|start| {
             let gpus = self.gpus.allocated_to(start.fence).to_vec();
-            let pool = self.running.get(&start.fence).and_then(|it| it.workspace.as_ref()?.pool());
-            JournalEntry { start: start.clone(), segment, gpus, pool }
+            let pool = self
+                .running
+                .get(&start.fence)
+                .and_then(|it| it.workspace.as_ref()?.pool());
+            JournalEntry {
+                start: start.clone(),
+                segment,
+                gpus,
+                pool,
+            }
         });
         self.journal.add(entries.collect())
     }

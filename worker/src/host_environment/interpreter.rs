@@ -76,7 +76,11 @@ impl Interpreter {
     pub(super) fn of(task: &Task, program: Option<&str>) -> Interpreter {
         let is_relevant =
             |name: &str| name == PATH || name == PYTHON_PATH || SELECTORS.contains(&name);
-        let variables = task.environment.env.iter().filter(|(name, _)| is_relevant(name));
+        let variables = task
+            .environment
+            .env
+            .iter()
+            .filter(|(name, _)| is_relevant(name));
         Interpreter {
             program: program.map(str::to_owned),
             variables: variables.cloned().collect(),
@@ -90,7 +94,9 @@ impl Interpreter {
         location: StepLocation<'_>,
         watched: &mut Watched,
     ) -> Option<PythonInstallation> {
-        let directory = location.project.join(self.working_dir.as_deref().unwrap_or_default());
+        let directory = location
+            .project
+            .join(self.working_dir.as_deref().unwrap_or_default());
         let program = run_as::impersonate(|| self.locate(&directory, location, watched))?;
         // Run only Python interpreters, and never one from a submitter's project.
         let name = program.file_name()?.as_bytes();
@@ -109,12 +115,18 @@ impl Interpreter {
         // The project is recorded as code, and its directory changes with every output.
         let is_foreign = |dir: &PathBuf| dir.is_absolute() && dir != location.project;
         let added = self.search_path(PYTHON_PATH, location).filter(is_foreign);
-        let dirs: Vec<PathBuf> = added.chain(probe.site_dirs.into_iter().take(DIRS_MAX)).collect();
+        let dirs: Vec<PathBuf> = added
+            .chain(probe.site_dirs.into_iter().take(DIRS_MAX))
+            .collect();
         let packages = run_as::impersonate(|| {
             dirs.iter().for_each(|dir| watched.add(dir));
             packages::installed(&dirs)
         });
-        Some(PythonInstallation { version: probe.version, packages, is_managed: false })
+        Some(PythonInstallation {
+            version: probe.version,
+            packages,
+            is_managed: false,
+        })
     }
 
     fn locate(
@@ -123,12 +135,17 @@ impl Interpreter {
         location: StepLocation<'_>,
         watched: &mut Watched,
     ) -> Option<PathBuf> {
-        let names = self.program.as_deref().map_or(DEFAULT_PROGRAMS.to_vec(), |name| vec![name]);
+        let names = self
+            .program
+            .as_deref()
+            .map_or(DEFAULT_PROGRAMS.to_vec(), |name| vec![name]);
         let candidates = names.into_iter().flat_map(|name| {
             if name.contains('/') {
                 return vec![directory.join(name)];
             }
-            self.search_path(PATH, location).map(|dir| directory.join(dir).join(name)).collect()
+            self.search_path(PATH, location)
+                .map(|dir| directory.join(dir).join(name))
+                .collect()
         });
         // An earlier step may create a virtual environment that the pipeline names. The other
         // directories of an inherited PATH are too many to check for every step.
@@ -155,14 +172,23 @@ impl Interpreter {
         let value = |name| self.variable(name, location).unwrap_or_default();
         parts.extend(SELECTORS.map(|name| value(name).as_bytes().to_vec()));
         if bin.ends_with("shims") {
-            let top = if location.is_copy { location.project } else { Path::new("") };
-            parts.extend([version_files(directory, top), value(PATH).as_bytes().to_vec()]);
+            let top = if location.is_copy {
+                location.project
+            } else {
+                Path::new("")
+            };
+            parts.extend([
+                version_files(directory, top),
+                value(PATH).as_bytes().to_vec(),
+            ]);
             files.push(bin.with_file_name("version"));
             files.extend(DEFAULT_VERSION_FILES.map(|name| Path::new(value("HOME")).join(name)));
         }
         let stamps: Vec<_> = files.iter().map(|file| Stamp::of(file)).collect();
         parts.push(serde_json::to_vec(&stamps).unwrap_or_default());
-        location.probe_cache.join(format!("{:.32}", Digest::of(&parts.join(&0)).to_string()))
+        location
+            .probe_cache
+            .join(format!("{:.32}", Digest::of(&parts.join(&0)).to_string()))
     }
 
     /// Runs the interpreter as the task user: it executes whatever steps have installed.
@@ -171,23 +197,40 @@ impl Interpreter {
         if run_as::current().is_none() {
             command.env_clear().envs(location.inherited.iter().cloned());
         }
-        command.envs(self.variables.iter().cloned()).env_remove(PYTHON_PATH).current_dir("/");
-        command.args(["-c", ENTER_SCRIPT]).args([directory, program]).args(["-c", PROBE_SCRIPT]);
+        command
+            .envs(self.variables.iter().cloned())
+            .env_remove(PYTHON_PATH)
+            .current_dir("/");
+        command
+            .args(["-c", ENTER_SCRIPT])
+            .args([directory, program])
+            .args(["-c", PROBE_SCRIPT]);
         let answer = subprocess::run(&mut command, b"", PROBE_TIMEOUT);
-        let answer = answer.inspect_err(|error| debug!("{} {error}", program.display())).ok()?;
+        let answer = answer
+            .inspect_err(|error| debug!("{} {error}", program.display()))
+            .ok()?;
         let mut lines = str::from_utf8(&answer).ok()?.lines();
         // A `sitecustomize` may have printed something.
         let version = lines.find(|line| is_version(line))?.to_owned();
         let executable = PathBuf::from(lines.next()?);
         let stamp = run_as::impersonate(|| Stamp::of(&executable));
-        let site_dirs = lines.map(PathBuf::from).filter(|dir| dir.is_absolute()).collect();
-        Some(Probe { version, executable: (executable, stamp), site_dirs })
+        let site_dirs = lines
+            .map(PathBuf::from)
+            .filter(|dir| dir.is_absolute())
+            .collect();
+        Some(Probe {
+            version,
+            executable: (executable, stamp),
+            site_dirs,
+        })
     }
 
     fn variable<'a>(&'a self, name: &str, location: StepLocation<'a>) -> Option<&'a OsStr> {
         let declared = self.variables.iter().find(|(other, _)| other == name);
         let inherited = || location.inherited.iter().find(|(other, _)| other == name);
-        declared.map(|(_, value)| OsStr::new(value)).or_else(|| Some(inherited()?.1.as_os_str()))
+        declared
+            .map(|(_, value)| OsStr::new(value))
+            .or_else(|| Some(inherited()?.1.as_os_str()))
     }
 
     fn search_path<'a>(
@@ -195,7 +238,10 @@ impl Interpreter {
         name: &str,
         location: StepLocation<'a>,
     ) -> impl Iterator<Item = PathBuf> + use<'a> {
-        self.variable(name, location).into_iter().flat_map(std::env::split_paths).take(DIRS_MAX)
+        self.variable(name, location)
+            .into_iter()
+            .flat_map(std::env::split_paths)
+            .take(DIRS_MAX)
     }
 }
 
@@ -208,7 +254,10 @@ impl Probe {
     }
 
     fn save(&self, file: &Path) -> std::io::Result<()> {
-        DirBuilder::new().recursive(true).mode(0o700).create(file.parent().unwrap_or(file))?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(file.parent().unwrap_or(file))?;
         AtomicFile::write(file, &serde_json::to_vec(self)?, Durability::None).map(drop)
     }
 }
@@ -217,5 +266,7 @@ impl Probe {
 fn is_version(line: &str) -> bool {
     line.len() <= 32
         && line.starts_with(|first: char| first.is_ascii_digit())
-        && line.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".+".contains(&byte))
+        && line
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b".+".contains(&byte))
 }

@@ -98,7 +98,9 @@ impl EnvironmentSource {
         let python = match self {
             EnvironmentSource::Host(interpreter) => interpreter.describe(location, watched),
             EnvironmentSource::Managed(dir) => run_as::impersonate(|| {
-                packages::site_dirs(dir).iter().for_each(|dir| watched.add(dir));
+                packages::site_dirs(dir)
+                    .iter()
+                    .for_each(|dir| watched.add(dir));
                 VirtualEnvironment::installation(dir)
             }),
             EnvironmentSource::Reported { is_container } => {
@@ -106,8 +108,13 @@ impl EnvironmentSource {
                 return read_report(location.report).or_else(bare_container);
             }
         };
-        let os_release = OS_RELEASE_FILES.iter().find_map(|file| fs::read_to_string(file).ok());
-        Some(on_this_host(os_name(&os_release.unwrap_or_default()), python))
+        let os_release = OS_RELEASE_FILES
+            .iter()
+            .find_map(|file| fs::read_to_string(file).ok());
+        Some(on_this_host(
+            os_name(&os_release.unwrap_or_default()),
+            python,
+        ))
     }
 }
 
@@ -125,28 +132,57 @@ impl Watched {
 impl Stamp {
     fn of(path: &Path) -> Option<Stamp> {
         let metadata = fs::metadata(path).ok()?;
-        Some(Stamp { inode: metadata.ino(), changed: (metadata.ctime(), metadata.ctime_nsec()) })
+        Some(Stamp {
+            inode: metadata.ino(),
+            changed: (metadata.ctime(), metadata.ctime_nsec()),
+        })
     }
 }
 
 fn on_this_host(os: String, python: Option<PythonInstallation>) -> HostEnvironment {
-    let architecture = rustix::system::uname().machine().to_string_lossy().into_owned();
-    HostEnvironment { os, architecture, python }
+    let architecture = rustix::system::uname()
+        .machine()
+        .to_string_lossy()
+        .into_owned();
+    HostEnvironment {
+        os,
+        architecture,
+        python,
+    }
 }
 
 fn read_report(file: &Path) -> Option<HostEnvironment> {
     let text = untrusted_files::read(file, REPORT_BYTES_MAX).ok()?;
-    let Report { os_release, architecture, version, entries } =
-        serde_json::from_slice(&text).ok()?;
+    let Report {
+        os_release,
+        architecture,
+        version,
+        entries,
+    } = serde_json::from_slice(&text).ok()?;
     // The last of equal keys stays in a map.
-    let packages = entries.iter().rev().filter_map(|entry| packages::parse_entry(entry)).collect();
-    let python = PythonInstallation { version, packages, is_managed: false };
-    Some(HostEnvironment { os: os_name(&os_release), architecture, python: Some(python) })
+    let packages = entries
+        .iter()
+        .rev()
+        .filter_map(|entry| packages::parse_entry(entry))
+        .collect();
+    let python = PythonInstallation {
+        version,
+        packages,
+        is_managed: false,
+    };
+    Some(HostEnvironment {
+        os: os_name(&os_release),
+        architecture,
+        python: Some(python),
+    })
 }
 
 fn os_name(os_release: &str) -> String {
-    let name = os_release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
-    name.map_or(DEFAULT_OS, |name| name.trim_matches(['"', '\''])).to_owned()
+    let name = os_release
+        .lines()
+        .find_map(|line| line.strip_prefix("PRETTY_NAME="));
+    name.map_or(DEFAULT_OS, |name| name.trim_matches(['"', '\'']))
+        .to_owned()
 }
 
 #[cfg(test)]

@@ -16,7 +16,10 @@ const METADATA_BYTES_MAX: u64 = 1 << 20;
 pub fn installed(dirs: &[PathBuf]) -> BTreeMap<String, String> {
     let mut packages = BTreeMap::new();
     let metadata = |dir: &PathBuf| entries_where(dir, |name| name.as_bytes().ends_with(b"-info"));
-    let found = dirs.iter().flat_map(metadata).filter_map(|path| read_entry(&path));
+    let found = dirs
+        .iter()
+        .flat_map(metadata)
+        .filter_map(|path| read_entry(&path));
     for (name, version) in found.take(PACKAGES_MAX) {
         packages.entry(name).or_insert(version);
     }
@@ -26,7 +29,10 @@ pub fn installed(dirs: &[PathBuf]) -> BTreeMap<String, String> {
 /// The directories of packages in a virtual environment.
 pub fn site_dirs(environment: &Path) -> Vec<PathBuf> {
     let libraries = entries(&environment.join("lib")).into_iter();
-    libraries.map(|python| python.join("site-packages")).filter(|dir| dir.is_dir()).collect()
+    libraries
+        .map(|python| python.join("site-packages"))
+        .filter(|dir| dir.is_dir())
+        .collect()
 }
 
 /// The paths in a directory, sorted; none if it cannot be read.
@@ -35,7 +41,11 @@ pub fn entries(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn entries_where(dir: &Path, is_wanted: impl Fn(&OsStr) -> bool) -> Vec<PathBuf> {
-    let names = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    let names = fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.file_name());
     let mut names = Vec::from_iter(names.filter(|name| is_wanted(name)));
     // Comparing whole paths is many times slower.
     names.sort_unstable();
@@ -44,7 +54,9 @@ fn entries_where(dir: &Path, is_wanted: impl Fn(&OsStr) -> bool) -> Vec<PathBuf>
 
 /// The package of a name such as `Jinja2-3.1.4.dist-info` or `six-1.16.0-py3.11.egg-info`.
 pub(super) fn parse_entry(entry: &str) -> Option<(String, String)> {
-    let stem = entry.strip_suffix(".dist-info").or_else(|| entry.strip_suffix(".egg-info"))?;
+    let stem = entry
+        .strip_suffix(".dist-info")
+        .or_else(|| entry.strip_suffix(".egg-info"))?;
     let mut parts = stem.split('-');
     let (name, version) = (parts.next()?, parts.next()?);
     // pip renames a package to `~andas` while it removes it.
@@ -59,7 +71,9 @@ fn read_entry(path: &Path) -> Option<(String, String)> {
         let name = entry.strip_suffix(".egg-info")?;
         let metadata = untrusted_files::read(&path.join("PKG-INFO"), METADATA_BYTES_MAX).ok()?;
         let metadata = String::from_utf8_lossy(&metadata);
-        let version = metadata.lines().find_map(|line| line.strip_prefix("Version: "))?;
+        let version = metadata
+            .lines()
+            .find_map(|line| line.strip_prefix("Version: "))?;
         parse_entry(&format!("{name}-{version:.64}.egg-info"))
     })
 }

@@ -11,7 +11,9 @@ struct Host {
 
 impl Host {
     fn new() -> Host {
-        let host = Host { root: TempDir::new().unwrap() };
+        let host = Host {
+            root: TempDir::new().unwrap(),
+        };
         for dir in ["project", "site/Tiny_Tool-1.0.dist-info"] {
             fs::create_dir_all(host.path(dir)).unwrap();
         }
@@ -32,7 +34,10 @@ impl Host {
         fs::write(&new, script).unwrap();
         fs::set_permissions(&new, fs::Permissions::from_mode(0o755)).unwrap();
         // A process that another test forks could keep a file of this one busy.
-        let copied = run_as::command("cp").arg("-p").args([&new, &program]).status();
+        let copied = run_as::command("cp")
+            .arg("-p")
+            .args([&new, &program])
+            .status();
         assert!(copied.unwrap().success());
     }
 
@@ -66,12 +71,19 @@ fn an_interpreter_is_asked_once_and_its_packages_are_read_again() {
     let (python, watched) = host.python(None);
     let python = python.unwrap();
     assert_eq!(python.version, "3.12.4");
-    assert_eq!(Vec::from_iter(python.packages), [("tiny-tool".into(), "1.0".into())]);
+    assert_eq!(
+        Vec::from_iter(python.packages),
+        [("tiny-tool".into(), "1.0".into())]
+    );
     assert!(watched.is_unchanged());
 
     fs::rename(host.path("site"), host.path("old")).unwrap();
     fs::create_dir_all(host.path("site/tiny_tool.egg-info")).unwrap();
-    fs::write(host.path("site/tiny_tool.egg-info/PKG-INFO"), "Name: x\nVersion: 2.0\n").unwrap();
+    fs::write(
+        host.path("site/tiny_tool.egg-info/PKG-INFO"),
+        "Name: x\nVersion: 2.0\n",
+    )
+    .unwrap();
     assert!(!watched.is_unchanged());
     assert_eq!(host.python(None).0.unwrap().packages["tiny-tool"], "2.0");
     assert_eq!(host.runs(), 1);
@@ -96,8 +108,14 @@ fn only_interpreters_outside_of_a_submitted_project_are_run() {
 #[test]
 fn a_container_is_described_by_the_report_of_the_sdk() {
     let host = Host::new();
-    let describe = |is_container| host.describe(&EnvironmentSource::Reported { is_container }).0;
-    assert_eq!((describe(true).unwrap().python, describe(false)), (None, None));
+    let describe = |is_container| {
+        host.describe(&EnvironmentSource::Reported { is_container })
+            .0
+    };
+    assert_eq!(
+        (describe(true).unwrap().python, describe(false)),
+        (None, None)
+    );
 
     let report = serde_json::json!({
         "os_release": "ID=alpine\nPRETTY_NAME=\"Alpine Linux v3.20\"\n",
@@ -106,7 +124,14 @@ fn a_container_is_described_by_the_report_of_the_sdk() {
         "entries": ["six-1.17.0.dist-info", "six-1.16.0-py3.12.egg-info", "~ip-24.0.dist-info"],
     });
     fs::write(host.path("report"), report.to_string()).unwrap();
-    let HostEnvironment { os, architecture, python } = describe(true).unwrap();
+    let HostEnvironment {
+        os,
+        architecture,
+        python,
+    } = describe(true).unwrap();
     assert_eq!([os, architecture], ["Alpine Linux v3.20", "aarch64"]);
-    assert_eq!(Vec::from_iter(python.unwrap().packages), [("six".into(), "1.17.0".into())]);
+    assert_eq!(
+        Vec::from_iter(python.unwrap().packages),
+        [("six".into(), "1.17.0".into())]
+    );
 }

@@ -93,7 +93,12 @@ impl MetricFile {
     /// `output` is the path of the attempt's `$DAGMAR_OUTPUT`.
     pub fn new(fence: Fence, output: &Path, masks: Option<Masks>) -> Self {
         let path = outputs::metrics_path(output);
-        MetricFile(Mutex::new(Follower { fence, path, masks, ..Follower::default() }))
+        MetricFile(Mutex::new(Follower {
+            fence,
+            path,
+            masks,
+            ..Follower::default()
+        }))
     }
 
     /// Copies the lines that are new.
@@ -127,7 +132,12 @@ impl MetricFile {
             if let Some(OutputValue { value, .. }) = outputs.iter().find(|it| it.key == key)
                 && recorded.is_none_or(|last| last.json != retained(value.raw_json()))
             {
-                follower.add(MetricRecord::tracked(name.clone(), None, value, clock::wall()));
+                follower.add(MetricRecord::tracked(
+                    name.clone(),
+                    None,
+                    value,
+                    clock::wall(),
+                ));
             }
         }
         if follower.summary.is_empty() {
@@ -156,7 +166,15 @@ impl MetricFile {
         }
         if !text.is_empty() {
             let (stream, at, bytes) = (LogStream::Stderr, Some(clock::wall()), text.as_bytes());
-            logs.append(follower.fence, LogText { stream, at, omitted_bytes: 0, bytes });
+            logs.append(
+                follower.fence,
+                LogText {
+                    stream,
+                    at,
+                    omitted_bytes: 0,
+                    bytes,
+                },
+            );
         }
     }
 }
@@ -168,8 +186,13 @@ impl Follower {
 
     fn read(&mut self, logs: &LogStore) {
         // Most steps never create the file.
-        let Ok(file) = untrusted_files::open(&self.path) else { return };
-        let (end, now) = (file.metadata().map_or(0, |metadata| metadata.len()), clock::wall());
+        let Ok(file) = untrusted_files::open(&self.path) else {
+            return;
+        };
+        let (end, now) = (
+            file.metadata().map_or(0, |metadata| metadata.len()),
+            clock::wall(),
+        );
         let mut buffer = Vec::new();
         while self.offset < end {
             if self.is_full() && end - self.offset > TAIL_BYTES {
@@ -177,7 +200,9 @@ impl Follower {
                 self.line.clear();
             }
             buffer.resize((end - self.offset).min(READ_BYTES) as usize, 0);
-            let Ok(length @ 1..) = file.read_at(&mut buffer, self.offset) else { return };
+            let Ok(length @ 1..) = file.read_at(&mut buffer, self.offset) else {
+                return;
+            };
             self.push(&buffer[..length], now);
             self.offset += length as u64;
             self.store(logs);
@@ -207,9 +232,9 @@ impl Follower {
     fn add_line(&mut self, line: &str, now: WallTime) {
         let record = match line.strip_prefix(MARK) {
             Some(record) => MetricRecord::parse(record),
-            None if line.starts_with('{') => {
-                serde_json::from_str(line).ok().and_then(|fields| record_of(fields, now))
-            }
+            None if line.starts_with('{') => serde_json::from_str(line)
+                .ok()
+                .and_then(|fields| record_of(fields, now)),
             None => {
                 // Splitting would break up a secret that contains a space.
                 let masked = self.masks.as_ref().map(|masks| masks.mask_str(line));
@@ -227,15 +252,24 @@ impl Follower {
             mask(masks, &mut record);
         }
         let known = &self.summary.metrics;
-        let new = record.values.iter().filter(|(name, _)| !known.contains_key(name.as_ref()));
+        let new = record
+            .values
+            .iter()
+            .filter(|(name, _)| !known.contains_key(name.as_ref()));
         if known.len() + new.count() > METRIC_NAMES_MAX {
             return self.ignore(Rejection::TooManyNames);
         }
         if self.is_full() {
-            record.values.retain(|(_, json)| json.len() <= LAST_VALUE_BYTES_MAX);
+            record
+                .values
+                .retain(|(_, json)| json.len() <= LAST_VALUE_BYTES_MAX);
             for value in &record.values {
-                let single = MetricRecord { values: vec![value.clone()], ..record };
-                self.overflow.insert(value.0.to_string(), format!("{single}\n"));
+                let single = MetricRecord {
+                    values: vec![value.clone()],
+                    ..record
+                };
+                self.overflow
+                    .insert(value.0.to_string(), format!("{single}\n"));
             }
         } else if !record.values.is_empty() {
             // Writing to a string cannot fail.
@@ -282,14 +316,22 @@ fn parse_words(line: &str) -> Option<Map<String, Json>> {
 /// Programs such as `bc` and `awk` print numbers that are not JSON: `.5`, `nan`, `inf`.
 fn parse_word(text: &str) -> Json {
     let is_overflow = |number: &f64| number.is_infinite() && text.contains(char::is_numeric);
-    match (Value::infer(text).to_json(), text.parse().ok().filter(|it| !is_overflow(it))) {
+    match (
+        Value::infer(text).to_json(),
+        text.parse().ok().filter(|it| !is_overflow(it)),
+    ) {
         (Json::String(_), Some(number)) => step_metrics::number_to_json(number),
         (json, _) => json,
     }
 }
 
 fn record_of(fields: Map<String, Json>, time: WallTime) -> Option<MetricRecord<'static>> {
-    let mut record = MetricRecord { is_tracked: false, time, step: None, values: Vec::new() };
+    let mut record = MetricRecord {
+        is_tracked: false,
+        time,
+        step: None,
+        values: Vec::new(),
+    };
     for (name, value) in fields {
         if name == STEP {
             record.step = Some(value.as_i64()?);
@@ -306,7 +348,11 @@ fn mask(masks: &Masks, record: &mut MetricRecord<'_>) {
     for (name, json) in &mut record.values {
         let value = Value::parse(json).unwrap_or_else(|_| Value::text(json));
         let key = OutputKind::Metric.key(name);
-        let mut output = [OutputValue { key, value, source: OutputSource::Variable }];
+        let mut output = [OutputValue {
+            key,
+            value,
+            source: OutputSource::Variable,
+        }];
         mask_outputs(masks, &mut output);
         let [OutputValue { key, value, .. }] = output;
         *name = OutputId::from_key(&key).name.to_owned().into();
@@ -347,7 +393,11 @@ mod tests {
 
         fn open(&self) -> File {
             let path = outputs::metrics_path(&self.dir.path().join("output"));
-            File::options().create(true).append(true).open(path).unwrap()
+            File::options()
+                .create(true)
+                .append(true)
+                .open(path)
+                .unwrap()
         }
 
         fn append(&self, text: &str) {
@@ -370,7 +420,14 @@ mod tests {
             });
             read.unwrap();
             let fields = |line: &str| line.split('\t').skip(2).collect::<Vec<_>>().join(" ");
-            (String::from_utf8(stored).unwrap().lines().map(fields).collect(), finished.last_lines)
+            (
+                String::from_utf8(stored)
+                    .unwrap()
+                    .lines()
+                    .map(fields)
+                    .collect(),
+                finished.last_lines,
+            )
         }
     }
 
@@ -382,8 +439,20 @@ mod tests {
         fixture.append("\u{1e}log\t5\t3\tLoss\t\"NaN\"\nno value\nx=1 step=0.5\nlast=1");
         let (records, stderr) = fixture.finish();
         let second = " Loss 0.5 worst \"-Infinity\" commit \"12e4567\"";
-        assert_eq!(records, ["1 Loss 0.10", second, "2 a b [1]", "3 Loss \"NaN\"", " last 1"]);
-        assert!(stderr.starts_with("dagmar: ignored 2 lines of $DAGMAR_METRICS: exp"), "{stderr}");
+        assert_eq!(
+            records,
+            [
+                "1 Loss 0.10",
+                second,
+                "2 a b [1]",
+                "3 Loss \"NaN\"",
+                " last 1"
+            ]
+        );
+        assert!(
+            stderr.starts_with("dagmar: ignored 2 lines of $DAGMAR_METRICS: exp"),
+            "{stderr}"
+        );
     }
 
     #[test]
@@ -392,13 +461,18 @@ mod tests {
         fixture.append("\u{1e}track\t5\t0\tloss\t1\n");
         let names = ["loss", "rows"];
         let kind = ReturnKind::Metric;
-        let returns = names.map(|name| Return { kind, ..Return::named(name) });
+        let returns = names.map(|name| Return {
+            kind,
+            ..Return::named(name)
+        });
         let outputs = names.map(|name| OutputValue {
             key: OutputKind::Parameter.key(name),
             value: Value::infer("1"),
             source: OutputSource::Variable,
         });
-        fixture.file.summarize(&fixture.logs, &returns, &mut outputs.into());
+        fixture
+            .file
+            .summarize(&fixture.logs, &returns, &mut outputs.into());
         assert_eq!(fixture.finish().0, ["0 loss 1", " rows 1"]);
     }
 
@@ -440,6 +514,9 @@ mod tests {
         fixture.append("\na=2 b=2\na=3\n");
         let (records, stderr) = fixture.finish();
         assert_eq!(records, [" a 1", " a 3", " b 2"]);
-        assert!(stderr.starts_with("dagmar: the metrics exceed 128 MiB"), "{stderr}");
+        assert!(
+            stderr.starts_with("dagmar: the metrics exceed 128 MiB"),
+            "{stderr}"
+        );
     }
 }

@@ -124,7 +124,9 @@ impl LogStore {
             unwritten: 0,
             next_flush: Instant::now(),
         };
-        Ok(LogStore { inner: Mutex::new(inner) })
+        Ok(LogStore {
+            inner: Mutex::new(inner),
+        })
     }
 
     /// The directory of the segments, for readers.
@@ -133,7 +135,9 @@ impl LogStore {
     }
 
     pub fn start(&self, fence: Fence) {
-        lock(&self.inner).attempts.insert(fence, Attempt::new(fence));
+        lock(&self.inner)
+            .attempts
+            .insert(fence, Attempt::new(fence));
     }
 
     /// The first segment that can hold the output of an attempt that starts now.
@@ -149,7 +153,10 @@ impl LogStore {
     /// Appends output at `position`, counted in bytes of both streams. Duplicates are skipped:
     /// after a daemon dies, the supervisor resends the most recent output.
     pub fn append_at(&self, fence: Fence, position: u64, mut text: LogText<&[u8]>) {
-        let expected = lock(&self.inner).attempts.get(&fence).map_or(0, Attempt::position);
+        let expected = lock(&self.inner)
+            .attempts
+            .get(&fence)
+            .map_or(0, Attempt::position);
         text.omitted_bytes += position.saturating_sub(expected);
         let repeated = usize::try_from(expected.saturating_sub(position)).unwrap_or(usize::MAX);
         if repeated == 0 {
@@ -157,7 +164,11 @@ impl LogStore {
         } else if repeated < text.bytes.len() {
             self.append(
                 fence,
-                LogText { omitted_bytes: 0, bytes: &text.bytes[repeated..], ..text },
+                LogText {
+                    omitted_bytes: 0,
+                    bytes: &text.bytes[repeated..],
+                    ..text
+                },
             );
         }
     }
@@ -169,7 +180,12 @@ impl LogStore {
             return;
         };
         let repeated = usize::try_from(known.saturating_sub(position)).unwrap_or(usize::MAX);
-        let text = LogText { stream: LogStream::Metrics, at: None, omitted_bytes: 0, bytes };
+        let text = LogText {
+            stream: LogStream::Metrics,
+            at: None,
+            omitted_bytes: 0,
+            bytes,
+        };
         if let Some(new) = text.skip(repeated) {
             self.append(fence, new);
         }
@@ -183,9 +199,15 @@ impl LogStore {
             inner.flush();
         }
         for bytes in text.bytes.chunks(CHUNK_BYTES) {
-            let Some(attempt) = inner.attempts.get_mut(&fence) else { return };
+            let Some(attempt) = inner.attempts.get_mut(&fence) else {
+                return;
+            };
             let omitted = std::mem::take(&mut omitted);
-            attempt.body.push(LogText { omitted_bytes: omitted, bytes, ..text });
+            attempt.body.push(LogText {
+                omitted_bytes: omitted,
+                bytes,
+                ..text
+            });
             if text.stream == LogStream::Metrics {
                 attempt.metrics += bytes.len() as u64;
             }
@@ -198,18 +220,34 @@ impl LogStore {
     /// Ends an attempt. `dropped` counts bytes that were read from the task and not appended.
     pub fn finish(&self, fence: Fence, dropped: u64, with_last_lines: bool) -> FinishedLog {
         let mut inner = lock(&self.inner);
-        let tail = if with_last_lines { inner.tail(fence) } else { Tail::default() };
+        let tail = if with_last_lines {
+            inner.tail(fence)
+        } else {
+            Tail::default()
+        };
         inner.seal(fence);
-        let Some(attempt) = inner.attempts.remove(&fence) else { return FinishedLog::default() };
-        if let Some(segment) = attempt.segment.and_then(|number| inner.open.get_mut(&number)) {
+        let Some(attempt) = inner.attempts.remove(&fence) else {
+            return FinishedLog::default();
+        };
+        if let Some(segment) = attempt
+            .segment
+            .and_then(|number| inner.open.get_mut(&number))
+        {
             segment.attempts -= 1;
         }
         let location = attempt.location(dropped);
-        inner.recent.extend(location.filter(|_| attempt.metrics > 0).map(|it| (fence, it)));
+        inner.recent.extend(
+            location
+                .filter(|_| attempt.metrics > 0)
+                .map(|it| (fence, it)),
+        );
         if inner.recent.len() > RECENT_ATTEMPTS_MAX {
             inner.recent.pop_first();
         }
-        FinishedLog { location, last_lines: tail.lines() }
+        FinishedLog {
+            location,
+            last_lines: tail.lines(),
+        }
     }
 
     /// Writes the log of an attempt that runs or has just ended, and returns its location. None if
@@ -276,7 +314,14 @@ impl LogStore {
 impl Attempt {
     fn new(fence: Fence) -> Self {
         let (body, chunks) = (ChunkBuilder::new(fence), Vec::new());
-        Attempt { body, segment: None, chunks, stored: 0, dropped: 0, metrics: 0 }
+        Attempt {
+            body,
+            segment: None,
+            chunks,
+            stored: 0,
+            dropped: 0,
+            metrics: 0,
+        }
     }
 
     /// Bytes of both streams that were appended.
@@ -309,7 +354,10 @@ impl Attempt {
 
 impl Inner {
     fn flush(&mut self) {
-        let waiting = self.attempts.iter().filter(|(_, attempt)| !attempt.body.is_empty());
+        let waiting = self
+            .attempts
+            .iter()
+            .filter(|(_, attempt)| !attempt.body.is_empty());
         let waiting: Vec<Fence> = waiting.map(|(fence, _)| *fence).collect();
         for fence in waiting {
             self.seal(fence);
@@ -318,21 +366,35 @@ impl Inner {
     }
 
     fn resume(&mut self, fences: &BTreeSet<Fence>, first: u32) -> io::Result<()> {
-        self.attempts.extend(fences.iter().map(|fence| (*fence, Attempt::new(*fence))));
-        for number in segments_in(&self.directory)?.into_iter().filter(|number| *number >= first) {
+        self.attempts
+            .extend(fences.iter().map(|fence| (*fence, Attempt::new(*fence))));
+        for number in segments_in(&self.directory)?
+            .into_iter()
+            .filter(|number| *number >= first)
+        {
             let mut end = 0;
             let visited = visit_chunks(&self.directory, number, &mut |range, fence, payload| {
                 end = range.end;
-                let attempt = self.attempts.get_mut(&fence).filter(|_| fences.contains(&fence));
+                let attempt = self
+                    .attempts
+                    .get_mut(&fence)
+                    .filter(|_| fences.contains(&fence));
                 let Some(attempt) = attempt else { return };
                 attempt.segment = Some(number);
                 let (offset, length) = (range.start, (range.end - range.start) as u32);
-                attempt.chunks.push(StoredChunk { offset, length, output: payload.output });
+                attempt.chunks.push(StoredChunk {
+                    offset,
+                    length,
+                    output: payload.output,
+                });
                 attempt.stored += payload.output;
                 attempt.metrics += payload.metrics;
             });
             visited.map_err(io::Error::other)?;
-            let attempts = self.attempts.values().filter(|attempt| attempt.segment == Some(number));
+            let attempts = self
+                .attempts
+                .values()
+                .filter(|attempt| attempt.segment == Some(number));
             let attempts = attempts.count();
             if let Some(segment) = self.open.get_mut(&number) {
                 // The attempts of another tenant have been resumed there.
@@ -342,7 +404,12 @@ impl Inner {
                 let file = File::options().read(true).write(true).open(path)?;
                 // The earlier daemon may have died within a write.
                 file.set_len(end)?;
-                let segment = Segment { file, written: end, pending: Vec::new(), attempts };
+                let segment = Segment {
+                    file,
+                    written: end,
+                    pending: Vec::new(),
+                    attempts,
+                };
                 self.open.insert(number, segment);
             }
         }
@@ -351,7 +418,9 @@ impl Inner {
 
     /// Turns an attempt's output in memory into a chunk.
     fn seal(&mut self, fence: Fence) {
-        let Some(attempt) = self.attempts.get_mut(&fence) else { return };
+        let Some(attempt) = self.attempts.get_mut(&fence) else {
+            return;
+        };
         if attempt.body.is_empty() {
             return;
         }
@@ -366,7 +435,9 @@ impl Inner {
                 }
             },
         };
-        let Some(segment) = self.open.get_mut(&number) else { return };
+        let Some(segment) = self.open.get_mut(&number) else {
+            return;
+        };
         if segment.pending.len() >= BACKLOG_BYTES_MAX {
             self.drop_body(fence);
             return;
@@ -378,7 +449,11 @@ impl Inner {
         let output = attempt.body.payload.output;
         attempt.stored += output;
         let length = attempt.body.seal_into(&mut segment.pending);
-        attempt.chunks.push(StoredChunk { offset, length, output });
+        attempt.chunks.push(StoredChunk {
+            offset,
+            length,
+            output,
+        });
         if segment.pending.len() >= PENDING_BYTES {
             self.write_all();
         }
@@ -395,7 +470,11 @@ impl Inner {
     fn write_all(&mut self) {
         let mut failed = None;
         self.unwritten = 0;
-        for segment in self.open.values_mut().filter(|segment| !segment.pending.is_empty()) {
+        for segment in self
+            .open
+            .values_mut()
+            .filter(|segment| !segment.pending.is_empty())
+        {
             match segment.file.write_all_at(&segment.pending, segment.written) {
                 Ok(()) => {
                     segment.written += segment.pending.len() as u64;
@@ -427,7 +506,9 @@ impl Inner {
 
     fn tail(&self, fence: Fence) -> Tail {
         let mut tail = Tail::default();
-        let Some(attempt) = self.attempts.get(&fence) else { return tail };
+        let Some(attempt) = self.attempts.get(&fence) else {
+            return tail;
+        };
         let (mut needed, mut output) = (Vec::new(), attempt.body.payload.output);
         for chunk in attempt.chunks.iter().rev().filter(|chunk| chunk.output > 0) {
             if output >= RETAINED_BYTES as u64 {
@@ -443,7 +524,10 @@ impl Inner {
                 texts.for_each(|text| tail.push(text.stream, text.bytes));
             }
         }
-        attempt.body.records().for_each(|text| tail.push(text.stream, text.bytes));
+        attempt
+            .body
+            .records()
+            .for_each(|text| tail.push(text.stream, text.bytes));
         tail
     }
 
@@ -453,8 +537,13 @@ impl Inner {
         from: u64,
         max_bytes: usize,
     ) -> Result<Option<LiveLogPage>, LogSegmentError> {
-        let Some(attempt) = self.attempts.get(&fence) else { return Ok(None) };
-        let mut live = LiveLogPage { texts: Vec::new(), next: from };
+        let Some(attempt) = self.attempts.get(&fence) else {
+            return Ok(None);
+        };
+        let mut live = LiveLogPage {
+            texts: Vec::new(),
+            next: from,
+        };
         let mut position = 0;
         if from < attempt.stored {
             let segment = attempt.segment.unwrap_or(0);
@@ -473,7 +562,10 @@ impl Inner {
             }
         }
         position = attempt.stored;
-        attempt.body.records().for_each(|text| live.push_unread(text, &mut position));
+        attempt
+            .body
+            .records()
+            .for_each(|text| live.push_unread(text, &mut position));
         Ok(Some(live))
     }
 
@@ -491,7 +583,10 @@ impl Inner {
             return Ok(segment.pending[start..start + length].to_vec());
         }
         let mut bytes = vec![0; length];
-        segment.file.read_exact_at(&mut bytes, offset).map_err(LogSegmentError::Read)?;
+        segment
+            .file
+            .read_exact_at(&mut bytes, offset)
+            .map_err(LogSegmentError::Read)?;
         Ok(bytes)
     }
 }
@@ -524,8 +619,17 @@ fn open_for_attempt(
     }
     if !open.contains_key(current) {
         let path = segment_path(directory, *current);
-        let file = File::options().read(true).write(true).create_new(true).open(path)?;
-        let segment = Segment { file, written: 0, pending: Vec::new(), attempts: 0 };
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .open(path)?;
+        let segment = Segment {
+            file,
+            written: 0,
+            pending: Vec::new(),
+            attempts: 0,
+        };
         open.insert(*current, segment);
     }
     Ok(*current)
@@ -545,7 +649,9 @@ impl LogStore {
         self.flush_sealed();
         let directory = self.directory();
         let numbers = segments_in(&directory).map_err(LogSegmentError::Read)?;
-        numbers.into_iter().try_for_each(|number| redact(&directory, number, attempts, since))
+        numbers
+            .into_iter()
+            .try_for_each(|number| redact(&directory, number, attempts, since))
     }
 
     /// Removes segments that were last written before this time.

@@ -27,7 +27,8 @@ impl Tail {
             self.bytes.push(b'\n');
         }
         self.last_stream = Some(stream);
-        self.bytes.extend_from_slice(&bytes[bytes.len().saturating_sub(RETAINED_BYTES)..]);
+        self.bytes
+            .extend_from_slice(&bytes[bytes.len().saturating_sub(RETAINED_BYTES)..]);
         if self.bytes.len() > 2 * RETAINED_BYTES {
             self.bytes.drain(..self.bytes.len() - RETAINED_BYTES);
         }
@@ -43,7 +44,10 @@ impl Tail {
         filter.finish(&mut bytes);
         // Line by line, so that an unterminated sequence cannot hide the error after it.
         let text = String::from_utf8_lossy(&bytes);
-        let lines: Vec<String> = text.split('\n').map(|line| strip_str(line).to_string()).collect();
+        let lines: Vec<String> = text
+            .split('\n')
+            .map(|line| strip_str(line).to_string())
+            .collect();
         let text = lines.join("\n");
         let text = text.trim_end_matches(['\n', '\r']);
         let mut start = text.len();
@@ -84,10 +88,22 @@ mod tests {
         check(&[], "");
         check(&[(Stdout, b"one\n")], "one");
         check(&[(Stdout, b"\n\none\n\n")], "one");
-        check(&[(Stdout, b"un"), (Stdout, b"done"), (Stderr, b"oh\n")], "undone\noh");
-        check(&[(Stdout, b"a\tb\x1b[31m\r\n\xffc\r\n")], "a\tb\r\n\u{fffd}c");
+        check(
+            &[(Stdout, b"un"), (Stdout, b"done"), (Stderr, b"oh\n")],
+            "undone\noh",
+        );
+        check(
+            &[(Stdout, b"a\tb\x1b[31m\r\n\xffc\r\n")],
+            "a\tb\r\n\u{fffd}c",
+        );
         check(&[(Stderr, b"\r 0%\r50%\nerror\n")], "50%\nerror");
-        check(&[(Stdout, b"\x1b]0;title\n\x1b[1;3"), (Stdout, b"1merror\n\x1b[0m\n")], "error");
+        check(
+            &[
+                (Stdout, b"\x1b]0;title\n\x1b[1;3"),
+                (Stdout, b"1merror\n\x1b[0m\n"),
+            ],
+            "error",
+        );
     }
 
     #[test]
@@ -100,7 +116,10 @@ mod tests {
         check(&[(LogStream::Stdout, long.as_bytes())], &end);
         let wide = "x".repeat(LAST_LINES_BYTES_MAX / 2);
         let lines = format!("{wide}1\n{wide}2\n{wide}3\n");
-        check(&[(LogStream::Stderr, lines.as_bytes())], &format!("{wide}3"));
+        check(
+            &[(LogStream::Stderr, lines.as_bytes())],
+            &format!("{wide}3"),
+        );
         // Many small writes, as from a slow writer.
         let mut tail = Tail::default();
         for number in 0..100_000 {

@@ -23,11 +23,17 @@ impl Lineage {
         let own_pid = std::process::id();
         let ancestors: Vec<u32> = parent_processes::pids().collect();
         let trial_of = |pid: &u32| parent_processes::initial_variable(*pid, TRIAL_VARIABLE);
-        let trials =
-            std::env::var(TRIAL_VARIABLE).into_iter().chain(ancestors.iter().filter_map(trial_of));
-        let mut steps: Vec<String> =
-            trials.filter_map(|trial| Some(trial.rsplit_once(':')?.0.to_owned())).collect();
+        let trials = std::env::var(TRIAL_VARIABLE)
+            .into_iter()
+            .chain(ancestors.iter().filter_map(trial_of));
+        let mut steps: Vec<String> = trials
+            .filter_map(|trial| Some(trial.rsplit_once(':')?.0.to_owned()))
+            .collect();
         steps.dedup();
-        Lineage { process: name(&own_pid), ancestors: ancestors.iter().map(name).collect(), steps }
+        Lineage {
+            process: name(&own_pid),
+            ancestors: ancestors.iter().map(name).collect(),
+            steps,
+        }
     }
 }

@@ -59,13 +59,18 @@ impl ClaimTable<'_> {
     }
 
     fn blockers(&self, claim: &Claim) -> impl Iterator<Item = Blocker> {
-        let held =
-            self.claims.iter().filter(|held| held.is_granted && !self.is_same_family(claim, held));
+        let held = self
+            .claims
+            .iter()
+            .filter(|held| held.is_granted && !self.is_same_family(claim, held));
         held.filter_map(|held| {
             let overlaps =
                 |path_set: &&PathSet| claim.path_sets.iter().any(|own| own.overlaps(path_set));
             let path_set = held.path_sets.iter().find(overlaps)?;
-            Some(Blocker { step: held.step.clone(), pattern: path_set.pattern.clone() })
+            Some(Blocker {
+                step: held.step.clone(),
+                pattern: path_set.pattern.clone(),
+            })
         })
     }
 
@@ -86,7 +91,10 @@ impl ClaimTable<'_> {
     /// The steps that have to end before the step of a claim can start.
     fn awaited_steps(&self, claim: &Claim) -> Vec<String> {
         let holders = self.blockers(claim).map(|blocker| blocker.step);
-        holders.take_while(|_| !claim.is_granted).chain(self.holder_of_mutex(claim)).collect()
+        holders
+            .take_while(|_| !claim.is_granted)
+            .chain(self.holder_of_mutex(claim))
+            .collect()
     }
 
     /// A step takes all of its paths at once, so only a step that waits for a nested run can hold
@@ -128,38 +136,80 @@ mod tests {
     fn claim(step: &str, pattern: &str, enclosing: &[&str]) -> Claim {
         let run = step.split('/').next().unwrap().to_owned();
         let steps = enclosing.iter().map(|step| step.to_string()).collect();
-        let lineage = Lineage { process: run.clone(), ancestors: Vec::new(), steps };
+        let lineage = Lineage {
+            process: run.clone(),
+            ancestors: Vec::new(),
+            steps,
+        };
         let path_sets = PathSet::from_pattern(Path::new("/project"), pattern);
-        Claim { run, step: step.to_owned(), lineage, path_sets, mutex: None, is_granted: false }
+        Claim {
+            run,
+            step: step.to_owned(),
+            lineage,
+            path_sets,
+            mutex: None,
+            is_granted: false,
+        }
     }
 
     fn held(step: &str, pattern: &str) -> Claim {
-        Claim { is_granted: true, ..claim(step, pattern, &[]) }
+        Claim {
+            is_granted: true,
+            ..claim(step, pattern, &[])
+        }
     }
 
     /// The step `m/s` holds every mutex.
     fn decide(claims: &[Claim], claim: &Claim) -> Decision {
-        ClaimTable { claims, mutex_holder: &|_| Some("m/s".to_owned()) }.decide(claim)
+        ClaimTable {
+            claims,
+            mutex_holder: &|_| Some("m/s".to_owned()),
+        }
+        .decide(claim)
     }
 
     #[test]
     fn only_granted_claims_of_unrelated_runs_block() {
         let claims = [held("a/s", "x"), claim("b/s", "y", &[])];
-        let wait = Decision::Wait(Blocker { step: "a/s".to_owned(), pattern: "x".to_owned() });
+        let wait = Decision::Wait(Blocker {
+            step: "a/s".to_owned(),
+            pattern: "x".to_owned(),
+        });
         assert_eq!(decide(&claims, &claim("c/s", "x", &[])), wait);
         assert_eq!(decide(&claims, &claim("c/s", "x", &["other/s"])), wait);
         assert_eq!(decide(&claims, &claim("c/s", "y", &[])), Decision::Grant);
         assert_eq!(decide(&claims, &claim("a/t", "x", &[])), Decision::Grant);
-        assert_eq!(decide(&claims, &claim("c/s", "x", &["b/t", "a/s"])), Decision::Grant);
+        assert_eq!(
+            decide(&claims, &claim("c/s", "x", &["b/t", "a/s"])),
+            Decision::Grant
+        );
     }
 
     #[test]
     fn a_cycle_through_a_mutex_is_a_deadlock() {
         let mutex = Some("db".to_owned());
         let nested = claim("n/s", "x", &["m/s"]);
-        assert!(matches!(decide(&[held("a/s", "x")], &nested), Decision::Wait(_)));
-        let holder = Claim { mutex: mutex.clone(), ..held("a/s", "x") };
-        assert_eq!(decide(&[holder], &nested), Decision::Deadlock("a/s".to_owned()));
-        assert_eq!(decide(&[], &Claim { mutex, ..claim("a/s", "x", &[]) }), Decision::WaitForMutex);
+        assert!(matches!(
+            decide(&[held("a/s", "x")], &nested),
+            Decision::Wait(_)
+        ));
+        let holder = Claim {
+            mutex: mutex.clone(),
+            ..held("a/s", "x")
+        };
+        assert_eq!(
+            decide(&[holder], &nested),
+            Decision::Deadlock("a/s".to_owned())
+        );
+        assert_eq!(
+            decide(
+                &[],
+                &Claim {
+                    mutex,
+                    ..claim("a/s", "x", &[])
+                }
+            ),
+            Decision::WaitForMutex
+        );
     }
 }

@@ -23,33 +23,53 @@ impl PathSet {
         // A name that a step has put can look like a malformed pattern.
         let parsed = PathPattern::new(pattern);
         let base = Path::new(parsed.as_ref().map_or(pattern, PathPattern::base));
-        let names = Path::new(pattern).components().filter(|it| *it != Component::CurDir);
+        let names = Path::new(pattern)
+            .components()
+            .filter(|it| *it != Component::CurDir);
         let rest: PathBuf = names.skip(base.components().count()).collect();
         let glob = Some(rest.to_string_lossy().into_owned()).filter(|rest| !rest.is_empty());
         let path = directory.join(base);
-        let link = path.parent().zip(path.file_name()).filter(|_| path.is_symlink());
+        let link = path
+            .parent()
+            .zip(path.file_name())
+            .filter(|_| path.is_symlink());
         let link = link.map(|(parent, name)| resolve(parent).join(name));
         let path_set = |base: PathBuf| PathSet {
             pattern: pattern.to_owned(),
             base: base.to_string_lossy().into_owned(),
             glob: glob.clone(),
         };
-        link.into_iter().chain([resolve(&path)]).map(path_set).collect()
+        link.into_iter()
+            .chain([resolve(&path)])
+            .map(path_set)
+            .collect()
     }
 
     /// False only if no path can be in both sets.
     pub fn overlaps(&self, other: &PathSet) -> bool {
         let is_outer = self.base.len() <= other.base.len();
-        let (outer, inner) = if is_outer { (self, other) } else { (other, self) };
-        let Ok(between) = Path::new(&inner.base).strip_prefix(&outer.base) else { return false };
+        let (outer, inner) = if is_outer {
+            (self, other)
+        } else {
+            (other, self)
+        };
+        let Ok(between) = Path::new(&inner.base).strip_prefix(&outer.base) else {
+            return false;
+        };
         let Some(glob) = &outer.glob else { return true };
-        let dir_prefix: String = between.iter().map(|it| it.to_string_lossy() + "/").collect();
+        let dir_prefix: String = between
+            .iter()
+            .map(|it| it.to_string_lossy() + "/")
+            .collect();
         let inner_glob = inner.glob.as_deref().unwrap_or("**");
         // A character class can match a slash.
         let is_deep_enough = glob.contains("**")
             || glob.contains('[')
             || glob.matches('/').count() >= between.iter().count();
-        let (start, inner_start) = (literal_prefix(glob), dir_prefix + literal_prefix(inner_glob));
+        let (start, inner_start) = (
+            literal_prefix(glob),
+            dir_prefix + literal_prefix(inner_glob),
+        );
         let (end, inner_end) = (literal_suffix(glob), literal_suffix(inner_glob));
         let matches_inside = is_deep_enough
             && (start.starts_with(&inner_start) || inner_start.starts_with(start))
@@ -61,13 +81,18 @@ impl PathSet {
 
 /// The text after the last wildcard, with which every match ends.
 fn literal_suffix(glob: &str) -> &str {
-    glob.rsplit(['*', '?', ']', '}', '\\']).next().unwrap_or_default()
+    glob.rsplit(['*', '?', ']', '}', '\\'])
+        .next()
+        .unwrap_or_default()
 }
 
 /// Follows symbolic links in the part of a path that exists.
 fn resolve(path: &Path) -> PathBuf {
     let resolved = path.ancestors().find_map(|ancestor| {
-        let (real, rest) = (ancestor.canonicalize().ok()?, path.strip_prefix(ancestor).ok()?);
+        let (real, rest) = (
+            ancestor.canonicalize().ok()?,
+            path.strip_prefix(ancestor).ok()?,
+        );
         Some(real.components().chain(rest.components()).collect())
     });
     resolved.unwrap_or_else(|| path.to_owned())
@@ -81,10 +106,16 @@ mod tests {
 
     #[track_caller]
     fn overlap(left: (&Path, &str), right: (&Path, &str)) -> bool {
-        let (left, right) =
-            (PathSet::from_pattern(left.0, left.1), PathSet::from_pattern(right.0, right.1));
+        let (left, right) = (
+            PathSet::from_pattern(left.0, left.1),
+            PathSet::from_pattern(right.0, right.1),
+        );
         let any = |a: &[PathSet], b: &[PathSet]| a.iter().any(|a| b.iter().any(|b| a.overlaps(b)));
-        assert_eq!(any(&left, &right), any(&right, &left), "the order does not matter");
+        assert_eq!(
+            any(&left, &right),
+            any(&right, &left),
+            "the order does not matter"
+        );
         any(&left, &right)
     }
 
@@ -122,8 +153,12 @@ mod tests {
             "data/*.csv data/raw",
             "data/** m.bin",
         ];
-        overlapping.iter().for_each(|pair| assert!(check(pair), "{pair}"));
-        disjoint.iter().for_each(|pair| assert!(!check(pair), "{pair}"));
+        overlapping
+            .iter()
+            .for_each(|pair| assert!(check(pair), "{pair}"));
+        disjoint
+            .iter()
+            .for_each(|pair| assert!(!check(pair), "{pair}"));
     }
 
     #[test]

@@ -43,7 +43,10 @@ impl<'a> Registry<'a> {
         fs::create_dir_all(directory)?;
         let guard = open(&directory.join(GUARD), OFlags::RDWR | OFlags::CREATE)?;
         guard.lock()?;
-        Ok(Registry { directory, _guard: guard })
+        Ok(Registry {
+            directory,
+            _guard: guard,
+        })
     }
 
     /// Reads the claims of live processes, and removes stale ones.
@@ -51,7 +54,10 @@ impl<'a> Registry<'a> {
         let mut claims = Vec::new();
         for entry in fs::read_dir(self.directory)? {
             let path = entry?.path();
-            if path.extension().is_some_and(|extension| extension == EXTENSION) {
+            if path
+                .extension()
+                .is_some_and(|extension| extension == EXTENSION)
+            {
                 match read(&path) {
                     Ok(claim) => claims.extend(claim),
                     // Claims are released without the guard.
@@ -70,8 +76,13 @@ impl<'a> Registry<'a> {
         let mut lock = PathLock { path, file };
         lock.file.lock()?;
         // JSON has no form for a path that is not UTF-8.
-        let worker = worker.filter(|path| path.to_str().is_some()).map(Path::to_owned);
-        lock.file.write_all(&serde_json::to_vec(&Entry { claim: claim.clone(), worker })?)?;
+        let worker = worker
+            .filter(|path| path.to_str().is_some())
+            .map(Path::to_owned);
+        lock.file.write_all(&serde_json::to_vec(&Entry {
+            claim: claim.clone(),
+            worker,
+        })?)?;
         Ok(lock)
     }
 }
@@ -98,13 +109,24 @@ fn read(path: &Path) -> io::Result<Option<Claim>> {
     match file.try_lock_shared() {
         Err(TryLockError::WouldBlock) => {
             let claim = entry?.claim;
-            Ok(Some(if text.ends_with(b"\n") { Claim { mutex: None, ..claim } } else { claim }))
+            Ok(Some(if text.ends_with(b"\n") {
+                Claim {
+                    mutex: None,
+                    ..claim
+                }
+            } else {
+                claim
+            }))
         }
         Err(TryLockError::Error(error)) => Err(error),
         Ok(()) => {
             // This fails if the claim was released since it was opened.
             fs::remove_file(path)?;
-            if let Ok(Entry { worker: Some(worker), .. }) = entry {
+            if let Ok(Entry {
+                worker: Some(worker),
+                ..
+            }) = entry
+            {
                 // The step of a killed run may write until its supervisor has killed it, too.
                 wait_for_writer(&worker);
             }
@@ -115,5 +137,9 @@ fn read(path: &Path) -> io::Result<Option<Claim>> {
 
 fn open(path: &Path, flags: OFlags) -> io::Result<File> {
     let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-    Ok(File::from(rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)?))
+    Ok(File::from(rustix::fs::open(
+        path,
+        flags,
+        Mode::RUSR | Mode::WUSR,
+    )?))
 }

@@ -132,10 +132,15 @@ impl Attempt {
     /// The parameters as the step sees them.
     pub fn given_parameters(&self) -> Scope {
         let scope = self.start.scope.clone();
-        let Some(substituted) = self.substituted.get() else { return scope };
+        let Some(substituted) = self.substituted.get() else {
+            return scope;
+        };
         let add = |view: ValueView, (name, value): (_, &Value)| view.with(name, 0, value.clone());
         let overlay = substituted.iter().fold(ValueView::default(), add);
-        Scope { overlay, base: Some(Arc::new(scope)) }
+        Scope {
+            overlay,
+            base: Some(Arc::new(scope)),
+        }
     }
 
     pub(super) fn resident(&self) -> Option<Arc<ResidentFiles>> {
@@ -148,14 +153,22 @@ impl Attempt {
 
     /// The first guard of an input stays, so that no later request hides a modification.
     fn hold(&self, guard: InputGuard) {
-        lock(&self.inputs).entry(guard.path.clone()).or_insert(guard);
+        lock(&self.inputs)
+            .entry(guard.path.clone())
+            .or_insert(guard);
     }
 }
 
 impl AttemptTable {
     pub fn new(root: PathBuf) -> Self {
         let (by_fence, free, socket, returned_paths) = Default::default();
-        AttemptTable { root, by_fence, free, socket, returned_paths }
+        AttemptTable {
+            root,
+            by_fence,
+            free,
+            socket,
+            returned_paths,
+        }
     }
 
     pub fn get(&self, fence: Fence) -> Option<Arc<Attempt>> {
@@ -165,7 +178,10 @@ impl AttemptTable {
     /// The directories of the resident processes that have an attempt.
     pub(super) fn resident_directories(&self) -> Vec<PathBuf> {
         let attempts = lock(&self.by_fence);
-        attempts.values().filter_map(|attempt| attempt.resident()?.directory.clone()).collect()
+        attempts
+            .values()
+            .filter_map(|attempt| attempt.resident()?.directory.clone())
+            .collect()
     }
 
     pub fn scratch_dir(&self, fence: Fence) -> PathBuf {
@@ -188,7 +204,10 @@ impl AttemptTable {
                 resident: OnceLock::new(),
             })
         };
-        lock(&self.by_fence).entry(start.fence).or_insert_with(new).clone()
+        lock(&self.by_fence)
+            .entry(start.fence)
+            .or_insert_with(new)
+            .clone()
     }
 
     /// Ends an attempt. Returns its scratch directory if that is left to remove.
@@ -196,8 +215,10 @@ impl AttemptTable {
         lock(&self.by_fence).remove(&fence);
         let scratch = self.scratch_dir(fence);
         let is_pristine = is_pristine(&scratch).ok()?;
-        let (mut free, renamed) =
-            (lock(&self.free), self.root.join(format!("{FREE_PREFIX}{fence}")));
+        let (mut free, renamed) = (
+            lock(&self.free),
+            self.root.join(format!("{FREE_PREFIX}{fence}")),
+        );
         if is_pristine && free.len() < FREE_DIRS_MAX && fs::rename(&scratch, &renamed).is_ok() {
             free.push(renamed);
             return None;
@@ -230,8 +251,13 @@ impl AttemptTable {
             remove_all(scratch)?;
         }
         fs::create_dir_all(&self.root)?;
-        DirBuilder::new().recursive(true).mode(SCRATCH_MODE).create(scratch)?;
-        run_as::current().map_or(Ok(()), |user| lchown(scratch, Some(user.uid), Some(user.gid)))
+        DirBuilder::new()
+            .recursive(true)
+            .mode(SCRATCH_MODE)
+            .create(scratch)?;
+        run_as::current().map_or(Ok(()), |user| {
+            lchown(scratch, Some(user.uid), Some(user.gid))
+        })
     }
 }
 
@@ -263,7 +289,9 @@ impl Attempts {
         }
         if start.task.environment.container.is_some() && attempt.has_inputs() {
             let inputs = attempt.inputs();
-            let paths = inputs.iter().flat_map(|it| [it.path.as_os_str().as_bytes(), b"\0"]);
+            let paths = inputs
+                .iter()
+                .flat_map(|it| [it.path.as_os_str().as_bytes(), b"\0"]);
             let text = paths.collect::<Vec<_>>().concat();
             untrusted_files::create(&scratch, MOUNTS_FILE)?.write_all(&text)?;
         }
@@ -273,11 +301,22 @@ impl Attempts {
     /// Takes over a trial of an earlier daemon, with all inputs that it may have asked for.
     pub fn adopt(&self, start: &StartTrial) -> Arc<Attempt> {
         let (workspaces, attempt) = (&self.0, self.0.attempts.register(start));
-        let values = if gets_paths(&start.task) { given(start) } else { start.scope.flatten() };
+        let values = if gets_paths(&start.task) {
+            given(start)
+        } else {
+            start.scope.flatten()
+        };
         let reader = workspaces.value_reader(start);
         // The step has what it needs already, so a value that is lost by now does not matter.
-        for list in values.values().flat_map(|value| reader.data_lists(value)).flatten() {
-            let guards = list.references.iter().filter_map(|data| workspaces.inputs.adopt(data));
+        for list in values
+            .values()
+            .flat_map(|value| reader.data_lists(value))
+            .flatten()
+        {
+            let guards = list
+                .references
+                .iter()
+                .filter_map(|data| workspaces.inputs.adopt(data));
             for guard in guards {
                 attempt.hold(guard);
             }
@@ -311,7 +350,10 @@ impl Attempts {
         let table = &self.0.attempts;
         let open = || DataSocket::open(&table.root, Arc::downgrade(&self.0));
         let warn = |error: &io::Error| warn!("steps cannot fetch data on demand: {error}");
-        table.socket.get_or_init(|| open().inspect_err(warn).ok()).as_ref()
+        table
+            .socket
+            .get_or_init(|| open().inspect_err(warn).ok())
+            .as_ref()
     }
 }
 
@@ -379,10 +421,19 @@ impl Workspaces {
             return Ok(());
         };
         let is_name = |c: char| c.is_alphanumeric() || c == '_';
-        let mut after_dollars = text.split('$').skip(1).map(|it| it.trim_start_matches(['{', '#']));
-        let is_expanded = after_dollars
-            .any(|it| it.strip_prefix(name).is_some_and(|it| !it.starts_with(is_name)));
-        if !is_expanded || self.short_with_paths(&self.value_reader(start), value)?.is_some() {
+        let mut after_dollars = text
+            .split('$')
+            .skip(1)
+            .map(|it| it.trim_start_matches(['{', '#']));
+        let is_expanded = after_dollars.any(|it| {
+            it.strip_prefix(name)
+                .is_some_and(|it| !it.starts_with(is_name))
+        });
+        if !is_expanded
+            || self
+                .short_with_paths(&self.value_reader(start), value)?
+                .is_some()
+        {
             return Ok(());
         }
         let mut files = 0;
@@ -413,12 +464,15 @@ impl Workspaces {
         for list in values.values().flat_map(|value| reader.data_lists(value)) {
             for reference in &list?.references {
                 let copy_name = format!("{OBJECTS_SUBDIR}/{}", reference.hash());
-                let path =
-                    self.inputs.path_of(reference).unwrap_or_else(|| scratch.join(&copy_name));
+                let path = self
+                    .inputs
+                    .path_of(reference)
+                    .unwrap_or_else(|| scratch.join(&copy_name));
                 if let DataRef::Object { blob, .. } = reference {
                     let mut blob = self.open_blob(*blob)?;
                     let copy = untrusted_files::create(&scratch, &copy_name);
-                    copy.and_then(|mut copy| io::copy(&mut blob, &mut copy)).map_err(to_error)?;
+                    copy.and_then(|mut copy| io::copy(&mut blob, &mut copy))
+                        .map_err(to_error)?;
                 }
                 let reference = reference.to_value().to_json();
                 let entry = json!({ "reference": reference, "path": path.as_os_str().as_bytes() });
@@ -426,7 +480,9 @@ impl Workspaces {
                 separator = ",";
             }
         }
-        write!(provided, "]").and_then(|()| provided.flush()).map_err(to_error)
+        write!(provided, "]")
+            .and_then(|()| provided.flush())
+            .map_err(to_error)
     }
 
     /// Returns the path of a file or directory, which stays there until the attempt ends. Returns
@@ -436,7 +492,9 @@ impl Workspaces {
         attempt: &Attempt,
         reference: &DataRef,
     ) -> Result<Option<PathBuf>, Error> {
-        let Some(guard) = self.acquire_input(reference)? else { return Ok(None) };
+        let Some(guard) = self.acquire_input(reference)? else {
+            return Ok(None);
+        };
         let path = guard.path.clone();
         attempt.hold(guard);
         Ok(Some(path))
@@ -453,7 +511,9 @@ impl Workspaces {
         reader: &ValueReader<'_>,
         value: &Value,
     ) -> Result<Option<Value>, Error> {
-        reader.read_short(&self.inputs.with_paths(value), &|text| self.inputs.with_paths(text))
+        reader.read_short(&self.inputs.with_paths(value), &|text| {
+            self.inputs.with_paths(text)
+        })
     }
 
     /// Records the texts of the step's variables, by which its exports are known to be unchanged. A
@@ -482,7 +542,10 @@ pub fn gets_paths(task: &Task) -> bool {
 
 /// Whether a task's `env` has placeholders, which may stand for paths.
 pub fn has_placeholders(task: &Task) -> bool {
-    task.environment.env.iter().any(|(_, text)| Template(text).placeholders().next().is_some())
+    task.environment
+        .env
+        .iter()
+        .any(|(_, text)| Template(text).placeholders().next().is_some())
 }
 
 /// Whether a trial may have inputs to unpack before it starts. Nothing can be mounted in a running
@@ -491,7 +554,9 @@ pub(super) fn may_need_inputs(start: &StartTrial) -> bool {
     let mut has_data = false;
     let task = &start.task;
     if gets_paths(task) || has_placeholders(task) || !executor::for_task(task).is_direct() {
-        parameters::for_each_given(start, &mut |_, value| has_data |= may_hold_data(start, value));
+        parameters::for_each_given(start, &mut |_, value| {
+            has_data |= may_hold_data(start, value)
+        });
     }
     has_data
 }

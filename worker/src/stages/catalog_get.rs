@@ -45,8 +45,11 @@ fn too_many_files() -> Error {
 
 pub fn parse_pattern(text: &str) -> Result<PathPattern, Error> {
     PathPattern::new(text).map_err(|reason| {
-        Error::new(Code::BadGraph, format!("invalid artifact name `{}`", text.escape_debug()))
-            .with_detail(reason)
+        Error::new(
+            Code::BadGraph,
+            format!("invalid artifact name `{}`", text.escape_debug()),
+        )
+        .with_detail(reason)
     })
 }
 
@@ -65,5 +68,8 @@ fn not_found(pattern: &str, available: &[Artifact]) -> Error {
         more => format!(" and {more} more"),
     };
     names.truncate(LISTED_MAX);
-    error.with_detail(format!("artifacts of earlier steps: {}{more}", names.join(", ")))
+    error.with_detail(format!(
+        "artifacts of earlier steps: {}{more}",
+        names.join(", ")
+    ))
 }

@@ -82,7 +82,10 @@ pub struct OutputWriter<'a> {
 
 impl<'a> OutputWriter<'a> {
     pub fn new(store: &'a BlobStore) -> Self {
-        OutputWriter { store, writer: None }
+        OutputWriter {
+            store,
+            writer: None,
+        }
     }
 
     pub fn blobs(&mut self) -> Result<&mut BlobWriter<'a>, Error> {
@@ -93,10 +96,16 @@ impl<'a> OutputWriter<'a> {
     /// Makes the blobs visible, and returns all that the outputs need. Keep the result until they
     /// are uploaded.
     pub fn commit(self) -> Result<PinnedBlobs<'a>, Error> {
-        let blobs = self.store.pin(self.writer.iter().flat_map(BlobWriter::blobs).collect());
+        let blobs = self
+            .store
+            .pin(self.writer.iter().flat_map(BlobWriter::blobs).collect());
         if let Some(writer) = self.writer {
             // The upload is what makes the blobs of a cache durable.
-            if self.store.is_cache() { writer.commit() } else { writer.commit_durably() }?;
+            if self.store.is_cache() {
+                writer.commit()
+            } else {
+                writer.commit_durably()
+            }?;
         }
         Ok(blobs)
     }
@@ -151,15 +160,32 @@ impl<'a> OutputWriter<'a> {
         is_hash_only: bool,
     ) -> Result<Option<OutputValue>, Error> {
         let head: Vec<Match> = matches.by_ref().take(2).collect::<Result<_, _>>()?;
-        if let [Match { path, found: Found::File }] = &head[..]
-            && let Some(name) =
-                mask_path(step.masks, path).to_str().filter(|it| is_artifact_path(it))
+        if let [
+            Match {
+                path,
+                found: Found::File,
+            },
+        ] = &head[..]
+            && let Some(name) = mask_path(step.masks, path)
+                .to_str()
+                .filter(|it| is_artifact_path(it))
         {
-            let FileContent { hash: blob, size, is_executable, .. } =
-                self.put_file(&step.directory.join(path), step, is_hash_only)?;
+            let FileContent {
+                hash: blob,
+                size,
+                is_executable,
+                ..
+            } = self.put_file(&step.directory.join(path), step, is_hash_only)?;
             let (path, is_stored) = (name.into(), !is_hash_only);
             return Ok(Some(
-                ArtifactFile { path, blob, size, is_executable, is_stored }.to_output(),
+                ArtifactFile {
+                    path,
+                    blob,
+                    size,
+                    is_executable,
+                    is_stored,
+                }
+                .to_output(),
             ));
         }
         let base = Path::new(pattern.base());
@@ -171,10 +197,15 @@ impl<'a> OutputWriter<'a> {
             return Ok(None);
         }
         let matches = head.into_iter().map(Ok).chain(matches);
-        let StoredTree { reference, tree, .. } =
-            self.put_tree(base, matches, step, is_hash_only)?;
+        let StoredTree {
+            reference, tree, ..
+        } = self.put_tree(base, matches, step, is_hash_only)?;
         let base = mask_path(step.masks, base).to_string_lossy().into();
-        let artifact = ArtifactTree { base, tree: reference, is_stored: !is_hash_only };
+        let artifact = ArtifactTree {
+            base,
+            tree: reference,
+            is_stored: !is_hash_only,
+        };
         Ok(Some(artifact.to_output(tree.paths_hash())))
     }
 
@@ -190,12 +221,23 @@ impl<'a> OutputWriter<'a> {
         let metadata = file.metadata().map_err(to_error)?;
         let is_executable = metadata.mode() & 0o100 != 0;
         let ((hash, size), location) = if is_hash_only {
-            ((hash(file).map_err(to_error)?, metadata.len()), FileLocation::Unstored)
+            (
+                (hash(file).map_err(to_error)?, metadata.len()),
+                FileLocation::Unstored,
+            )
         } else {
-            let mut sink = StepSink { writer: self.blobs()?, disposable: step.disposable };
+            let mut sink = StepSink {
+                writer: self.blobs()?,
+                disposable: step.disposable,
+            };
             (sink.put_file(file, location)?, FileLocation::Blob)
         };
-        Ok(FileContent { hash, size, is_executable, location })
+        Ok(FileContent {
+            hash,
+            size,
+            is_executable,
+            location,
+        })
     }
 
     /// Stores files of a trace, which are in `project`. The `known` contents are not stored again.
@@ -206,18 +248,33 @@ impl<'a> OutputWriter<'a> {
         known: &[FileContent],
         disposable: Option<&Path>,
     ) -> Result<StoredTree, Error> {
-        let mut sink = StepSink { writer: self.blobs()?, disposable };
+        let mut sink = StepSink {
+            writer: self.blobs()?,
+            disposable,
+        };
         let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
         for content in known {
             let mut content = content.clone();
             // A small blob is a pack of one file.
             if content.location == FileLocation::Blob && content.size <= PACKED_FILE_BYTES_MAX {
-                let pack = Pack { blob: content.hash, size: content.size as u32 };
-                content.location = FileLocation::Packed { pack: pack.into(), offset: 0 };
+                let pack = Pack {
+                    blob: content.hash,
+                    size: content.size as u32,
+                };
+                content.location = FileLocation::Packed {
+                    pack: pack.into(),
+                    offset: 0,
+                };
             }
             writer.reuse(&content);
         }
-        for TracedFile { path, hash, size, is_executable } in files {
+        for TracedFile {
+            path,
+            hash,
+            size,
+            is_executable,
+        } in files
+        {
             writer.add_hashed(path.to_path_buf(), *hash, *size, *is_executable)?;
         }
         writer.finish(&mut |path| untrusted_files::open(&project.join(path)))
@@ -232,7 +289,10 @@ impl<'a> OutputWriter<'a> {
         is_hash_only: bool,
     ) -> Result<StoredTree, Error> {
         let (store, root) = (self.store, step.directory.join(base));
-        let mut sink = StepSink { writer: self.blobs()?, disposable: step.disposable };
+        let mut sink = StepSink {
+            writer: self.blobs()?,
+            disposable: step.disposable,
+        };
         let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
         let previous = PreviousTree::of(store, base);
         previous.offer(&mut writer);
@@ -255,7 +315,10 @@ impl<'a> OutputWriter<'a> {
                 Found::EmptyDir => EntryKind::EmptyDir,
                 Found::Unsupported(reason) => return Err(reason.error(&name)),
             };
-            writer.add_entry(Entry { path: name.into(), kind })?;
+            writer.add_entry(Entry {
+                path: name.into(),
+                kind,
+            })?;
         }
         let stored = writer.finish(&mut |name| {
             untrusted_files::open(&root.join(masked.get(name).map_or(name, PathBuf::as_path)))
@@ -271,7 +334,12 @@ fn hash_only(location: &Path) -> io::Result<FileContent> {
     let file = untrusted_files::open(location)?;
     let metadata = file.metadata()?;
     let (size, is_executable) = (metadata.len(), metadata.mode() & 0o100 != 0);
-    Ok(FileContent { hash: hash(file)?, size, is_executable, location: FileLocation::Unstored })
+    Ok(FileContent {
+        hash: hash(file)?,
+        size,
+        is_executable,
+        location: FileLocation::Unstored,
+    })
 }
 
 /// Moves the large files of a disposable directory into the store, and copies all others.
@@ -290,7 +358,9 @@ impl BlobSink for StepSink<'_, '_> {
     }
 
     fn put_file(&mut self, file: File, path: &Path) -> Result<(Digest, u64), Error> {
-        let is_large = file.metadata().is_ok_and(|metadata| metadata.len() > PACKED_FILE_BYTES_MAX);
+        let is_large = file
+            .metadata()
+            .is_ok_and(|metadata| metadata.len() > PACKED_FILE_BYTES_MAX);
         // The path may have led elsewhere through a link, so the open file decides.
         let is_inside = |dir: &Path| untrusted_files::is_inside(&file, dir);
         if is_large && self.disposable.is_some_and(is_inside) {
@@ -312,15 +382,22 @@ impl<'a> PreviousTree<'a> {
     fn of(store: &'a BlobStore, base: &Path) -> Self {
         let name = Digest::of(base.as_os_str().as_encoded_bytes()).to_string();
         // A fixed number of pointers needs no cleanup.
-        PreviousTree { store, pointer: store.root().with_file_name("trees").join(&name[..3]) }
+        PreviousTree {
+            store,
+            pointer: store.root().with_file_name("trees").join(&name[..3]),
+        }
     }
 
     fn offer(&self, writer: &mut TreeWriter<'_>) {
-        let root =
-            untrusted_files::read_own(&self.pointer).ok().and_then(|text| Digest::from_hex(&text));
+        let root = untrusted_files::read_own(&self.pointer)
+            .ok()
+            .and_then(|text| Digest::from_hex(&text));
         let Some(root) = root else { return };
         let _ = tree::for_each_entry(self.store, root, Path::new(""), &mut |entry| {
-            entry.content().into_iter().for_each(|content| writer.reuse(content));
+            entry
+                .content()
+                .into_iter()
+                .for_each(|content| writer.reuse(content));
             Ok(())
         });
     }
@@ -340,14 +417,19 @@ pub fn mask_notebook(ended: &EndedTrial) -> Result<(), Error> {
     };
     let path = ended.directory.join(&notebook.output_path);
     // A notebook that never started has no output file.
-    let Ok(file) = untrusted_files::open(&path) else { return Ok(()) };
+    let Ok(file) = untrusted_files::open(&path) else {
+        return Ok(());
+    };
     let mask = || {
         if file.metadata()?.len() > NOTEBOOK_BYTES_MAX {
             let message = format!("the file is larger than {NOTEBOOK_BYTES_MAX} bytes");
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
         }
         if masks.occur_in((&file).take(NOTEBOOK_BYTES_MAX))? {
-            mask_in_place(Masks::clone(masks), &untrusted_files::open_for_update(&path)?)?;
+            mask_in_place(
+                Masks::clone(masks),
+                &untrusted_files::open_for_update(&path)?,
+            )?;
         }
         Ok(())
     };
@@ -361,8 +443,11 @@ fn mask_in_place(mut masks: Masks, file: &File) -> io::Result<()> {
     let mut written = 0;
     loop {
         let length = unread.read(&mut chunk)?;
-        let masked =
-            if length == 0 { masks.finish(0) } else { masks.mask_chunk(0, &chunk[..length]) };
+        let masked = if length == 0 {
+            masks.finish(0)
+        } else {
+            masks.mask_chunk(0, &chunk[..length])
+        };
         file.write_all_at(&masked, written)?;
         written += masked.len() as u64;
         if length == 0 {
@@ -373,13 +458,20 @@ fn mask_in_place(mut masks: Masks, file: &File) -> io::Result<()> {
 
 fn no_match_error(pattern: &str, directory: &Path) -> Error {
     let names = fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut names: Vec<String> =
-        names.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    let mut names: Vec<String> = names
+        .map(|entry| entry.file_name().to_string_lossy().into_owned())
+        .collect();
     names.sort();
     names.truncate(10);
-    Error::new(Code::NotFound, format!("the step did not write `{pattern}`"))
-        .with_detail(format!("its working directory contains: {}", names.join(", ")))
-        .with_help("`optional: true` in the step's `catalog`, if the file may be missing")
+    Error::new(
+        Code::NotFound,
+        format!("the step did not write `{pattern}`"),
+    )
+    .with_detail(format!(
+        "its working directory contains: {}",
+        names.join(", ")
+    ))
+    .with_help("`optional: true` in the step's `catalog`, if the file may be missing")
 }
 
 #[cfg(test)]
@@ -390,7 +482,9 @@ mod tests {
     fn a_file_of_many_chunks_is_masked_in_place() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, "a hunter22 ".repeat(20_000) + "hunter").unwrap();
-        let masks = Masks::from_secrets([&b"hunter22"[..]].into_iter()).unwrap().unwrap();
+        let masks = Masks::from_secrets([&b"hunter22"[..]].into_iter())
+            .unwrap()
+            .unwrap();
         mask_in_place(masks, file.as_file()).unwrap();
         assert!(fs::read_to_string(&file).unwrap() == "a *** ".repeat(20_000) + "hunter");
     }

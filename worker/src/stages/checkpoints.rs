@@ -89,15 +89,25 @@ impl Workspaces {
         let run = start.name.run_id.to_string();
         self.write_state(
             start.fence,
-            &CheckpointState { key, run, patterns, directory, stored: String::new() },
+            &CheckpointState {
+                key,
+                run,
+                patterns,
+                directory,
+                stored: String::new(),
+            },
         )
     }
 
     /// Passes the checkpoint that came with a sent run to its first attempt on the cluster.
     fn adopt_sent_checkpoint(&self, start: &StartTrial, key: Digest) -> Result<(), Error> {
-        let (Some(remote), Some(code)) = (&self.remote, start.code_snapshot) else { return Ok(()) };
+        let (Some(remote), Some(code)) = (&self.remote, start.code_snapshot) else {
+            return Ok(());
+        };
         let sent = sent_checkpoint_key(&start.name.run_id, &start.name.path, code);
-        let Some(list) = remote.checkpoint(sent)? else { return Ok(()) };
+        let Some(list) = remote.checkpoint(sent)? else {
+            return Ok(());
+        };
         let trial = (start.name.run_id.as_str(), start.fence);
         remote.set_checkpoint(key, trial, Some(list))?;
         remote.set_checkpoint(sent, trial, None)
@@ -122,7 +132,9 @@ impl Workspaces {
         };
         let checkpoint: CheckpointState = serde_json::from_str(&text)
             .map_err(|error| Error::new(Code::Damaged, error.to_string()))?;
-        let Some(key) = Digest::from_hex(&checkpoint.key) else { return Ok(()) };
+        let Some(key) = Digest::from_hex(&checkpoint.key) else {
+            return Ok(());
+        };
         if has_succeeded {
             return self.set_pointer(key, (&checkpoint.run, fence), None);
         }
@@ -139,19 +151,34 @@ impl Workspaces {
             return Ok(());
         }
         let blobs = writer.commit()?;
-        self.remote.iter().try_for_each(|remote| remote.send(self.store()?, &blobs))?;
+        self.remote
+            .iter()
+            .try_for_each(|remote| remote.send(self.store()?, &blobs))?;
         self.set_pointer(key, (&checkpoint.run, fence), Some(list))?;
-        self.write_state(fence, &CheckpointState { stored: state, ..checkpoint })
+        self.write_state(
+            fence,
+            &CheckpointState {
+                stored: state,
+                ..checkpoint
+            },
+        )
     }
 
     /// Registers the files of a failed trial with the coordinator under its run, because a run log
     /// names only those of the last attempt.
     pub fn register_failed_files(&self, run: &RunId, outcome: &Outcome) -> Result<(), Error> {
-        let artifacts =
-            outcome.outputs.iter().filter_map(|it| Artifact::from_output(&it.key, &it.value));
+        let artifacts = outcome
+            .outputs
+            .iter()
+            .filter_map(|it| Artifact::from_output(&it.key, &it.value));
         let artifacts: Vec<_> = artifacts.filter(Artifact::is_stored).collect();
-        let Some(remote) = &self.remote else { return Ok(()) };
-        let trace = outcome.outputs.iter().find_map(|it| Trace::named_by(&it.key, &it.value));
+        let Some(remote) = &self.remote else {
+            return Ok(());
+        };
+        let trace = outcome
+            .outputs
+            .iter()
+            .find_map(|it| Trace::named_by(&it.key, &it.value));
         let trace = trace.map(|blob| Trace::load(self, blob)).transpose()?;
         let mut trees = Vec::from_iter(trace.and_then(|trace| trace.written_files));
         if !artifacts.is_empty() {
@@ -220,7 +247,12 @@ impl Workspaces {
     /// Stores the checkpoints of all running trials.
     fn checkpoint_all(&self) {
         let names = self.list().into_iter().filter_map(|path| {
-            path.file_name()?.to_str()?.strip_prefix(CHECKPOINT_PREFIX)?.parse().ok().map(Fence)
+            path.file_name()?
+                .to_str()?
+                .strip_prefix(CHECKPOINT_PREFIX)?
+                .parse()
+                .ok()
+                .map(Fence)
         });
         for fence in names {
             if let Err(error) = self.store_checkpoint(fence, false) {
@@ -243,7 +275,9 @@ pub fn start_checkpoint_thread(
     let work = move || {
         loop {
             std::thread::sleep(CHECKPOINT_INTERVAL);
-            let Some(workspaces) = workspaces.upgrade() else { return };
+            let Some(workspaces) = workspaces.upgrade() else {
+                return;
+            };
             workspaces.checkpoint_all();
         }
     };
@@ -286,7 +320,9 @@ fn store_tree(
     directory: &Path,
 ) -> Result<TreeRef, Error> {
     let matches = matches(patterns, directory)?.into_iter().map(Ok);
-    Ok(writer.put_tree(Path::new(""), matches, &PutSource::live(directory), false)?.reference)
+    Ok(writer
+        .put_tree(Path::new(""), matches, &PutSource::live(directory), false)?
+        .reference)
 }
 
 /// A hash of the names, sizes and times of the matches; empty if there are none.
@@ -298,7 +334,11 @@ fn fingerprint(patterns: &[String], directory: &Path) -> Result<String, Error> {
         let stamp = metadata.map(|it| (it.len(), it.mtime(), it.mtime_nsec()));
         state.extend(format!("{path:?} {found:?} {stamp:?}\n").bytes());
     }
-    Ok(if state.is_empty() { String::new() } else { Digest::of(&state).to_string() })
+    Ok(if state.is_empty() {
+        String::new()
+    } else {
+        Digest::of(&state).to_string()
+    })
 }
 
 /// The key of a checkpoint from the directory that a run was sent from. The sender cannot compute

@@ -31,7 +31,10 @@ impl CopyPool {
     pub fn new() -> CopyPool {
         // Copies of an earlier daemon may still wait for their removal.
         let first = getrandom::u64().unwrap_or_default();
-        CopyPool { copies: Mutex::default(), next: AtomicU64::new(first) }
+        CopyPool {
+            copies: Mutex::default(),
+            next: AtomicU64::new(first),
+        }
     }
 
     pub fn take(&self, code: Digest) -> Option<ProjectCopy> {
@@ -67,7 +70,10 @@ fn next_expiry(copies: &[(ProjectCopy, Instant)]) -> Option<Instant> {
 impl Workspaces {
     /// Puts a copy of a project at `path`.
     pub(super) fn copy_to(&self, code: Digest, path: &Path) -> Result<ProjectCopy, Error> {
-        let mut copy = self.copy_pool.take(code).map_or_else(|| self.new_copy(code), Ok)?;
+        let mut copy = self
+            .copy_pool
+            .take(code)
+            .map_or_else(|| self.new_copy(code), Ok)?;
         if let Err(error) = copy.move_to(path.to_owned()) {
             self.remove(&copy.path);
             return Err(Error::storage("move", &copy.path, &error));
@@ -93,12 +99,19 @@ impl Workspaces {
             // The removal of a local run's directory would miss a new name.
             && (self.remote.is_none() || copy.move_to(self.next_pool_path()).is_ok())
             && self.is_verified(copy.code);
-        if is_reusable { self.copy_pool.add(copy) } else { self.remove(&copy.path) }
+        if is_reusable {
+            self.copy_pool.add(copy)
+        } else {
+            self.remove(&copy.path)
+        }
     }
 
     /// Removes one expired copy.
     pub fn remove_surplus(&self, now: Instant) {
-        self.copy_pool.take_surplus(now).iter().for_each(|copy| self.remove(&copy.path));
+        self.copy_pool
+            .take_surplus(now)
+            .iter()
+            .for_each(|copy| self.remove(&copy.path));
     }
 
     pub(super) fn clear_pool(&self) {

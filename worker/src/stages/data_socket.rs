@@ -87,12 +87,22 @@ impl DataSocket {
         let key = Key::load_or_create(&root.join("key"))?;
         let socket = StepSocket::bind(&path)?;
         // The socket has the group of the task user, if there is one.
-        let mode = if run_as::current().is_some() { 0o660 } else { 0o600 };
+        let mode = if run_as::current().is_some() {
+            0o660
+        } else {
+            0o600
+        };
         fs::set_permissions(&path, Permissions::from_mode(mode))?;
 
         let slots = Slots::default();
-        socket.serve("data", move |stream, line| admit(&workspaces, key, &slots, stream, line))?;
-        Ok(DataSocket { path, key, _socket: socket })
+        socket.serve("data", move |stream, line| {
+            admit(&workspaces, key, &slots, stream, line)
+        })?;
+        Ok(DataSocket {
+            path,
+            key,
+            _socket: socket,
+        })
     }
 
     pub fn path(&self) -> &Path {
@@ -121,7 +131,10 @@ impl Key {
     }
 
     fn token(self, fence: Fence) -> String {
-        format!("{fence}-{:.32}", Digest::of(&[&self.0[..], &fence.0.to_be_bytes()].concat()))
+        format!(
+            "{fence}-{:.32}",
+            Digest::of(&[&self.0[..], &fence.0.to_be_bytes()].concat())
+        )
     }
 
     fn authenticate(self, token: &str) -> Option<Fence> {
@@ -154,7 +167,9 @@ fn admit(
         let _ = serve(&workspaces, attempt, subject, &stream);
         drop(slot);
     };
-    spawn_stage_thread("data", work).map(drop).or(Err(Refusal::Busy))
+    spawn_stage_thread("data", work)
+        .map(drop)
+        .or(Err(Refusal::Busy))
 }
 
 fn serve(
@@ -163,7 +178,11 @@ fn serve(
     subject: Subject,
     stream: &UnixStream,
 ) -> io::Result<()> {
-    let session = Session { workspaces, attempt, stream };
+    let session = Session {
+        workspaces,
+        attempt,
+        stream,
+    };
     let served = match &subject {
         Subject::Parameter(name) | Subject::Argument(name) => session.send_parameter(name),
         Subject::Artifacts(pattern) => session.send_artifacts(pattern),
@@ -179,7 +198,10 @@ fn serve(
         Err(Failure::Connection(error)) => Err(error),
         Err(Failure::Data(error)) => {
             if matches!(subject, Subject::Argument(_)) && is_staging_failure(&error) {
-                session.attempt.staging_failure.get_or_init(|| error.clone());
+                session
+                    .attempt
+                    .staging_failure
+                    .get_or_init(|| error.clone());
             }
             reply(stream, &json!({ "error": single_line(&error) }), None)
         }
@@ -204,8 +226,14 @@ struct Session<'a> {
 impl Session<'_> {
     /// Sends each reference in a parameter: with a path, or with the open blob of an object.
     fn send_parameter(&self, name: &str) -> Result<(), Failure> {
-        let Session { workspaces, attempt, .. } = self;
-        let Some(value) = attempt.start.scope.get(name) else { return Ok(()) };
+        let Session {
+            workspaces,
+            attempt,
+            ..
+        } = self;
+        let Some(value) = attempt.start.scope.get(name) else {
+            return Ok(());
+        };
         if attempt.start.task.is_traced() {
             lock(&attempt.requests).parameters.insert(name.to_owned());
         }
@@ -223,8 +251,14 @@ impl Session<'_> {
     }
 
     fn send_references(&self, references: &[DataRef]) -> Result<(), Failure> {
-        let Session { workspaces, attempt, stream } = self;
-        let objects = references.iter().filter(|reference| reference.name().is_none());
+        let Session {
+            workspaces,
+            attempt,
+            stream,
+        } = self;
+        let objects = references
+            .iter()
+            .filter(|reference| reference.name().is_none());
         let objects: Vec<Digest> = objects.map(DataRef::hash).collect();
         self.retry(|| workspaces.prefetch(&objects))?;
         for reference in references {
@@ -242,7 +276,11 @@ impl Session<'_> {
 
     /// Sends the matching files, unless `catalog.get` has put them in the step's directory.
     fn send_artifacts(&self, text: &str) -> Result<(), Failure> {
-        let Session { workspaces, attempt, stream } = self;
+        let Session {
+            workspaces,
+            attempt,
+            stream,
+        } = self;
         let covers = |declared: &String| {
             declared == text
                 || is_literal(text) && PathPattern::new(declared).is_ok_and(|it| it.matches(text))
@@ -252,7 +290,9 @@ impl Session<'_> {
             return Ok(());
         };
         if attempt.start.task.is_traced() {
-            lock(&attempt.requests).add_pattern(text).map_err(Failure::Data)?;
+            lock(&attempt.requests)
+                .add_pattern(text)
+                .map_err(Failure::Data)?;
         }
         let artifacts = attempt.start.scope.artifacts();
         let tree = self.retry(|| tree::select(*workspaces, &artifacts, &pattern))?;
@@ -261,7 +301,9 @@ impl Session<'_> {
         for entry in tree.entries() {
             let content = entry.content().or_else(|| tree.resolve_file(&entry.path));
             // The step may still find a file that was not stored in its directory.
-            let Some(content) = content.filter(|it| it.is_available()) else { continue };
+            let Some(content) = content.filter(|it| it.is_available()) else {
+                continue;
+            };
             let file = self.retry(|| reader.open(content))?;
             let path = entry.path.as_os_str().as_bytes();
             let message = json!({ "path": path, "is_executable": content.is_executable });
@@ -272,8 +314,14 @@ impl Session<'_> {
 
     /// A reply without a file warns that the one on disk may have been edited.
     fn send_module(&self, path: &Path) -> Result<(), Failure> {
-        let Session { workspaces, attempt, stream } = self;
-        let content = workspaces.snapshot_module(&attempt.start, path).map_err(Failure::Data)?;
+        let Session {
+            workspaces,
+            attempt,
+            stream,
+        } = self;
+        let content = workspaces
+            .snapshot_module(&attempt.start, path)
+            .map_err(Failure::Data)?;
         let content = match content {
             ModuleSource::Disk => return Ok(()),
             ModuleSource::DiskInDoubt => {
@@ -281,7 +329,9 @@ impl Session<'_> {
             }
             ModuleSource::Snapshot(content) => content,
         };
-        let file = ContentReader::new(*workspaces).open(&content).map_err(Failure::Data)?;
+        let file = ContentReader::new(*workspaces)
+            .open(&content)
+            .map_err(Failure::Data)?;
         reply(stream, &json!({}), Some(&file)).map_err(Failure::Connection)
     }
 
@@ -297,7 +347,11 @@ impl Session<'_> {
     }
 
     fn record_write(&self, path: Option<&Path>) {
-        let Session { workspaces, attempt, .. } = self;
+        let Session {
+            workspaces,
+            attempt,
+            ..
+        } = self;
         if let Some(path) = path {
             workspaces.record_write(path);
         } else if let Some(modules) = workspaces.modules_of(&attempt.start) {
@@ -307,7 +361,12 @@ impl Session<'_> {
 
     fn retry<T>(&self, mut fetch: impl FnMut() -> Result<T, Error>) -> Result<T, Failure> {
         let deadline = Instant::now() + RETRY_PERIOD;
-        let is_running = || self.workspaces.attempts.get(self.attempt.start.fence).is_some();
+        let is_running = || {
+            self.workspaces
+                .attempts
+                .get(self.attempt.start.fence)
+                .is_some()
+        };
         // Unlike an outage, a refusal is unlikely to end while the step waits.
         let is_outage = |error: &Error| is_transient(error) && error.code != Code::Forbidden;
         loop {
@@ -336,8 +395,12 @@ fn reply(mut stream: &UnixStream, message: &Json, file: Option<&File>) -> io::Re
     if !attached.is_empty() {
         control.push(SendAncillaryMessage::ScmRights(&attached));
     }
-    let sent =
-        rustix::net::sendmsg(stream, &[IoSlice::new(&frame)], &mut control, SendFlags::NOSIGNAL)?;
+    let sent = rustix::net::sendmsg(
+        stream,
+        &[IoSlice::new(&frame)],
+        &mut control,
+        SendFlags::NOSIGNAL,
+    )?;
     stream.write_all(&frame[sent..])?;
     stream.read_exact(&mut [0])
 }

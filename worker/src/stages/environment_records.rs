@@ -52,15 +52,21 @@ pub(super) struct Recording {
 impl Recording {
     fn can_be_shared(&self) -> bool {
         let is_current = |(_, watched): &(Digest, Watched)| watched.is_unchanged();
-        self.result.get().is_none_or(|result| result.as_ref().is_some_and(is_current))
+        self.result
+            .get()
+            .is_none_or(|result| result.as_ref().is_some_and(is_current))
     }
 }
 
 impl Attempt {
     /// Adds the environment to the sorted outputs. Returns false if it is not recorded yet.
     pub fn add_environment(&self, outputs: &mut Vec<OutputValue>) -> bool {
-        let Some(recording) = self.environment.get() else { return true };
-        let Some(result) = recording.result.get() else { return false };
+        let Some(recording) = self.environment.get() else {
+            return true;
+        };
+        let Some(result) = recording.result.get() else {
+            return false;
+        };
         if let Some((blob, _)) = result {
             let output = HostEnvironment::output(*blob);
             if let Err(index) = outputs.binary_search_by(|other| other.key.cmp(&output.key)) {
@@ -89,7 +95,10 @@ impl Attempts {
                 source: source.clone(),
                 project: project.to_owned(),
                 is_copy: !workspaces.is_in_place(start),
-                report: workspaces.attempts.scratch_dir(start.fence).join(REPORT_FILE),
+                report: workspaces
+                    .attempts
+                    .scratch_dir(start.fence)
+                    .join(REPORT_FILE),
                 result: OnceLock::new(),
             })
         };
@@ -102,7 +111,10 @@ impl Attempts {
             }
             return;
         }
-        let (key, mut recordings) = ((start.name.run, source), lock(&workspaces.recordings.shared));
+        let (key, mut recordings) = (
+            (start.name.run, source),
+            lock(&workspaces.recordings.shared),
+        );
         if let Some(shared) = recordings.get(&key).filter(|it| it.can_be_shared()) {
             attempt.environment.get_or_init(|| shared.clone());
             return;
@@ -114,7 +126,9 @@ impl Attempts {
         recordings.insert(key, recording.clone());
 
         let has_room = |holders: &[_]| holders.len() < RECORDING_THREADS_MAX;
-        let Ok(slot) = workspaces.recordings.threads.take(start.fence, has_room) else { return };
+        let Ok(slot) = workspaces.recordings.threads.take(start.fence, has_room) else {
+            return;
+        };
         let workspaces = workspaces.clone();
         let work = run_as::inherit(move || {
             workspaces.complete(&recording);
@@ -129,7 +143,9 @@ impl Attempts {
 impl Workspaces {
     /// Adds the environment to the outcome of an ended attempt, and waits for it if necessary.
     pub(super) fn publish_environment(&self, outcome: &mut Outcome) {
-        let Some(attempt) = self.attempts.get(outcome.fence) else { return };
+        let Some(attempt) = self.attempts.get(outcome.fence) else {
+            return;
+        };
         if let Some(recording) = attempt.environment.get() {
             self.complete(recording);
         }
@@ -138,7 +154,11 @@ impl Workspaces {
 
     fn complete(&self, recording: &Recording) {
         recording.result.get_or_init(|| {
-            let inherited = self.environment.get().map(Vec::as_slice).unwrap_or_default();
+            let inherited = self
+                .environment
+                .get()
+                .map(Vec::as_slice)
+                .unwrap_or_default();
             let fallback = self.directory.parent().unwrap_or(&self.directory);
             let location = StepLocation {
                 project: &recording.project,
@@ -151,12 +171,20 @@ impl Workspaces {
             let mut watched = Watched::default();
             let environment = recording.source.describe(location, &mut watched)?;
             let warn = |error: &Error| warn!("cannot record the environment of a step: {error}");
-            Some((self.store_environment(&environment).inspect_err(warn).ok()?, watched))
+            Some((
+                self.store_environment(&environment)
+                    .inspect_err(warn)
+                    .ok()?,
+                watched,
+            ))
         });
     }
 
     fn store_environment(&self, environment: &HostEnvironment) -> Result<Digest, Error> {
-        let (store, bytes) = (self.store()?, environment.to_json().to_string().into_bytes());
+        let (store, bytes) = (
+            self.store()?,
+            environment.to_json().to_string().into_bytes(),
+        );
         let blob = Digest::of(&bytes);
         if store.read(blob).is_err() || !store.renew(blob) {
             let mut writer = store.writer()?;

@@ -28,7 +28,12 @@ pub struct OverflowThreads {
 
 impl OverflowThreads {
     pub(super) fn new(jobs: Receiver<Job>, results: Sender<JobResult>) -> OverflowThreads {
-        OverflowThreads { jobs, results, waiting: None, threads: Vec::new() }
+        OverflowThreads {
+            jobs,
+            results,
+            waiting: None,
+            threads: Vec::new(),
+        }
     }
 
     /// Adds a thread if the queue has stalled. Call it regularly.

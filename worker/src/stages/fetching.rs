@@ -73,9 +73,14 @@ impl Fetches {
 
     /// Takes the blobs that nobody is fetching out of `wanted`. Waits until there is one.
     fn claim(&self, wanted: &mut HashSet<Digest>) -> Claim<'_> {
-        let active = self.ended.wait_while(lock(&self.active), |active| wanted.is_subset(active));
+        let active = self
+            .ended
+            .wait_while(lock(&self.active), |active| wanted.is_subset(active));
         let mut active = active.unwrap_or_else(PoisonError::into_inner);
-        Claim { fetches: self, blobs: wanted.extract_if(|blob| active.insert(*blob)).collect() }
+        Claim {
+            fetches: self,
+            blobs: wanted.extract_if(|blob| active.insert(*blob)).collect(),
+        }
     }
 }
 
@@ -112,7 +117,8 @@ impl Workspaces {
             return Ok(());
         }
         self.clear_pool();
-        self.inputs.evict(cached.bytes.saturating_sub(cache_disk.free.bytes));
+        self.inputs
+            .evict(cached.bytes.saturating_sub(cache_disk.free.bytes));
         let cache_disk = self.usable_disk(store.root())?;
         let shortfall = cached.bytes.saturating_sub(cache_disk.free.bytes);
         if let Err(error) = store.make_room(shortfall, blobs) {
@@ -124,7 +130,9 @@ impl Workspaces {
     /// Below its minimum of free space, the worker would return the trial and become unhealthy.
     fn usable_disk(&self, dir: &Path) -> Result<Disk, Error> {
         let mut disk = Disk::measure(dir)?;
-        let reserved = self.min_free_bytes.unwrap_or(default_min_free_bytes(disk.total_bytes));
+        let reserved = self
+            .min_free_bytes
+            .unwrap_or(default_min_free_bytes(disk.total_bytes));
         disk.free.bytes = disk.free.bytes.saturating_sub(reserved);
         Ok(disk)
     }
@@ -159,7 +167,9 @@ mod tests {
                 fetches.fetch_missing([shared], is_missing, fetch).unwrap();
             });
             first_started.wait();
-            fetches.fetch_missing([shared, own], is_missing, finish).unwrap();
+            fetches
+                .fetch_missing([shared, own], is_missing, finish)
+                .unwrap();
             assert!(!is_missing(&shared) && !is_missing(&own));
         });
         assert_eq!(lock(&fetched).len(), 2);
@@ -169,7 +179,10 @@ mod tests {
     fn a_failed_download_can_be_repeated() {
         let (fetches, blob) = (Fetches::default(), Digest::of(b"one"));
         let outage = Error::new(Code::Unreachable, "outage");
-        assert_eq!(fetches.fetch_missing([blob], |_| true, |_| Err(outage.clone())), Err(outage));
+        assert_eq!(
+            fetches.fetch_missing([blob], |_| true, |_| Err(outage.clone())),
+            Err(outage)
+        );
         assert!(lock(&fetches.active).is_empty());
     }
 }

@@ -36,7 +36,11 @@ pub(super) enum Job {
 }
 
 pub(super) enum JobResult {
-    Prepared(StartTrial, Result<Option<PreparedWorkspace>, Error>, Option<PathLock>),
+    Prepared(
+        StartTrial,
+        Result<Option<PreparedWorkspace>, Error>,
+        Option<PathLock>,
+    ),
     Published(Outcome, EndedTrial),
     /// With the workspace that the trial did not need.
     CacheHit(Outcome, Option<PreparedWorkspace>),
@@ -59,7 +63,10 @@ pub(super) fn spawn_stage_thread(
     name: &str,
     work: impl FnOnce() + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    thread::Builder::new().name(name.to_owned()).stack_size(16 << 20).spawn(run_as::inherit(work))
+    thread::Builder::new()
+        .name(name.to_owned())
+        .stack_size(16 << 20)
+        .spawn(run_as::inherit(work))
 }
 
 /// The loop of a stage thread.
@@ -124,7 +131,9 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
             }
             let prepared = prepared.and_then(|mut workspace| {
                 let ready = workspaces.prepare_inputs(&start).and_then(|()| {
-                    workspace.iter_mut().try_for_each(|it| workspaces.move_to_resident(&start, it))
+                    workspace
+                        .iter_mut()
+                        .try_for_each(|it| workspaces.move_to_resident(&start, it))
                 });
                 ready
                     .inspect_err(|_| workspace.iter().for_each(|it| workspaces.remove(&it.path)))?;
@@ -132,17 +141,28 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
             });
             Some(JobResult::Prepared(start, prepared, lock))
         }
-        Job::Publish { outcome, mut ended, is_awaited, lock } => {
+        Job::Publish {
+            outcome,
+            mut ended,
+            is_awaited,
+            lock,
+        } => {
             let recording = workspaces.observe(&outcome, &ended);
             let has_succeeded = outcome.status == TrialStatus::Succeeded;
             if let Err(error) = workspaces.store_checkpoint(outcome.fence, has_succeeded) {
-                warn!("cannot save the checkpoint of lease {}: {error}", outcome.fence);
+                warn!(
+                    "cannot save the checkpoint of lease {}: {error}",
+                    outcome.fence
+                );
             }
             let mut outcome = workspaces.publish(outcome, &ended, &is_awaited);
             if let Some(recording) = recording {
                 workspaces.record(recording, &mut outcome, &ended, &is_awaited);
             }
-            let run = ended.workspace.as_ref().and_then(|workspace| workspace.run.as_ref());
+            let run = ended
+                .workspace
+                .as_ref()
+                .and_then(|workspace| workspace.run.as_ref());
             if let Some(run) = run.filter(|_| !has_succeeded)
                 && let Err(error) = workspaces.register_failed_files(run, &outcome)
             {
@@ -153,7 +173,10 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
             }
             drop(lock);
             let is_reusable = has_succeeded && crate::executor::for_task(&ended.task).is_direct();
-            ended.workspace.iter_mut().for_each(|workspace| workspace.is_reusable &= is_reusable);
+            ended
+                .workspace
+                .iter_mut()
+                .for_each(|workspace| workspace.is_reusable &= is_reusable);
             Some(JobResult::Published(outcome, ended))
         }
     }

@@ -29,7 +29,9 @@ pub fn offload(writer: &mut OutputWriter<'_>, outputs: &mut [OutputValue]) -> Re
         if reference.raw_json().len() >= bytes {
             break;
         }
-        writer.blobs()?.append(digest, output.value.raw_json().as_bytes(), true)?;
+        writer
+            .blobs()?
+            .append(digest, output.value.raw_json().as_bytes(), true)?;
         total = total - bytes + reference.raw_json().len();
         output.value = reference;
     }
@@ -37,8 +39,11 @@ pub fn offload(writer: &mut OutputWriter<'_>, outputs: &mut [OutputValue]) -> Re
 }
 
 pub fn too_large(name: &str) -> Error {
-    Error::new(Code::BadProject, format!("`{name}` exceeds {} MiB", VALUES_BYTES_MAX >> 20))
-        .with_help("returning a file or a directory instead")
+    Error::new(
+        Code::BadProject,
+        format!("`{name}` exceeds {} MiB", VALUES_BYTES_MAX >> 20),
+    )
+    .with_help("returning a file or a directory instead")
 }
 
 #[cfg(test)]
@@ -54,7 +59,11 @@ mod tests {
         let directory = tempfile::TempDir::new().unwrap();
         let store = BlobStore::open(directory.path()).unwrap();
         let value = Value::from_raw_json("1".repeat(VALUES_BYTES_MAX + 1));
-        let output = OutputValue { key: "a".into(), value, source: OutputSource::File };
+        let output = OutputValue {
+            key: "a".into(),
+            value,
+            source: OutputSource::File,
+        };
         let error = offload(&mut OutputWriter::new(&store), &mut [output]).unwrap_err();
         assert_eq!(error.code, Code::BadProject);
     }

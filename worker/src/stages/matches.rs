@@ -51,10 +51,16 @@ impl<'a> Matches<'a> {
         inputs: &[PathBuf],
     ) -> Result<Self, Error> {
         run_as::impersonate(|| {
-            let root =
-                directory.canonicalize().map_err(|it| Error::storage("read", directory, &it))?;
+            let root = directory
+                .canonicalize()
+                .map_err(|it| Error::storage("read", directory, &it))?;
             let state = Self::start(pattern, &root, inputs)?;
-            Ok(Matches { pattern, root, is_strict, state })
+            Ok(Matches {
+                pattern,
+                root,
+                is_strict,
+                state,
+            })
         })
     }
 
@@ -74,7 +80,11 @@ impl<'a> Matches<'a> {
             return Err(escapes_directory(base));
         }
         if start.is_file() {
-            return Ok(if pattern.matches(base) { State::File } else { State::Done });
+            return Ok(if pattern.matches(base) {
+                State::File
+            } else {
+                State::Done
+            });
         }
         if !start.is_dir() {
             return Err(Unsupported::Special.error(base));
@@ -99,7 +109,10 @@ impl<'a> Matches<'a> {
             State::Done => return Ok(None),
             State::File => {
                 self.state = State::Done;
-                return Ok(Some(Match { path: base.to_owned(), found: Found::File }));
+                return Ok(Some(Match {
+                    path: base.to_owned(),
+                    found: Found::File,
+                }));
             }
             State::Directory(walk) => walk,
         };

@@ -68,7 +68,14 @@ use crate::task::secret_cache::SecretCaches;
 use crate::virtual_environment::ResolvedEnvironment;
 
 /// The directories of a daemon in which its steps find their files.
-pub const STEP_DIRS: [&str; 6] = ["workspaces", "scratch", "inputs", "tasks", "python", HOMES_DIR];
+pub const STEP_DIRS: [&str; 6] = [
+    "workspaces",
+    "scratch",
+    "inputs",
+    "tasks",
+    "python",
+    HOMES_DIR,
+];
 
 /// Publishing that takes longer than this is reported to users.
 const SLOW_PUBLISH_AFTER: Duration = Duration::from_secs(3);
@@ -199,7 +206,9 @@ impl Stages {
         let root = data_dir.join("workspaces");
         fs::create_dir_all(&root).map_err(|error| Error::storage("make", &root, &error))?;
         let blobs = data_dir.join("blobs");
-        Ok(Stages::new(Workspaces::isolated(&root, &blobs, remote, settings)?))
+        Ok(Stages::new(Workspaces::isolated(
+            &root, &blobs, remote, settings,
+        )?))
     }
 
     /// Sets what is called when a trial has passed a stage. Call it before the first trial.
@@ -212,7 +221,14 @@ impl Stages {
         let path = self.workspaces.workspace_of(fence);
         self.resume_checkpoints(fence);
         path.exists().then(|| {
-            self.workspace(PreparedWorkspace { path, copy: None, python: Box::new(Ok(None)) }, run)
+            self.workspace(
+                PreparedWorkspace {
+                    path,
+                    copy: None,
+                    python: Box::new(Ok(None)),
+                },
+                run,
+            )
         })
     }
 
@@ -230,7 +246,15 @@ impl Stages {
         run: Option<RunId>,
     ) -> Workspace {
         let jobs = self.jobs.clone();
-        Workspace { path, resident: None, copy, python, is_reusable: false, run, jobs }
+        Workspace {
+            path,
+            resident: None,
+            copy,
+            python,
+            is_reusable: false,
+            run,
+            jobs,
+        }
     }
 
     /// Removes the workspaces that an earlier daemon left, except for those of running trials.
@@ -254,8 +278,13 @@ impl Stages {
     /// Releases what an attempt has used, if this input for the agent ends it. A step that failed
     /// because this host could not provide its arguments becomes a staging failure.
     pub fn observe(&mut self, input: &mut AgentInput) -> io::Result<()> {
-        let Some(fence) = ended_trial(input) else { return Ok(()) };
-        if let AgentInput::ProcessEnded(Outcome { status: TrialStatus::Failed(_), .. }) = input
+        let Some(fence) = ended_trial(input) else {
+            return Ok(());
+        };
+        if let AgentInput::ProcessEnded(Outcome {
+            status: TrialStatus::Failed(_),
+            ..
+        }) = input
             && let Some(attempt) = self.workspaces.attempts.get(fence)
             && let Some(error) = attempt.staging_failure.get()
         {
@@ -282,7 +311,12 @@ impl Stages {
 
     /// Changes the limit of the caches. What exceeds it is evicted on another thread.
     pub fn resize_caches(&mut self, bytes_max: u64) -> io::Result<()> {
-        if self.workspaces.cache_bytes_max.swap(bytes_max, Ordering::Relaxed) == bytes_max {
+        if self
+            .workspaces
+            .cache_bytes_max
+            .swap(bytes_max, Ordering::Relaxed)
+            == bytes_max
+        {
             return Ok(());
         }
         let _ = self.jobs.send(Job::ResizeCaches);
@@ -326,7 +360,11 @@ impl Stages {
         start.task.is_traced()
             || attempts::may_need_inputs(start)
             || self.locks.is_some() && PathLocks::is_needed(start)
-            || self.workspaces.secret_caches.for_trial(start).needs_fetch(&start.task)
+            || self
+                .workspaces
+                .secret_caches
+                .for_trial(start)
+                .needs_fetch(&start.task)
             || self.workspaces.needs_large_values(start)
     }
 
@@ -351,7 +389,11 @@ impl Stages {
             .values()
             .any(|publishing| publishing.started_at.elapsed() > SLOW_PUBLISH_AFTER);
         let default_reason = || "is still storing the artifacts of finished steps".to_owned();
-        is_slow.then(|| self.workspaces.stall_reason().unwrap_or_else(default_reason))
+        is_slow.then(|| {
+            self.workspaces
+                .stall_reason()
+                .unwrap_or_else(default_reason)
+        })
     }
 
     /// A reader of large values.
@@ -406,8 +448,10 @@ impl Stages {
         // The threads end only after this sender.
         let enqueue = move |start, lock| drop(jobs.send(Job::Prepare(start, lock)));
         if let Some(locks) = self.locks.as_mut().filter(|_| PathLocks::is_needed(&start)) {
-            return locks
-                .acquire(start, Box::new(move |start, lock| enqueue(start, lock.map(Some))));
+            return locks.acquire(
+                start,
+                Box::new(move |start, lock| enqueue(start, lock.map(Some))),
+            );
         }
         enqueue(start, Ok(None));
         Ok(())
@@ -417,12 +461,23 @@ impl Stages {
     pub fn publish(&mut self, outcome: Outcome, ended: EndedTrial) -> io::Result<()> {
         let is_awaited = Arc::new(AtomicBool::new(true));
         let (started_at, awaited) = (Instant::now(), is_awaited.clone());
-        let publishing =
-            PendingPublish { outcome: outcome.clone(), is_awaited: awaited, started_at };
+        let publishing = PendingPublish {
+            outcome: outcome.clone(),
+            is_awaited: awaited,
+            started_at,
+        };
         self.publishing.insert(outcome.fence, publishing);
-        let lock = self.locks.as_mut().and_then(|locks| locks.take(outcome.fence));
+        let lock = self
+            .locks
+            .as_mut()
+            .and_then(|locks| locks.take(outcome.fence));
         self.start_threads()?;
-        let _ = self.jobs.send(Job::Publish { outcome, ended, is_awaited, lock });
+        let _ = self.jobs.send(Job::Publish {
+            outcome,
+            ended,
+            is_awaited,
+            lock,
+        });
         Ok(())
     }
 
@@ -451,7 +506,10 @@ impl Stages {
 
     /// A thread may still be working in the directory of an abandoned trial.
     fn abandon_resident(&self, fence: Fence) {
-        self.workspaces.resident_with_directory(fence).iter().for_each(|files| files.abandon());
+        self.workspaces
+            .resident_with_directory(fence)
+            .iter()
+            .for_each(|files| files.abandon());
     }
 
     /// Abandons a trial in either stage, and returns the input for the agent; None if it is in
@@ -460,7 +518,11 @@ impl Stages {
         if let Some(input) = self.cancel_preparation(fence) {
             return Some(input);
         }
-        let PendingPublish { outcome, is_awaited, .. } = self.publishing.remove(&fence)?;
+        let PendingPublish {
+            outcome,
+            is_awaited,
+            ..
+        } = self.publishing.remove(&fence)?;
         is_awaited.store(false, Ordering::Relaxed);
         self.abandon_resident(fence);
         Some(AgentInput::ProcessEnded(outcome))
@@ -510,7 +572,10 @@ impl Stages {
 impl Workspace {
     /// The directory in which the trial runs.
     pub fn path(&self) -> &Path {
-        self.resident.as_ref().and_then(|files| files.directory.as_deref()).unwrap_or(&self.path)
+        self.resident
+            .as_ref()
+            .and_then(|files| files.directory.as_deref())
+            .unwrap_or(&self.path)
     }
 
     /// The pool of the resident process whose directory this is.
@@ -539,7 +604,9 @@ impl Drop for Workspace {
         }
         // After the end of the worker, the next one removes it.
         let copy = self.copy.take().filter(|_| self.is_reusable);
-        let _ = self.jobs.send(Job::Remove(std::mem::take(&mut self.path), copy));
+        let _ = self
+            .jobs
+            .send(Job::Remove(std::mem::take(&mut self.path), copy));
     }
 }
 

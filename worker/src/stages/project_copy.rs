@@ -53,7 +53,13 @@ impl ProjectCopy {
     /// Takes a directory into which the project was just unpacked.
     pub fn new(code: Digest, snapshot: Arc<Tree>, path: PathBuf) -> io::Result<ProjectCopy> {
         let root = Node::read(&path, &fs::symlink_metadata(&path)?)?;
-        Ok(ProjectCopy { code, path, snapshot, root, moved_at: (0, 0) })
+        Ok(ProjectCopy {
+            code,
+            path,
+            snapshot,
+            root,
+            moved_at: (0, 0),
+        })
     }
 
     pub fn move_to(&mut self, path: PathBuf) -> io::Result<()> {
@@ -109,10 +115,16 @@ impl Node {
         if metadata.is_dir() {
             for entry in fs::read_dir(path)? {
                 let entry = entry?;
-                children.insert(entry.file_name(), Node::read(&entry.path(), &entry.metadata()?)?);
+                children.insert(
+                    entry.file_name(),
+                    Node::read(&entry.path(), &entry.metadata()?)?,
+                );
             }
         }
-        Ok(Node { stamp: Stamp::of(metadata), children })
+        Ok(Node {
+            stamp: Stamp::of(metadata),
+            children,
+        })
     }
 }
 
@@ -150,7 +162,15 @@ mod tests {
         let entries = [("a/f", b"1\n"), ("b/f", b"2\n")].map(|(path, text)| {
             let (hash, location) = (Digest::of(text), FileLocation::Blob);
             writer.append(hash, text, true).unwrap();
-            Entry::file(path, FileContent { hash, size: 2, is_executable: false, location })
+            Entry::file(
+                path,
+                FileContent {
+                    hash,
+                    size: 2,
+                    is_executable: false,
+                    location,
+                },
+            )
         });
         writer.commit().unwrap();
         let snapshot = Arc::new(Tree::new(entries.to_vec()).unwrap());
@@ -158,7 +178,10 @@ mod tests {
         code_snapshot::unpack(&store, &snapshot, &path).unwrap();
         let mut copy = ProjectCopy::new(Digest::of(b""), snapshot, path).unwrap();
         copy.move_to(directory.join("step")).unwrap();
-        let status = Command::new("sh").args(["-ec", script]).current_dir(&copy.path).status();
+        let status = Command::new("sh")
+            .args(["-ec", script])
+            .current_dir(&copy.path)
+            .status();
         assert!(status.unwrap().success(), "{script}");
         copy
     }
@@ -189,7 +212,10 @@ mod tests {
             "cd ..; mv step other; ln -s other step",
         ];
         for script in scripts {
-            assert!(!copy_after(script, TempDir::new().unwrap().path()).restore(), "{script}");
+            assert!(
+                !copy_after(script, TempDir::new().unwrap().path()).restore(),
+                "{script}"
+            );
         }
     }
 

@@ -86,9 +86,15 @@ impl ProjectModules {
     pub fn new(project: &Path, snapshot: InPlaceSnapshot) -> Self {
         let (tree, written, writers) = Default::default();
         ProjectModules {
-            project: project.canonicalize().unwrap_or_else(|_| project.to_owned()),
+            project: project
+                .canonicalize()
+                .unwrap_or_else(|_| project.to_owned()),
             root: snapshot.root,
-            threshold: snapshot.taken_at.0.saturating_mul(1_000).saturating_sub(CLOCK_LAG),
+            threshold: snapshot
+                .taken_at
+                .0
+                .saturating_mul(1_000)
+                .saturating_sub(CLOCK_LAG),
             tree,
             written,
             writers,
@@ -120,7 +126,9 @@ impl ProjectModules {
     }
 
     pub fn end(&self, fence: Fence, outputs: &[OutputValue]) {
-        let trace = outputs.iter().find_map(|it| Trace::named_by(&it.key, &it.value));
+        let trace = outputs
+            .iter()
+            .find_map(|it| Trace::named_by(&it.key, &it.value));
         lock(&self.writers).end(fence, trace, now());
     }
 
@@ -128,7 +136,9 @@ impl ProjectModules {
     fn change_times(&self, relative: &Path) -> Option<[Nanos; 2]> {
         // The deletion of a file shows only in the directory above it.
         let path = self.project.join(relative);
-        let metadata = path.ancestors().find_map(|path| fs::symlink_metadata(path).ok())?;
+        let metadata = path
+            .ancestors()
+            .find_map(|path| fs::symlink_metadata(path).ok())?;
         let nanos = |seconds: i64, nanos| seconds.saturating_mul(NANOS_PER_SECOND) + nanos;
         let changed = nanos(metadata.ctime(), metadata.ctime_nsec());
         // A later `chmod` or hard link moves only the first.
@@ -147,11 +157,20 @@ impl Workspaces {
     pub fn module_state(&self, start: &StartTrial, path: &TracedPath) -> Option<FileState> {
         let content =
             self.snapshot_module(start, &self.modules.get()?.project.join(path.as_path()));
-        let ModuleSource::Snapshot(FileContent { hash, size, is_executable, .. }) = content.ok()?
+        let ModuleSource::Snapshot(FileContent {
+            hash,
+            size,
+            is_executable,
+            ..
+        }) = content.ok()?
         else {
             return None;
         };
-        Some(FileState::File { hash, size, is_executable })
+        Some(FileState::File {
+            hash,
+            size,
+            is_executable,
+        })
     }
 
     /// The source to import for the file at the canonical `path`.
@@ -167,13 +186,18 @@ impl Workspaces {
         let Some(times) = modules.change_times(relative).filter(|_| applies) else {
             return Ok(ModuleSource::Disk);
         };
-        let content = self.snapshot_tree(modules)?.get(relative).and_then(Entry::content);
+        let content = self
+            .snapshot_tree(modules)?
+            .get(relative)
+            .and_then(Entry::content);
         let Some(content) = content.filter(|it| it.is_available()) else {
             return Ok(ModuleSource::Disk);
         };
         let writer = self.writer_of(modules, start, relative, times);
         let is_generated = writer == Writer::Step
-            || self.artifact_at(modules, start, path)?.is_some_and(|hash| hash != content.hash);
+            || self
+                .artifact_at(modules, start, path)?
+                .is_some_and(|hash| hash != content.hash);
         Ok(match writer {
             _ if is_generated => ModuleSource::Disk,
             Writer::Unknown => ModuleSource::DiskInDoubt,
@@ -187,7 +211,9 @@ impl Workspaces {
         start: &StartTrial,
         stem: &Path,
     ) -> Result<Option<DeletedModule>, Error> {
-        let Some((modules, relative)) = self.in_snapshot_project(stem) else { return Ok(None) };
+        let Some((modules, relative)) = self.in_snapshot_project(stem) else {
+            return Ok(None);
+        };
         for file in [stem.join("__init__.py"), stem.with_extension("py")] {
             if let ModuleSource::Snapshot(_) = self.snapshot_module(start, &file)? {
                 return Ok(Some(DeletedModule::File(file)));
@@ -207,7 +233,9 @@ impl Workspaces {
         let entry = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
         for path in [entry(), path.canonicalize().ok()].into_iter().flatten() {
             if let Some((modules, relative)) = self.in_snapshot_project(&path)
-                && self.snapshot_tree(modules).is_ok_and(|tree| !tree.below(relative).is_empty())
+                && self
+                    .snapshot_tree(modules)
+                    .is_ok_and(|tree| !tree.below(relative).is_empty())
             {
                 lock(&modules.written).insert(relative.to_owned());
             }
@@ -217,7 +245,10 @@ impl Workspaces {
     /// Records the modules that `catalog.get` has unpacked in `directory`.
     pub(super) fn record_unpacked(&self, trees: &[Tree], directory: &Path) {
         if self.modules.get().is_some() {
-            let sources = trees.iter().flat_map(Tree::files).filter(|(path, _)| is_source(path));
+            let sources = trees
+                .iter()
+                .flat_map(Tree::files)
+                .filter(|(path, _)| is_source(path));
             sources.for_each(|(path, _)| self.record_write(&directory.join(path)));
         }
     }
@@ -228,7 +259,9 @@ impl Workspaces {
     }
 
     fn snapshot_tree<'m>(&self, modules: &'m ProjectModules) -> Result<&'m Tree, Error> {
-        let tree = modules.tree.get_or_init(|| Tree::load_root(self, modules.root));
+        let tree = modules
+            .tree
+            .get_or_init(|| Tree::load_root(self, modules.root));
         tree.as_ref().map_err(Error::clone)
     }
 
@@ -239,7 +272,10 @@ impl Workspaces {
         relative: &Path,
         times: [Nanos; 2],
     ) -> Writer {
-        if relative.ancestors().any(|path| lock(&modules.written).contains(path)) {
+        if relative
+            .ancestors()
+            .any(|path| lock(&modules.written).contains(path))
+        {
             return Writer::Step;
         }
         let (step, path) = (wildcard_path(&start.name.path), TracedPath::new(relative));
@@ -250,13 +286,21 @@ impl Workspaces {
             is_unknown |= suspects.has_untraced;
             for (trace, is_suspect) in suspects.traced {
                 let trace = Trace::load(self, trace).ok();
-                if trace.iter().flat_map(|trace| &trace.writes).any(|write| write.path == path) {
+                if trace
+                    .iter()
+                    .flat_map(|trace| &trace.writes)
+                    .any(|write| write.path == path)
+                {
                     return Writer::Step;
                 }
                 is_unknown |= is_suspect && !trace.is_some_and(|trace| trace.is_complete());
             }
         }
-        if is_unknown { Writer::Unknown } else { Writer::User }
+        if is_unknown {
+            Writer::Unknown
+        } else {
+            Writer::User
+        }
     }
 
     /// The hash of the file that an earlier step has put at `path`, also in an earlier generation.
@@ -269,7 +313,9 @@ impl Workspaces {
         let directory = task_directory(&start.task, &modules.project);
         let name = path.strip_prefix(directory).ok().and_then(Path::to_str);
         let pattern = name.and_then(|name| PathPattern::new(&escape_wildcards(name)).ok());
-        let Some(pattern) = pattern else { return Ok(None) };
+        let Some(pattern) = pattern else {
+            return Ok(None);
+        };
         let selected = tree::select(self, &start.scope.artifacts(), &pattern)?;
         Ok(selected.files().next().map(|(_, content)| content.hash))
     }
@@ -277,8 +323,10 @@ impl Workspaces {
 
 /// Whether the SDK runs a task, and can reach the worker. It then also reports the task's writes.
 fn imports_from_snapshot(task: &Task) -> bool {
-    matches!(task.function, Function::Process(TaskCommand::Python(_) | TaskCommand::Notebook(_)))
-        && task.environment.executor.is_none()
+    matches!(
+        task.function,
+        Function::Process(TaskCommand::Python(_) | TaskCommand::Notebook(_))
+    ) && task.environment.executor.is_none()
 }
 
 fn is_source(path: &Path) -> bool {
@@ -287,7 +335,11 @@ fn is_source(path: &Path) -> bool {
 
 /// How much a file system may have cut off a timestamp.
 fn truncation(time: Nanos) -> Nanos {
-    if time % NANOS_PER_SECOND == 0 { COARSE_CLOCK_LAG } else { 0 }
+    if time % NANOS_PER_SECOND == 0 {
+        COARSE_CLOCK_LAG
+    } else {
+        0
+    }
 }
 
 fn now() -> Nanos {

@@ -53,7 +53,10 @@ impl Workspaces {
             return ControlFlow::Continue(self.prepare(start));
         };
         let prepared = self.prepare(start);
-        let workspace = prepared.as_ref().ok().and_then(|it| Some(&*it.as_ref()?.path));
+        let workspace = prepared
+            .as_ref()
+            .ok()
+            .and_then(|it| Some(&*it.as_ref()?.path));
         let replayed = match &prepared {
             Ok(_) => self.replay(start, replay, Ok(workspace.unwrap_or(&self.root))),
             // For example, a changed step no longer stores a file that this one gets.
@@ -64,9 +67,14 @@ impl Workspaces {
             }
             Err(_) => Ok(None),
         };
-        let Some(replayed) = replayed.transpose() else { return ControlFlow::Continue(prepared) };
+        let Some(replayed) = replayed.transpose() else {
+            return ControlFlow::Continue(prepared);
+        };
         workspace.iter().for_each(|path| self.remove(path));
-        replayed.map_or_else(|error| ControlFlow::Continue(Err(error)), ControlFlow::Break)
+        replayed.map_or_else(
+            |error| ControlFlow::Continue(Err(error)),
+            ControlFlow::Break,
+        )
     }
 
     /// None if the trial runs. `project` is where it would, or the reason why it could not.
@@ -84,25 +92,36 @@ impl Workspaces {
             outputs.push(status.to_output(format_step_reference(run, path)));
             outputs.sort_by(|a, b| a.key.cmp(&b.key));
             outputs.dedup_by(|a, b| a.key == b.key);
-            Outcome { status: TrialStatus::Succeeded, outputs, ..not_run("") }
+            Outcome {
+                status: TrialStatus::Succeeded,
+                outputs,
+                ..not_run("")
+            }
         };
         let Some(step) = recording.results.steps.get(path) else {
             return Ok(match mode {
                 ReplayMode::IfUnaffected => None,
                 ReplayMode::Optional => Some(succeeded(Vec::new(), ReplayStatus::default())),
-                ReplayMode::Required => {
-                    Some(not_run(&format!("not run, and {run} has no result for this step")))
-                }
+                ReplayMode::Required => Some(not_run(&format!(
+                    "not run, and {run} has no result for this step"
+                ))),
             });
         };
         if let Some(reason) = step.failure {
             let outcome = not_run(&format!("not run; this step failed in {run}"));
             let (status, outputs) = (TrialStatus::Failed(reason), step.outputs.clone());
-            let failed = Outcome { status, outputs, ..outcome };
+            let failed = Outcome {
+                status,
+                outputs,
+                ..outcome
+            };
             return Ok((mode != ReplayMode::IfUnaffected).then_some(failed));
         }
 
-        let trace = step.outputs.iter().find_map(|it| Trace::named_by(&it.key, &it.value));
+        let trace = step
+            .outputs
+            .iter()
+            .find_map(|it| Trace::named_by(&it.key, &it.value));
         let trace = trace.map(|blob| Trace::load(self, blob)).transpose()?;
         let mut changes = changed_values(start, &recording.results, step, trace.as_ref());
         if step.is_redefined {
@@ -126,7 +145,11 @@ impl Workspaces {
         }
         changes.truncate(LISTED_MAX);
         unrestored.truncate(LISTED_MAX);
-        let status = ReplayStatus { is_recorded: true, changes, unrestored };
+        let status = ReplayStatus {
+            is_recorded: true,
+            changes,
+            unrestored,
+        };
         Ok(Some(succeeded(step.outputs.clone(), status)))
     }
 
@@ -136,7 +159,17 @@ impl Workspaces {
             return Ok(recording.clone());
         }
         let (results, (hashes, shared)) = (RecordedResults::load(self, blob)?, Default::default());
-        Ok(latest.insert((blob, Arc::new(Recording { results, hashes, shared }))).1.clone())
+        Ok(latest
+            .insert((
+                blob,
+                Arc::new(Recording {
+                    results,
+                    hashes,
+                    shared,
+                }),
+            ))
+            .1
+            .clone())
     }
 
     /// Credentials do not count: like variables, they belong to the caller.
@@ -146,7 +179,10 @@ impl Workspaces {
         trace: &Trace,
         project: &Path,
     ) -> Result<Vec<String>, Error> {
-        let view = LiveFiles { project, hashes: &recording.hashes };
+        let view = LiveFiles {
+            project,
+            hashes: &recording.hashes,
+        };
         let compare = |inputs: &[Input]| {
             let inputs = inputs
                 .iter()
@@ -164,8 +200,16 @@ impl Workspaces {
             lock(&recording.shared).insert(blob, shared.clone());
             comparison.merge(shared);
         }
-        let unknown = comparison.unknown.iter().map(|path| format!("{path} cannot be checked"));
-        Ok(comparison.changes.iter().map(ToString::to_string).chain(unknown).collect())
+        let unknown = comparison
+            .unknown
+            .iter()
+            .map(|path| format!("{path} cannot be checked"));
+        Ok(comparison
+            .changes
+            .iter()
+            .map(ToString::to_string)
+            .chain(unknown)
+            .collect())
     }
 
     /// Writes what the step left in the project, and returns the paths that are not stored.
@@ -181,22 +225,34 @@ impl Workspaces {
             let stored = trace.load_written_files(self)?;
             let is_restorable = |write: &Write| match &write.state {
                 FileState::Absent | FileState::Directory | FileState::Link(_) => true,
-                _ => stored.get(write.path.as_path()).and_then(|it| it.content()).is_some_and(
-                    |content| content.is_available() && write.state.hash() == Some(content.hash),
-                ),
+                _ => stored
+                    .get(write.path.as_path())
+                    .and_then(|it| it.content())
+                    .is_some_and(|content| {
+                        content.is_available() && write.state.hash() == Some(content.hash)
+                    }),
             };
-            let writes = trace.writes.iter().filter(|write| write.path.is_in_project()).cloned();
+            let writes = trace
+                .writes
+                .iter()
+                .filter(|write| write.path.is_in_project())
+                .cloned();
             let (writes, lost): (Vec<_>, Vec<_>) = writes.partition(is_restorable);
             unrestored.extend(lost.iter().map(|write| write.path.to_string()));
-            let view = LiveFiles { project: &self.root, hashes: &recording.hashes };
+            let view = LiveFiles {
+                project: &self.root,
+                hashes: &recording.hashes,
+            };
             // The directory was made for this run, so nothing in it can be lost.
             match Restoration::plan((&writes, &stored), &view, None, &|_, _| true) {
                 Ok(restoration) => restoration.apply(self, &self.root)?,
                 Err(_) => unrestored.extend(writes.iter().map(|write| write.path.to_string())),
             }
         }
-        let artifacts =
-            step.outputs.iter().filter_map(|it| Artifact::from_output(&it.key, &it.value));
+        let artifacts = step
+            .outputs
+            .iter()
+            .filter_map(|it| Artifact::from_output(&it.key, &it.value));
         let entries = tree::overlay(self, &artifacts.collect::<Vec<_>>(), Path::new(""))?;
         let _charge = entries.charge();
         let (stored, lost): (Vec<_>, Vec<_>) = entries
@@ -204,10 +260,17 @@ impl Workspaces {
             .into_iter()
             .partition(|entry| entry.content().is_none_or(|content| content.is_available()));
         let directory = task_directory(&start.task, &self.root);
-        let lost = lost.iter().filter(|entry| !directory.join(&entry.path).exists());
+        let lost = lost
+            .iter()
+            .filter(|entry| !directory.join(&entry.path).exists());
         unrestored.extend(lost.map(|entry| display_path(&entry.path)));
         // A `working_dir` can leave the directory, also by a link, and then has files of the user.
-        let inside = start.task.environment.working_dir.as_deref().unwrap_or_default();
+        let inside = start
+            .task
+            .environment
+            .working_dir
+            .as_deref()
+            .unwrap_or_default();
         let nearest = directory.ancestors().find_map(|it| it.canonicalize().ok());
         let resolved = nearest.zip(self.root.canonicalize().ok());
         if !tree::stays_inside(Path::new(""), Path::new(inside))
@@ -243,7 +306,10 @@ fn changed_values(
         key.is_some_and(|key| key.keys().any(|part| matches!(part, KeyPart::Artifacts(_))));
     let has_same_lists = || {
         let lists = parameters::map_scope(&start.scope, maps).map(|it| parameters::lists(it, maps));
-        lists.iter().flatten().all(|(name, list)| is_known(name, list))
+        lists
+            .iter()
+            .flatten()
+            .all(|(name, list)| is_known(name, list))
     };
 
     let mut given = parameters::Parameters::new();
@@ -252,7 +318,10 @@ fn changed_values(
     });
     let mut changes = Vec::new();
     for (key, value) in &given {
-        let recorded = step.inputs.get(key).map(|it| *it == fingerprint(key, value));
+        let recorded = step
+            .inputs
+            .get(key)
+            .map(|it| *it == fingerprint(key, value));
         if let Some(artifact) = Artifact::from_output(key, value) {
             if !recorded.unwrap_or_else(|| !fetches_artifacts || is_known(key, value)) {
                 changes.push(format!("artifact {} changed", artifact_name(&artifact)));
@@ -271,16 +340,25 @@ fn changed_values(
             changes.push(format!("parameter {key} changed"));
         }
     }
-    let initial = results.parameters.keys().filter(|_| task.arguments.is_none());
+    let initial = results
+        .parameters
+        .keys()
+        .filter(|_| task.arguments.is_none());
     // Placeholders are recorded for a step with `with`, but are not in its scope.
-    let recorded =
-        step.inputs.keys().filter(|it| task.arguments.is_none() || OutputKind::File.matches(it));
-    let removed: BTreeSet<_> =
-        initial.chain(recorded).filter(|it| start.scope.get(it).is_none()).collect();
+    let recorded = step
+        .inputs
+        .keys()
+        .filter(|it| task.arguments.is_none() || OutputKind::File.matches(it));
+    let removed: BTreeSet<_> = initial
+        .chain(recorded)
+        .filter(|it| start.scope.get(it).is_none())
+        .collect();
     for key in removed {
         match OutputKind::File.name_in(key) {
             Some(name) => {
-                let name = name.split_once("//").map_or(name, |(directory, _)| directory);
+                let name = name
+                    .split_once("//")
+                    .map_or(name, |(directory, _)| directory);
                 changes.push(format!("artifact {name} changed"));
             }
             None if is_used(key) => changes.push(format!("parameter {key} was removed")),

@@ -73,18 +73,24 @@ impl ResidentFiles {
     /// The virtual environment of a task, if the directory is ready for it as it is.
     fn ready_for(&self, task: &Task) -> Option<ResolvedEnvironment> {
         let contents = lock(&self.contents);
-        let Contents { python, patterns, .. } = contents.as_ref()?;
+        let Contents {
+            python, patterns, ..
+        } = contents.as_ref()?;
         let is_ready = patterns.is_empty()
             && patterns_of(task).is_empty()
             && task.replay.is_none()
-            && python.as_ref().is_ok_and(|it| it.as_ref().is_none_or(|it| it.is_built));
+            && python
+                .as_ref()
+                .is_ok_and(|it| it.as_ref().is_none_or(|it| it.is_built));
         is_ready.then(|| python.clone())
     }
 }
 
 impl std::fmt::Debug for ResidentFiles {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ResidentFiles").field("pool", &self.pool).finish_non_exhaustive()
+        f.debug_struct("ResidentFiles")
+            .field("pool", &self.pool)
+            .finish_non_exhaustive()
     }
 }
 
@@ -117,15 +123,24 @@ impl Stages {
 
     /// Gives a trial the files of its resident process. Call it before its preparation.
     pub fn assign_resident(&self, start: &StartTrial, files: &Arc<ResidentFiles>) {
-        self.workspaces.attempts.register(start).resident.get_or_init(|| Arc::downgrade(files));
+        self.workspaces
+            .attempts
+            .register(start)
+            .resident
+            .get_or_init(|| Arc::downgrade(files));
     }
 
     /// The workspace of a trial that can start in the directory of its resident process as it is.
     pub fn ready_workspace(&self, start: &StartTrial) -> Option<Workspace> {
         let files = self.workspaces.resident_with_directory(start.fence)?;
-        let python = files.ready_for(&start.task).filter(|_| !self.needs_inputs(start))?;
-        let prepared =
-            PreparedWorkspace { path: PathBuf::new(), copy: None, python: python.into() };
+        let python = files
+            .ready_for(&start.task)
+            .filter(|_| !self.needs_inputs(start))?;
+        let prepared = PreparedWorkspace {
+            path: PathBuf::new(),
+            copy: None,
+            python: python.into(),
+        };
         let mut workspace = self.workspace(prepared, Some(start.name.run_id.clone()));
         workspace.resident = Some(files);
         Some(workspace)
@@ -136,8 +151,15 @@ impl Stages {
         let files = self.resident_files(pool, true);
         self.assign_resident(start, &files);
         self.resume_checkpoints(start.fence);
-        let (path, python) = (self.workspaces.workspace_of(start.fence), Box::new(Ok(None)));
-        let prepared = PreparedWorkspace { path, copy: None, python };
+        let (path, python) = (
+            self.workspaces.workspace_of(start.fence),
+            Box::new(Ok(None)),
+        );
+        let prepared = PreparedWorkspace {
+            path,
+            copy: None,
+            python,
+        };
         let mut workspace = self.workspace(prepared, Some(start.name.run_id.clone()));
         workspace.resident = Some(files);
         workspace
@@ -151,7 +173,10 @@ impl Stages {
 
 impl Workspaces {
     pub(super) fn resident_with_directory(&self, fence: Fence) -> Option<Arc<ResidentFiles>> {
-        self.attempts.get(fence)?.resident().filter(|files| files.has_directory())
+        self.attempts
+            .get(fence)?
+            .resident()
+            .filter(|files| files.has_directory())
     }
 
     /// Moves a prepared trial to the directory of its resident process, if it has one.
@@ -160,8 +185,12 @@ impl Workspaces {
         start: &StartTrial,
         workspace: &mut PreparedWorkspace,
     ) -> Result<(), Error> {
-        let Some(files) = self.resident_with_directory(start.fence) else { return Ok(()) };
-        let (Some(directory), task) = (&files.directory, &*start.task) else { return Ok(()) };
+        let Some(files) = self.resident_with_directory(start.fence) else {
+            return Ok(());
+        };
+        let (Some(directory), task) = (&files.directory, &*start.task) else {
+            return Ok(());
+        };
         let (previous, patterns) = (lock(&files.contents).take(), patterns_of(task));
         let snapshot = match previous {
             None => fs::rename(&workspace.path, directory)
@@ -173,19 +202,31 @@ impl Workspaces {
                 let patterns: Vec<_> = patterns.flat_map(|text| PathPattern::new(text)).collect();
                 // An earlier trial is at fault, so this one is tried again in a new directory.
                 let to_error = |error| Error::new(Code::Storage, single_line(&error));
-                replace_matches(&patterns, &from, &to).map(|()| previous.snapshot).map_err(to_error)
+                replace_matches(&patterns, &from, &to)
+                    .map(|()| previous.snapshot)
+                    .map_err(to_error)
             }
         };
         let snapshot = snapshot.inspect_err(|_| files.abandon())?;
         let python = self.virtual_environment(task, directory);
         *workspace.python = python.clone();
-        *lock(&files.contents) = Some(Contents { snapshot, python, patterns });
+        *lock(&files.contents) = Some(Contents {
+            snapshot,
+            python,
+            patterns,
+        });
         self.begin_checkpoints(start, directory)
     }
 }
 
 fn patterns_of(task: &Task) -> BTreeSet<String> {
-    task.catalog.get.iter().chain(&task.catalog.put).chain(&task.keep).cloned().collect()
+    task.catalog
+        .get
+        .iter()
+        .chain(&task.catalog.put)
+        .chain(&task.keep)
+        .cloned()
+        .collect()
 }
 
 /// Makes the patterns match in `to` what they match in `from`. Directories stay, since the process
@@ -232,5 +273,9 @@ fn remove_if_present(path: &Path) -> io::Result<()> {
 
 /// Through a link, one file can match twice.
 fn ignore_missing(error: io::Error) -> io::Result<()> {
-    if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
+    if error.kind() == io::ErrorKind::NotFound {
+        Ok(())
+    } else {
+        Err(error)
+    }
 }

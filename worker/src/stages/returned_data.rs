@@ -33,7 +33,9 @@ use crate::{executor, run_as};
 
 /// Whether a task declares that it returns something for the store.
 pub fn returns_data(task: &Task) -> bool {
-    task.returns.iter().any(|it| it.kind == ReturnKind::Object || it.declared_type.is_data())
+    task.returns
+        .iter()
+        .any(|it| it.kind == ReturnKind::Object || it.declared_type.is_data())
 }
 
 /// Whether an output may name something for the store.
@@ -57,8 +59,10 @@ pub fn restore_references(
     if inputs.is_empty() || is_exact {
         return;
     }
-    let by_path: HashMap<&str, &DataRef> =
-        inputs.iter().filter_map(|input| Some((input.path.to_str()?, &input.reference))).collect();
+    let by_path: HashMap<&str, &DataRef> = inputs
+        .iter()
+        .filter_map(|input| Some((input.path.to_str()?, &input.reference)))
+        .collect();
     for OutputValue { key, value, .. } in outputs {
         let name = OutputKind::Parameter.name_in(key);
         if name.is_some_and(|name| declared_kind(task, kinds, name) == ParameterKind::Any)
@@ -77,8 +81,14 @@ pub fn restore_references(
 
 /// The type of an output in `returns`, or else that of the parameter with its name.
 fn declared_kind(task: &Task, kinds: &ParameterKinds, name: &str) -> ParameterKind {
-    let returned = task.returns.iter().find(|it| it.name == name).map(|it| it.declared_type);
-    returned.filter(|it| *it != ParameterKind::Any).unwrap_or_else(|| kinds.kind(name))
+    let returned = task
+        .returns
+        .iter()
+        .find(|it| it.name == name)
+        .map(|it| it.declared_type);
+    returned
+        .filter(|it| *it != ParameterKind::Any)
+        .unwrap_or_else(|| kinds.kind(name))
 }
 
 /// The step whose outputs name data.
@@ -104,7 +114,9 @@ impl Returner<'_> {
         outputs: &mut [OutputValue],
     ) -> Result<(), Error> {
         for OutputValue { key, value, .. } in outputs {
-            let Some(name) = OutputKind::Parameter.name_in(key) else { continue };
+            let Some(name) = OutputKind::Parameter.name_in(key) else {
+                continue;
+            };
             if has_markers(value) {
                 *value = self.store_markers(writer, name, value)?;
                 continue;
@@ -146,7 +158,10 @@ impl Returner<'_> {
         if executor::for_task(self.task).is_direct()
             && let Ok(origin) = PathOrigin::deserialize(&json["origin"])
         {
-            self.workspaces.attempts.returned_paths.claim(self.fence, origin)?;
+            self.workspaces
+                .attempts
+                .returned_paths
+                .claim(self.fence, origin)?;
         }
         match marker {
             Marker::Path { location, kind } => {
@@ -166,12 +181,22 @@ impl Returner<'_> {
         type_name: String,
     ) -> Result<DataRef, Error> {
         let Some(file) = file.file_name() else {
-            return Err(Error::new(Code::BadProject, format!("`{name}` is not a valid object")));
+            return Err(Error::new(
+                Code::BadProject,
+                format!("`{name}` is not a valid object"),
+            ));
         };
         let location = self.locate(name, &self.scratch.join(OBJECTS_SUBDIR).join(file))?;
-        let step = PutSource { disposable: Some(self.scratch), ..self.step };
+        let step = PutSource {
+            disposable: Some(self.scratch),
+            ..self.step
+        };
         let content = writer.put_file(&location, &step, false)?;
-        Ok(DataRef::Object { type_name, blob: content.hash, size: content.size })
+        Ok(DataRef::Object {
+            type_name,
+            blob: content.hash,
+            size: content.size,
+        })
     }
 
     /// Replaces a path, or the paths in a list.
@@ -216,21 +241,40 @@ impl Returner<'_> {
         let location = self.locate(parameter, &given)?;
         let is_dir = run_as::impersonate(|| location.is_dir());
         if is_dir != (kind == ParameterKind::Dir) {
-            let found = if is_dir { "is a directory" } else { "is not a directory" };
-            return Err(invalid_path(parameter, path, found)
-                .with_detail(format!("`{parameter}` is declared with `type: {}`", kind.as_str())));
+            let found = if is_dir {
+                "is a directory"
+            } else {
+                "is not a directory"
+            };
+            return Err(invalid_path(parameter, path, found).with_detail(format!(
+                "`{parameter}` is declared with `type: {}`",
+                kind.as_str()
+            )));
         }
         if let Some(input) = self.inputs.iter().find(|input| input.path == given) {
             return Ok(input.reference.clone());
         }
         // The names of these directories differ from attempt to attempt.
         let is_root = given == self.scratch || given == self.step.directory;
-        let name = path.file_name().filter(|_| !is_root).map_or(Path::new(parameter), Path::new);
+        let name = path
+            .file_name()
+            .filter(|_| !is_root)
+            .map_or(Path::new(parameter), Path::new);
         let name = mask_path(self.step.masks, name);
         let is_in_scratch = !self.scratch.is_symlink()
-            && self.scratch.canonicalize().is_ok_and(|it| location.starts_with(it));
-        let disposable = if is_in_scratch { Some(self.scratch) } else { self.step.disposable };
-        let step = PutSource { disposable, ..self.step };
+            && self
+                .scratch
+                .canonicalize()
+                .is_ok_and(|it| location.starts_with(it));
+        let disposable = if is_in_scratch {
+            Some(self.scratch)
+        } else {
+            self.step.disposable
+        };
+        let step = PutSource {
+            disposable,
+            ..self.step
+        };
         if !is_dir {
             let stored = self.content_in_input(&given);
             let content = stored.map_or_else(|| writer.put_file(&location, &step, false), Ok)?;
@@ -242,19 +286,37 @@ impl Returner<'_> {
         let base = Path::new(location.file_name().unwrap_or_default());
         let matches = std::iter::from_fn(|| run_as::impersonate(|| walk.next()))
             .filter(|found| !matches!(found, Ok((_, Found::Unsupported(Unsupported::Special)))))
-            .map(|found| found.map(|(path, found)| Match { path: base.join(path), found }));
-        let step = PutSource { directory: location.parent().unwrap_or(&location), ..step };
-        Ok(DataRef::Dir { name, tree: writer.put_tree(base, matches, &step, false)?.reference })
+            .map(|found| {
+                found.map(|(path, found)| Match {
+                    path: base.join(path),
+                    found,
+                })
+            });
+        let step = PutSource {
+            directory: location.parent().unwrap_or(&location),
+            ..step
+        };
+        Ok(DataRef::Dir {
+            name,
+            tree: writer.put_tree(base, matches, &step, false)?.reference,
+        })
     }
 
     /// A file in an input directory is stored already.
     fn content_in_input(&self, path: &Path) -> Option<FileContent> {
         self.inputs.iter().find_map(|input| {
-            let DataRef::Dir { tree, .. } = &input.reference else { return None };
+            let DataRef::Dir { tree, .. } = &input.reference else {
+                return None;
+            };
             let inner = path.strip_prefix(&input.path).ok()?;
             let mut listings = self.listings.borrow_mut();
             let load = || Tree::load_root(self.workspaces, tree.root).ok();
-            listings.entry(tree.root).or_insert_with(load).as_ref()?.resolve_file(inner).cloned()
+            listings
+                .entry(tree.root)
+                .or_insert_with(load)
+                .as_ref()?
+                .resolve_file(inner)
+                .cloned()
         })
     }
 
@@ -264,19 +326,30 @@ impl Returner<'_> {
             invalid_path(parameter, path, "cannot be read").with_detail(error.to_string())
         })?;
         // A project's directory also holds the inputs and scratch directories of other steps.
-        let is_below =
-            |root: &PathBuf| location.strip_prefix(root).is_ok_and(|it| !it.starts_with(".dagmar"));
+        let is_below = |root: &PathBuf| {
+            location
+                .strip_prefix(root)
+                .is_ok_and(|it| !it.starts_with(".dagmar"))
+        };
         let is_object = path.starts_with(self.scratch.join(OBJECTS_SUBDIR));
-        if self.allowed.iter().any(|root| is_below(root) || is_object && location.starts_with(root))
+        if self
+            .allowed
+            .iter()
+            .any(|root| is_below(root) || is_object && location.starts_with(root))
         {
             return Ok(location);
         }
-        Err(invalid_path(parameter, path, "is outside the step's directories")
-            .with_help("writing it to the working directory or to $DAGMAR_SCRATCH"))
+        Err(
+            invalid_path(parameter, path, "is outside the step's directories")
+                .with_help("writing it to the working directory or to $DAGMAR_SCRATCH"),
+        )
     }
 }
 
 fn invalid_path(parameter: &str, path: &Path, reason: &str) -> Error {
     let path = display_path(path);
-    Error::new(Code::BadProject, format!("the path `{path}`, returned as `{parameter}`, {reason}"))
+    Error::new(
+        Code::BadProject,
+        format!("the path `{path}`, returned as `{parameter}`, {reason}"),
+    )
 }

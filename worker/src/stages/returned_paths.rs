@@ -73,8 +73,17 @@ mod tests {
     #[test]
     fn only_overlapping_attempts_that_write_conflict() {
         assert!(conflicts([10, 15, 20], [12, 15, 22]));
-        assert!(conflicts([10, 8, 20], [12, 9, 22]), "the clock of files lags behind");
-        assert!(!conflicts([10, 15, 20], [21, 25, 30]), "one ran after the other");
-        assert!(!conflicts([10, 1, 20], [12, 1, 22]), "both only read the file");
+        assert!(
+            conflicts([10, 8, 20], [12, 9, 22]),
+            "the clock of files lags behind"
+        );
+        assert!(
+            !conflicts([10, 15, 20], [21, 25, 30]),
+            "one ran after the other"
+        );
+        assert!(
+            !conflicts([10, 1, 20], [12, 1, 22]),
+            "both only read the file"
+        );
     }
 }

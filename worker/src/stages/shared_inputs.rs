@@ -107,7 +107,11 @@ pub struct InputGuard {
 
 impl SharedInputs {
     pub fn new(root: PathBuf, bytes_max: u64) -> Self {
-        SharedInputs { root, bytes_max: bytes_max.into(), index: OnceLock::new() }
+        SharedInputs {
+            root,
+            bytes_max: bytes_max.into(),
+            index: OnceLock::new(),
+        }
     }
 
     /// Changes the limit, and evicts what exceeds it.
@@ -122,7 +126,11 @@ impl SharedInputs {
 
     /// Where steps find a file or directory. None for an object.
     pub fn path_of(&self, reference: &DataRef) -> Option<PathBuf> {
-        Some(self.root.join(key_of(reference)).join(text_name(reference.name()?)))
+        Some(
+            self.root
+                .join(key_of(reference))
+                .join(text_name(reference.name()?)),
+        )
     }
 
     /// Replaces the references to files and directories by their paths, and objects by views.
@@ -137,7 +145,12 @@ impl SharedInputs {
         let input = self.index().inputs.get(&key_of(reference))?.clone();
         let generation = lock(&input.state).generation;
         let (reference, path) = (reference.clone(), self.path_of(reference)?);
-        Some(InputGuard { reference, path, input, generation })
+        Some(InputGuard {
+            reference,
+            path,
+            input,
+            generation,
+        })
     }
 
     /// Removes unused inputs, the least recently used first, to free up to `bytes`.
@@ -147,16 +160,22 @@ impl SharedInputs {
 
     fn evict_while(&self, is_needed: impl Fn(&Index, u64) -> bool) {
         let mut index = self.index();
-        let unused = index.inputs.iter().filter(|(_, input)| Arc::strong_count(input) == 1);
-        let mut unused: Vec<_> =
-            unused.map(|(key, input)| (lock(&input.state).last_used, key.clone())).collect();
+        let unused = index
+            .inputs
+            .iter()
+            .filter(|(_, input)| Arc::strong_count(input) == 1);
+        let mut unused: Vec<_> = unused
+            .map(|(key, input)| (lock(&input.state).last_used, key.clone()))
+            .collect();
         unused.sort_unstable();
         let (mut freed, mut trash) = (0, Vec::new());
         for (_, key) in unused {
             if !is_needed(&index, freed) {
                 break;
             }
-            let Some(input) = index.inputs.remove(&key) else { continue };
+            let Some(input) = index.inputs.remove(&key) else {
+                continue;
+            };
             index.bytes = index.bytes.saturating_sub(input.bytes);
             freed = input.bytes.saturating_add(freed);
             trash.extend(self.discard(&input, &mut lock(&input.state)));
@@ -172,7 +191,10 @@ impl SharedInputs {
     fn read_index(&self) -> Index {
         let (mut index, mut trash) = (Index::default(), Vec::new());
         for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
-            let (key, directory) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+            let (key, directory) = (
+                entry.file_name().to_string_lossy().into_owned(),
+                entry.path(),
+            );
             if key.starts_with('.') {
                 trash.push(directory);
             } else if let Some(bytes) = key.split_once('-').and_then(|(_, it)| it.parse().ok()) {
@@ -185,7 +207,14 @@ impl SharedInputs {
                     ..State::default()
                 };
                 index.bytes = index.bytes.saturating_add(bytes);
-                index.inputs.insert(key, Arc::new(Input { directory, bytes, state: state.into() }));
+                index.inputs.insert(
+                    key,
+                    Arc::new(Input {
+                        directory,
+                        bytes,
+                        state: state.into(),
+                    }),
+                );
             }
         }
         delete(trash, true);
@@ -199,7 +228,11 @@ impl SharedInputs {
             return input.clone();
         }
         let (directory, bytes) = (self.root.join(&key), disk_bytes(reference));
-        let input = Arc::new(Input { directory, bytes, state: Mutex::default() });
+        let input = Arc::new(Input {
+            directory,
+            bytes,
+            state: Mutex::default(),
+        });
         index.inputs.insert(key, input.clone());
         // The size is only a claim so far, and must not evict everything.
         let is_full = index.bytes > self.bytes_max() || index.inputs.len() > INPUTS_MAX;
@@ -220,7 +253,10 @@ impl SharedInputs {
 
     /// Takes an input away at once, and returns what is left to delete.
     fn discard(&self, input: &Input, state: &mut State) -> Option<PathBuf> {
-        *state = State { generation: state.generation + 1, ..State::default() };
+        *state = State {
+            generation: state.generation + 1,
+            ..State::default()
+        };
         let _ = fs::remove_file(input.directory.with_extension(VERIFIED_EXTENSION));
         let trash = self.temporary_path();
         fs::rename(&input.directory, &trash).ok().map(|()| trash)
@@ -228,8 +264,14 @@ impl SharedInputs {
 
     fn temporary_path(&self) -> PathBuf {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        let started = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-        self.root.join(format!(".{started}-{}", NEXT.fetch_add(1, Ordering::Relaxed)))
+        let started = SystemTime::UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_nanos();
+        self.root.join(format!(
+            ".{started}-{}",
+            NEXT.fetch_add(1, Ordering::Relaxed)
+        ))
     }
 
     /// The `ctime` that a change would get now.
@@ -238,7 +280,8 @@ impl SharedInputs {
             root.set_modified(SystemTime::now())?;
             root.metadata()
         });
-        read.map(|it| changed_at(&it)).map_err(|it| Error::storage("write to", &self.root, &it))
+        read.map(|it| changed_at(&it))
+            .map_err(|it| Error::storage("write to", &self.root, &it))
     }
 
     /// A time that is later than all changes so far. The clock advances only every few
@@ -259,7 +302,9 @@ impl Workspaces {
     /// Makes a file or directory available to a step. Returns None for an object.
     pub(super) fn acquire_input(&self, reference: &DataRef) -> Result<Option<InputGuard>, Error> {
         let inputs = &self.inputs;
-        let Some(path) = inputs.path_of(reference) else { return Ok(None) };
+        let Some(path) = inputs.path_of(reference) else {
+            return Ok(None);
+        };
         let input = inputs.reserve(reference);
         let mut state = lock(&input.state);
         if state.is_inherited {
@@ -279,7 +324,12 @@ impl Workspaces {
         if is_new && inputs.index().bytes > inputs.bytes_max() {
             inputs.shrink();
         }
-        Ok(Some(InputGuard { reference: reference.clone(), path, input, generation }))
+        Ok(Some(InputGuard {
+            reference: reference.clone(),
+            path,
+            input,
+            generation,
+        }))
     }
 
     /// Fails if this worker may not download the input.
@@ -301,7 +351,12 @@ impl Workspaces {
 
     /// Fails if an input was modified since it was acquired.
     pub(super) fn check_input(&self, guard: &InputGuard) -> Result<(), Error> {
-        let InputGuard { reference, path, input, generation } = guard;
+        let InputGuard {
+            reference,
+            path,
+            input,
+            generation,
+        } = guard;
         let mut state = lock(&input.state);
         if state.generation == *generation && self.verify(reference, path, input, &mut state)? {
             return Ok(());
@@ -336,7 +391,10 @@ impl Workspaces {
             let now = self.inputs.now()?;
             if !self.has_content(reference, path, since)? {
                 let trash = self.inputs.discard(input, state);
-                delete(Vec::from_iter(trash), input.bytes > BACKGROUND_REMOVAL_BYTES);
+                delete(
+                    Vec::from_iter(trash),
+                    input.bytes > BACKGROUND_REMOVAL_BYTES,
+                );
                 return Ok(false);
             }
             state.verified_at = Some(now);
@@ -372,7 +430,9 @@ impl Workspaces {
     }
 
     fn is_same_file(&self, path: &Path, content: &FileContent, since: FileTime) -> bool {
-        let Ok(found) = fs::symlink_metadata(path) else { return false };
+        let Ok(found) = fs::symlink_metadata(path) else {
+            return false;
+        };
         let is_executable = found.mode() & 0o100 != 0;
         if !found.is_file() || (found.len(), is_executable) != (content.size, content.is_executable)
         {
@@ -389,7 +449,9 @@ impl Workspaces {
         }
         // The content of an object in a bucket has no known hash, so any change to it counts.
         !is_in_bucket(content)
-            && regular_file::open(path).and_then(hash).is_ok_and(|it| it == content.hash)
+            && regular_file::open(path)
+                .and_then(hash)
+                .is_ok_and(|it| it == content.hash)
     }
 
     /// Unpacks an input in `staging` and moves it into place. Returns when it was intact.
@@ -403,21 +465,35 @@ impl Workspaces {
         let _charge = tree.charge();
         let has_bucket_files = tree.files().any(|(_, content)| is_in_bucket(content));
         let is_small = input.bytes < SMALL_INPUT_BYTES && !has_bucket_files;
-        let tree = if is_small { tree } else { self.start_from_spare(reference, tree, staging)? };
+        let tree = if is_small {
+            tree
+        } else {
+            self.start_from_spare(reference, tree, staging)?
+        };
         let tree = self.link_large_files(tree, &into)?;
         Unpacker::new(self, Existing::ReplaceAll).unpack(&tree, &into)?;
         for (path, content) in tree.files() {
-            let (path, mode) = (into.join(path), if content.is_executable { 0o555 } else { 0o444 });
+            let (path, mode) = (
+                into.join(path),
+                if content.is_executable { 0o555 } else { 0o444 },
+            );
             fs::set_permissions(&path, Permissions::from_mode(mode))
                 .map_err(|error| Error::storage("write", &path, &error))?;
         }
-        let verified_at = if is_small { self.inputs.now() } else { self.inputs.next_tick() }?;
+        let verified_at = if is_small {
+            self.inputs.now()
+        } else {
+            self.inputs.next_tick()
+        }?;
         fs::rename(staging, &input.directory)
             .map_err(|error| Error::storage("write", &input.directory, &error))?;
         if !is_small {
             // Without the record, the next daemon hashes all files.
-            let _ =
-                CheckRecord { reference: reference.clone(), verified_at }.write(&input.directory);
+            let _ = CheckRecord {
+                reference: reference.clone(),
+                verified_at,
+            }
+            .write(&input.directory);
         }
         Ok(verified_at)
     }
@@ -426,9 +502,10 @@ impl Workspaces {
     fn layout(&self, reference: &DataRef, staging: &Path) -> Result<(Tree, PathBuf), Error> {
         let name = text_name(reference.name().unwrap_or(Path::new("")));
         Ok(match reference {
-            DataRef::File { content, .. } => {
-                (Tree::new(vec![Entry::file(name, content.clone())])?, staging.to_owned())
-            }
+            DataRef::File { content, .. } => (
+                Tree::new(vec![Entry::file(name, content.clone())])?,
+                staging.to_owned(),
+            ),
             DataRef::Dir { tree, .. } => (Tree::load(self, tree)?, staging.join(name)),
             DataRef::Object { .. } => (Tree::default(), staging.to_owned()),
         })
@@ -484,7 +561,9 @@ impl Workspaces {
         // What cannot be linked is copied, which also reports the errors.
         entries.retain(|entry| {
             let content = entry.content().filter(|content| is_linkable(content));
-            content.and_then(|content| link(&into.join(&entry.path), content)).is_none()
+            content
+                .and_then(|content| link(&into.join(&entry.path), content))
+                .is_none()
         });
         Tree::new(entries)
     }
@@ -535,14 +614,24 @@ fn key_of(reference: &DataRef) -> String {
         DataRef::Dir { tree, .. } => (2, tree.root),
         DataRef::Object { .. } => (3, Digest::default()),
     };
-    let name = reference.name().unwrap_or(Path::new("")).as_os_str().as_bytes();
+    let name = reference
+        .name()
+        .unwrap_or(Path::new(""))
+        .as_os_str()
+        .as_bytes();
     let hash = Digest::of(&[&[kind][..], &reference.hash().0, &origin.0, name].concat());
     format!("{hash:.40}-{}", disk_bytes(reference))
 }
 
 fn disk_bytes(reference: &DataRef) -> u64 {
-    let files = if let DataRef::Dir { tree, .. } = reference { tree.files } else { 1 };
-    files.saturating_mul(FILE_OVERHEAD_BYTES).saturating_add(reference.size())
+    let files = if let DataRef::Dir { tree, .. } = reference {
+        tree.files
+    } else {
+        1
+    };
+    files
+        .saturating_mul(FILE_OVERHEAD_BYTES)
+        .saturating_add(reference.size())
 }
 
 /// A name that JSON can hold: bytes that are not UTF-8 become `%XX`.
@@ -574,11 +663,18 @@ impl CheckRecord {
         let text = untrusted_files::read_own(&directory.with_extension(VERIFIED_EXTENSION)).ok()?;
         let (reference, time, boot): (Json, FileTime, String) = serde_json::from_str(&text).ok()?;
         let verified_at = if boot == boot_id() { time } else { (0, 0) };
-        Some(CheckRecord { reference: DataRef::from_json(&reference)?, verified_at })
+        Some(CheckRecord {
+            reference: DataRef::from_json(&reference)?,
+            verified_at,
+        })
     }
 
     fn write(&self, directory: &Path) -> io::Result<()> {
-        let record = json!([self.reference.to_value().to_json(), self.verified_at, boot_id()]);
+        let record = json!([
+            self.reference.to_value().to_json(),
+            self.verified_at,
+            boot_id()
+        ]);
         let path = directory.with_extension(VERIFIED_EXTENSION);
         AtomicFile::write(&path, record.to_string().as_bytes(), Durability::None).map(drop)
     }
@@ -603,7 +699,11 @@ fn delete(paths: Vec<PathBuf>, in_background: bool) {
         }
     };
     if in_background {
-        drop(std::thread::Builder::new().name("inputs".to_owned()).spawn(work));
+        drop(
+            std::thread::Builder::new()
+                .name("inputs".to_owned())
+                .spawn(work),
+        );
     } else {
         work();
     }

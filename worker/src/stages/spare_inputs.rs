@@ -26,7 +26,10 @@ pub fn keep_spare_inputs(run_dir: &Path, store: &Path) -> bool {
     }
     let _ = fs::rename(&spares, run_dir.join("replaced-spares"));
     let is_new = fs::create_dir(&spares).is_ok();
-    for path in records.into_iter().flat_map(|record| [record.with_extension(""), record]) {
+    for path in records
+        .into_iter()
+        .flat_map(|record| [record.with_extension(""), record])
+    {
         let _ = fs::rename(&path, spares.join(path.file_name().unwrap_or_default()));
     }
     is_new
@@ -36,17 +39,21 @@ pub fn keep_spare_inputs(run_dir: &Path, store: &Path) -> bool {
 /// it was last checked. The rename decides between concurrent runs.
 pub(super) fn take(store: &Path, wanted: &DataRef, staging: &Path) -> Option<CheckRecord> {
     let is_dir = |reference: &DataRef| matches!(reference, DataRef::Dir { .. });
-    records_in(&spare_inputs_dir(store)).into_iter().find_map(|path| {
-        let directory = path.with_extension("");
-        let record = CheckRecord::read(&directory)?;
-        let spare = &record.reference;
-        if spare.name() != wanted.name() || is_dir(spare) != is_dir(wanted) {
-            return None;
-        }
-        fs::create_dir_all(staging.parent()?).and_then(|()| fs::rename(directory, staging)).ok()?;
-        let _ = fs::remove_file(path);
-        Some(record)
-    })
+    records_in(&spare_inputs_dir(store))
+        .into_iter()
+        .find_map(|path| {
+            let directory = path.with_extension("");
+            let record = CheckRecord::read(&directory)?;
+            let spare = &record.reference;
+            if spare.name() != wanted.name() || is_dir(spare) != is_dir(wanted) {
+                return None;
+            }
+            fs::create_dir_all(staging.parent()?)
+                .and_then(|()| fs::rename(directory, staging))
+                .ok()?;
+            let _ = fs::remove_file(path);
+            Some(record)
+        })
 }
 
 /// Removes from a directory that holds `old` whatever `new` does not have. Returns the entries that
@@ -57,7 +64,13 @@ pub(super) fn remove_differences(
     new: Tree,
 ) -> std::io::Result<Vec<Entry>> {
     let contains = |tree: &Tree, entry: &Entry| match (tree.get(&entry.path), &entry.kind) {
-        (Some(Entry { kind: EntryKind::File(found), .. }), EntryKind::File(file)) => {
+        (
+            Some(Entry {
+                kind: EntryKind::File(found),
+                ..
+            }),
+            EntryKind::File(file),
+        ) => {
             (found.hash, found.size, found.is_executable)
                 == (file.hash, file.size, file.is_executable)
         }
@@ -65,9 +78,14 @@ pub(super) fn remove_differences(
     };
     for Entry { path, .. } in old.entries().iter().filter(|entry| !contains(&new, entry)) {
         remove_all(&directory.join(path))?;
-        let parents = path.ancestors().skip(1).filter(|parent| *parent != Path::new(""));
+        let parents = path
+            .ancestors()
+            .skip(1)
+            .filter(|parent| *parent != Path::new(""));
         // This stops at the first directory that is not empty.
-        let _ = parents.map(|parent| directory.join(parent)).try_for_each(fs::remove_dir);
+        let _ = parents
+            .map(|parent| directory.join(parent))
+            .try_for_each(fs::remove_dir);
     }
     let mut entries = new.into_entries();
     entries.retain(|entry| !contains(old, entry));
@@ -75,6 +93,12 @@ pub(super) fn remove_differences(
 }
 
 fn records_in(inputs: &Path) -> Vec<PathBuf> {
-    let paths = fs::read_dir(inputs).into_iter().flatten().flatten().map(|entry| entry.path());
-    paths.filter(|path| path.extension().is_some_and(|it| it == VERIFIED_EXTENSION)).collect()
+    let paths = fs::read_dir(inputs)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    paths
+        .filter(|path| path.extension().is_some_and(|it| it == VERIFIED_EXTENSION))
+        .collect()
 }

@@ -30,7 +30,10 @@ struct MemoryStore(Arc<Mutex<BTreeMap<Digest, Vec<u8>>>>);
 impl MemoryStore {
     fn add(&self, bytes: &[u8]) -> Digest {
         let blob = Digest::of(bytes);
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(blob, bytes.to_vec());
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(blob, bytes.to_vec());
         blob
     }
 }
@@ -39,7 +42,9 @@ impl RemoteStore for MemoryStore {
     fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         let (available, mut writer) = (self.0.lock().unwrap(), store.writer()?);
         for blob in blobs {
-            let found = available.get(blob).ok_or_else(|| Error::new(Code::NotFound, "no blob"))?;
+            let found = available
+                .get(blob)
+                .ok_or_else(|| Error::new(Code::NotFound, "no blob"))?;
             writer.append(*blob, found, true)?;
         }
         writer.commit()
@@ -72,7 +77,12 @@ impl Fixture {
         )
         .unwrap();
         stages.set_wake(wake);
-        Fixture { directory, stages, woken, fences: HashSet::new() }
+        Fixture {
+            directory,
+            stages,
+            woken,
+            fences: HashSet::new(),
+        }
     }
 
     fn in_place() -> Fixture {
@@ -83,7 +93,12 @@ impl Fixture {
         let workspaces = directory.path().join("workspaces");
         let mut stages = Stages::in_place(directory.path(), &workspaces, &blobs);
         stages.set_wake(wake);
-        Fixture { directory, stages, woken, fences: HashSet::new() }
+        Fixture {
+            directory,
+            stages,
+            woken,
+            fences: HashSet::new(),
+        }
     }
 
     fn next(&mut self) -> Option<StagedTrial> {
@@ -93,7 +108,10 @@ impl Fixture {
 
     fn prepare(&mut self, start: StartTrial) -> Result<Option<Workspace>, Error> {
         // The removal of the earlier workspace would race with the making of the new one.
-        assert!(self.fences.insert(start.fence), "each trial has a fence of its own");
+        assert!(
+            self.fences.insert(start.fence),
+            "each trial has a fence of its own"
+        );
         self.stages.prepare(start).unwrap();
         match self.next() {
             Some(StagedTrial::Prepared(_, prepared)) => prepared,
@@ -108,12 +126,21 @@ impl Fixture {
         workspace: Option<Workspace>,
         status: TrialStatus,
     ) -> Outcome {
-        let base = workspace.as_ref().map_or(self.directory.path(), Workspace::path);
+        let base = workspace
+            .as_ref()
+            .map_or(self.directory.path(), Workspace::path);
         let directory = task_directory(&start.task, base);
         let output = self.directory.path().join("output");
-        let ended =
-            EndedTrial { task: start.task.clone(), directory, output, workspace, masks: None };
-        self.stages.publish(outcome(start.fence, status), ended).unwrap();
+        let ended = EndedTrial {
+            task: start.task.clone(),
+            directory,
+            output,
+            workspace,
+            masks: None,
+        };
+        self.stages
+            .publish(outcome(start.fence, status), ended)
+            .unwrap();
         match self.next() {
             Some(StagedTrial::Published(outcome, _)) => outcome,
             _ => panic!("the trial is not published"),
@@ -124,7 +151,12 @@ impl Fixture {
     fn wait_for_workspaces(&self, count: usize) {
         let root = self.directory.path().join("workspaces");
         let is_of_trial = |entry: &io::Result<fs::DirEntry>| {
-            !entry.as_ref().unwrap().file_name().to_string_lossy().starts_with('.')
+            !entry
+                .as_ref()
+                .unwrap()
+                .file_name()
+                .to_string_lossy()
+                .starts_with('.')
         };
         while fs::read_dir(&root).unwrap().filter(is_of_trial).count() != count {
             std::thread::yield_now();
@@ -148,24 +180,46 @@ fn outcome(fence: Fence, status: TrialStatus) -> Outcome {
 fn start(fence: u64, get: &[&str], put: &[&str], upstream: &[OutputValue]) -> StartTrial {
     let mut start = testing::start(fence, "true");
     let texts = |all: &[&str]| all.iter().map(|text| (*text).to_owned()).collect();
-    let catalog = Catalog { get: texts(get), put: texts(put), ..Catalog::default() };
-    start.task = Arc::new(Task { catalog, ..(*start.task).clone() });
-    let overlay = upstream
-        .iter()
-        .fold(ValueView::default(), |view, output| view.with(&output.key, 0, output.value.clone()));
-    start.scope = Scope { overlay, base: None };
+    let catalog = Catalog {
+        get: texts(get),
+        put: texts(put),
+        ..Catalog::default()
+    };
+    start.task = Arc::new(Task {
+        catalog,
+        ..(*start.task).clone()
+    });
+    let overlay = upstream.iter().fold(ValueView::default(), |view, output| {
+        view.with(&output.key, 0, output.value.clone())
+    });
+    start.scope = Scope {
+        overlay,
+        base: None,
+    };
     start
 }
 
 /// The project with one file.
 fn project(remote: &MemoryStore) -> Digest {
     let (hash, location) = (remote.add(TEXT), FileLocation::Blob);
-    let file =
-        Entry::file("a/b.csv", FileContent { hash, size: 4, is_executable: false, location });
+    let file = Entry::file(
+        "a/b.csv",
+        FileContent {
+            hash,
+            size: 4,
+            is_executable: false,
+            location,
+        },
+    );
     let directory = TempDir::new().unwrap();
     let store = BlobStore::open(directory.path()).unwrap();
     let mut writer = store.writer().unwrap();
-    let root = Tree::new(vec![file]).unwrap().store_listing(&mut writer).unwrap().reference.root;
+    let root = Tree::new(vec![file])
+        .unwrap()
+        .store_listing(&mut writer)
+        .unwrap()
+        .reference
+        .root;
     writer.commit().unwrap();
     remote.add(&store.content(root).unwrap())
 }
@@ -176,7 +230,10 @@ fn each_trial_gets_its_own_project_copy_until_it_ends() {
     let code = Some(project(&remote));
     let mut fixture = Fixture::isolated(&remote);
     let prepared = [1, 2].map(|fence| {
-        let start = StartTrial { code_snapshot: code, ..testing::start(fence, "true") };
+        let start = StartTrial {
+            code_snapshot: code,
+            ..testing::start(fence, "true")
+        };
         fixture.prepare(start).unwrap().unwrap()
     });
     fs::write(prepared[0].path().join("a/b.csv"), "changed").unwrap();
@@ -220,11 +277,17 @@ fn an_abandoned_trial_leaves_no_workspace() {
     let mut fixture = Fixture::isolated(&remote);
     fixture
         .stages
-        .prepare(StartTrial { code_snapshot: code, ..testing::start(1, "true") })
+        .prepare(StartTrial {
+            code_snapshot: code,
+            ..testing::start(1, "true")
+        })
         .unwrap();
     let status = fixture.stages.abandon(Fence(1));
     assert!(
-        matches!(status, Some(AgentInput::ProcessNotStarted { fence: Fence(1) })),
+        matches!(
+            status,
+            Some(AgentInput::ProcessNotStarted { fence: Fence(1) })
+        ),
         "{status:?}"
     );
     assert!(fixture.stages.abandon(Fence(1)).is_none());
@@ -238,7 +301,10 @@ fn preparation_fails_if_a_project_blob_is_missing() {
     let code = Some(project(&remote));
     remote.0.lock().unwrap().remove(&Digest::of(TEXT));
     let mut fixture = Fixture::isolated(&remote);
-    let prepared = fixture.prepare(StartTrial { code_snapshot: code, ..testing::start(1, "true") });
+    let prepared = fixture.prepare(StartTrial {
+        code_snapshot: code,
+        ..testing::start(1, "true")
+    });
     assert_eq!(prepared.err().map(|error| error.code), Some(Code::NotFound));
     fixture.wait_for_workspaces(0);
 }
@@ -257,16 +323,32 @@ fn artifacts_pass_between_workers() {
     let program = fs::Permissions::from_mode(0o755);
     fs::set_permissions(root.join("tool"), program).unwrap();
     let put = first_worker.publish(&first, Some(workspace), TrialStatus::Succeeded);
-    let keys: Vec<_> = put.outputs.iter().map(|output| output.key.clone()).collect();
+    let keys: Vec<_> = put
+        .outputs
+        .iter()
+        .map(|output| output.key.clone())
+        .collect();
     let file = |path| OutputKind::File.key(path);
-    assert_eq!(keys, [file("out/a.csv"), file("tool"), OutputKind::UnstoredFiles.key("")]);
+    assert_eq!(
+        keys,
+        [
+            file("out/a.csv"),
+            file("tool"),
+            OutputKind::UnstoredFiles.key("")
+        ]
+    );
     assert_eq!(put.outputs[2].value.unquoted(), "out/a.log (10 bytes)");
     first_worker.wait_for_workspaces(0);
     let mut second_worker = Fixture::isolated(&remote);
-    let workspace =
-        second_worker.prepare(start(2, &["out", "t*"], &[], &put.outputs)).unwrap().unwrap();
+    let workspace = second_worker
+        .prepare(start(2, &["out", "t*"], &[], &put.outputs))
+        .unwrap()
+        .unwrap();
     assert_eq!(fs::read(workspace.path().join("out/a.csv")).unwrap(), TEXT);
-    let mode = fs::metadata(workspace.path().join("tool")).unwrap().permissions().mode();
+    let mode = fs::metadata(workspace.path().join("tool"))
+        .unwrap()
+        .permissions()
+        .mode();
     assert_eq!(mode & 0o111, 0o111);
 }
 
@@ -283,13 +365,19 @@ fn unstored_files_are_listed_and_inputs_are_not() {
         is_stored: true,
     };
     let mut unstored = |fence, write: &dyn Fn(&Path)| {
-        let start =
-            StartTrial { code_snapshot: code, ..start(fence, &["got"], &[], &[input.to_output()]) };
+        let start = StartTrial {
+            code_snapshot: code,
+            ..start(fence, &["got"], &[], &[input.to_output()])
+        };
         let workspace = fixture.prepare(start.clone()).unwrap().unwrap();
         write(workspace.path());
         let ended = fixture.publish(&start, Some(workspace), TrialStatus::Succeeded);
         fixture.wait_for_workspaces(0);
-        ended.outputs.iter().map(|output| output.value.unquoted()).collect::<Vec<_>>()
+        ended
+            .outputs
+            .iter()
+            .map(|output| output.value.unquoted())
+            .collect::<Vec<_>>()
     };
     assert!(unstored(1, &|_| ()).is_empty());
     let written = unstored(2, &|root| {
@@ -300,7 +388,11 @@ fn unstored_files_are_listed_and_inputs_are_not() {
         fs::write(root.join("model"), [0; 2_000]).unwrap();
     });
     let expected = "model (2.0 kB), a/b.csv (4 bytes), c (4 bytes) and 2 more";
-    assert_eq!(written, [expected], "the largest first; a changed file counts, a cache does not");
+    assert_eq!(
+        written,
+        [expected],
+        "the largest first; a changed file counts, a cache does not"
+    );
 }
 
 #[test]
@@ -311,13 +403,20 @@ fn a_missing_artifact_is_reported_with_the_available_ones() {
     assert_eq!(error.details, ["no earlier step has stored any artifacts"]);
     let writer = start(2, &[], &["b.csv"], &[]);
     let put = fixture.publish(&writer, None, TrialStatus::Succeeded);
-    let error = fixture.prepare(start(3, &["a.csv"], &[], &put.outputs)).unwrap_err();
+    let error = fixture
+        .prepare(start(3, &["a.csv"], &[], &put.outputs))
+        .unwrap_err();
     assert_eq!(error.message, "artifact `a.csv` not found");
     assert_eq!(error.details, ["artifacts of earlier steps: b.csv"]);
     // In place the file comes back as it was put, whatever happened to it since.
     fs::write(fixture.directory.path().join("b.csv"), "newer").unwrap();
-    fixture.prepare(start(4, &["*.csv"], &[], &put.outputs)).unwrap();
-    assert_eq!(fs::read(fixture.directory.path().join("b.csv")).unwrap(), TEXT);
+    fixture
+        .prepare(start(4, &["*.csv"], &[], &put.outputs))
+        .unwrap();
+    assert_eq!(
+        fs::read(fixture.directory.path().join("b.csv")).unwrap(),
+        TEXT
+    );
 }
 
 #[test]
@@ -327,16 +426,28 @@ fn a_step_that_did_not_write_its_files_fails() {
     let writer = start(1, &[], &["a.csv", "b.csv"], &[]);
     let ended = fixture.publish(&writer, None, TrialStatus::Succeeded);
     assert_eq!(ended.status, TrialStatus::Failed(ExitReason::InvalidOutput));
-    assert!(ended.last_lines.contains("the step did not write `a.csv`"), "{ended:?}");
+    assert!(
+        ended.last_lines.contains("the step did not write `a.csv`"),
+        "{ended:?}"
+    );
     assert!(ended.last_lines.contains("b.csv"), "{ended:?}");
     // A step that failed publishes what it wrote, and a missing file is no second error.
     let failed = TrialStatus::Failed(ExitReason::Code(3));
     let ended = fixture.publish(&writer, None, failed);
     assert_eq!((ended.status, ended.outputs.len()), (failed, 1));
-    let optional = Catalog { is_optional: true, ..writer.task.catalog.clone() };
-    let task = Arc::new(Task { catalog: optional, ..(*writer.task).clone() });
+    let optional = Catalog {
+        is_optional: true,
+        ..writer.task.catalog.clone()
+    };
+    let task = Arc::new(Task {
+        catalog: optional,
+        ..(*writer.task).clone()
+    });
     let ended = fixture.publish(&StartTrial { task, ..writer }, None, TrialStatus::Succeeded);
-    assert_eq!((ended.status, ended.outputs.len()), (TrialStatus::Succeeded, 1));
+    assert_eq!(
+        (ended.status, ended.outputs.len()),
+        (TrialStatus::Succeeded, 1)
+    );
 }
 
 #[test]
@@ -345,9 +456,15 @@ fn symlinks_cannot_escape_the_step_directory() {
     let (root, outside) = (fixture.directory.path().to_owned(), TempDir::new().unwrap());
     fs::write(outside.path().join("secret"), "x").unwrap();
     symlink(outside.path(), root.join("link")).unwrap();
-    let ended =
-        fixture.publish(&start(1, &[], &["link/secret"], &[]), None, TrialStatus::Succeeded);
-    assert!(ended.last_lines.contains("`link/secret` is outside"), "{ended:?}");
+    let ended = fixture.publish(
+        &start(1, &[], &["link/secret"], &[]),
+        None,
+        TrialStatus::Succeeded,
+    );
+    assert!(
+        ended.last_lines.contains("`link/secret` is outside"),
+        "{ended:?}"
+    );
     let file = ArtifactFile {
         path: "link/secret".into(),
         blob: Digest::of(TEXT),
@@ -355,7 +472,9 @@ fn symlinks_cannot_escape_the_step_directory() {
         is_executable: false,
         is_stored: true,
     };
-    let error = fixture.prepare(start(2, &["link"], &[], &[file.to_output()])).unwrap_err();
+    let error = fixture
+        .prepare(start(2, &["link"], &[], &[file.to_output()]))
+        .unwrap_err();
     assert!(error.message.contains("is outside"), "{error}");
     assert_eq!(fs::read(outside.path().join("secret")).unwrap(), b"x");
 }
@@ -366,18 +485,34 @@ fn a_trial_abandoned_while_publishing_still_ends() {
     let writer = start(1, &[], &["a.csv"], &[]);
     let directory = fixture.directory.path().to_owned();
     let output = directory.join("output");
-    let ended =
-        EndedTrial { task: writer.task.clone(), directory, output, workspace: None, masks: None };
-    fixture.stages.publish(outcome(Fence(1), TrialStatus::Succeeded), ended).unwrap();
+    let ended = EndedTrial {
+        task: writer.task.clone(),
+        directory,
+        output,
+        workspace: None,
+        masks: None,
+    };
+    fixture
+        .stages
+        .publish(outcome(Fence(1), TrialStatus::Succeeded), ended)
+        .unwrap();
     let status = fixture.stages.abandon(Fence(1));
-    assert!(matches!(status, Some(AgentInput::ProcessEnded(_))), "{status:?}");
+    assert!(
+        matches!(status, Some(AgentInput::ProcessEnded(_))),
+        "{status:?}"
+    );
     assert!(fixture.next().is_none());
 }
 
 #[test]
 fn a_working_directory_is_inside_the_workspace() {
     let mut fixture = Fixture::isolated(&MemoryStore::default());
-    let cases = [("a/b", true), ("../1", false), ("/tmp", false), ("a/../..", false)];
+    let cases = [
+        ("a/b", true),
+        ("../1", false),
+        ("/tmp", false),
+        ("a/../..", false),
+    ];
     for (fence, (working_dir, is_inside)) in (1..).zip(cases) {
         let mut start = start(fence, &[], &["x"], &[]);
         let task = Arc::make_mut(&mut start.task);
@@ -392,12 +527,17 @@ fn a_directory_is_stored_without_unchanged_project_files() {
     let code = Some(project(&remote));
     let mut fixture = Fixture::isolated(&remote);
     let mut put = |fence, pattern: &str, write: &dyn Fn(&Path)| {
-        let start = StartTrial { code_snapshot: code, ..start(fence, &[], &[pattern], &[]) };
+        let start = StartTrial {
+            code_snapshot: code,
+            ..start(fence, &[], &[pattern], &[])
+        };
         let workspace = fixture.prepare(start.clone()).unwrap().unwrap();
         write(&workspace.path().join("a"));
         let outcome = fixture.publish(&start, Some(workspace), TrialStatus::Succeeded);
-        let files =
-            outcome.outputs.iter().filter_map(|it| ArtifactFile::from_output(&it.key, &it.value));
+        let files = outcome
+            .outputs
+            .iter()
+            .filter_map(|it| ArtifactFile::from_output(&it.key, &it.value));
         files.map(|file| file.path.to_string()).collect::<Vec<_>>()
     };
     let new = |dir: &Path| fs::write(dir.join("new"), "").unwrap();
@@ -411,7 +551,12 @@ fn a_directory_is_stored_without_unchanged_project_files() {
         let copied = fs::copy(dir.join("b.csv"), dir.join("copy"));
         copied.unwrap();
         let time = fs::metadata(dir.join("b.csv")).unwrap().modified().unwrap();
-        fs::File::options().write(true).open(dir.join("copy")).unwrap().set_modified(time).unwrap();
+        fs::File::options()
+            .write(true)
+            .open(dir.join("copy"))
+            .unwrap()
+            .set_modified(time)
+            .unwrap();
     };
     assert_eq!(put(6, "a", &copy), ["a/copy"]);
 }
@@ -431,8 +576,13 @@ fn a_file_and_directory_conflict_is_not_a_transient_error() {
     let mut fixture = Fixture::isolated(&remote);
     for (fence, path) in (1..).zip(["a", "a/b.csv/c"]) {
         let start = start(fence, &[path], &[], &[file(path).to_output()]);
-        let workspace =
-            fixture.prepare(StartTrial { code_snapshot: code, ..start }).unwrap().unwrap();
+        let workspace = fixture
+            .prepare(StartTrial {
+                code_snapshot: code,
+                ..start
+            })
+            .unwrap()
+            .unwrap();
         assert_eq!(fs::read(workspace.path().join(path)).unwrap(), TEXT);
     }
     // The files of a user stay.
@@ -452,10 +602,17 @@ fn project_files_satisfy_get_without_a_put() {
     let remote = MemoryStore::default();
     let code = Some(project(&remote));
     let mut fixture = Fixture::isolated(&remote);
-    let cases = [("a/b.csv", true), ("a", true), ("a/*.csv", true), ("b", false)];
+    let cases = [
+        ("a/b.csv", true),
+        ("a", true),
+        ("a/*.csv", true),
+        ("b", false),
+    ];
     for (fence, (pattern, is_up_to_date)) in (1..).zip(cases) {
-        let prepared = fixture
-            .prepare(StartTrial { code_snapshot: code, ..start(fence, &[pattern], &[], &[]) });
+        let prepared = fixture.prepare(StartTrial {
+            code_snapshot: code,
+            ..start(fence, &[pattern], &[], &[])
+        });
         assert_eq!(prepared.is_ok(), is_up_to_date, "{pattern}");
     }
 }

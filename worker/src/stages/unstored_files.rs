@@ -30,15 +30,31 @@ pub fn summary(directory: &Path, stored: &[PathPattern]) -> Option<OutputValue> 
         text += &format!(" and {} more", unstored.len() - LISTED_MAX);
     }
     let (key, value) = (OutputKind::UnstoredFiles.key(""), Value::text(&text));
-    (!unstored.is_empty()).then_some(OutputValue { key, value, source: OutputSource::Variable })
+    (!unstored.is_empty()).then_some(OutputValue {
+        key,
+        value,
+        source: OutputSource::Variable,
+    })
 }
 
 /// Sizes and paths of unstored files. Uses two threads, because the next step is waiting.
 fn search(directory: &Path, stored: &[PathPattern]) -> Vec<(u64, String)> {
-    let mut first = Search { stored, unstored: Vec::new(), pending_dirs: Vec::new(), visited: 0 };
+    let mut first = Search {
+        stored,
+        unstored: Vec::new(),
+        pending_dirs: Vec::new(),
+        visited: 0,
+    };
     first.visit(directory, "");
-    let pending_dirs = first.pending_dirs.split_off(first.pending_dirs.len().div_ceil(2));
-    let mut second = Search { stored, unstored: Vec::new(), pending_dirs, visited: 0 };
+    let pending_dirs = first
+        .pending_dirs
+        .split_off(first.pending_dirs.len().div_ceil(2));
+    let mut second = Search {
+        stored,
+        unstored: Vec::new(),
+        pending_dirs,
+        visited: 0,
+    };
     std::thread::scope(|scope| {
         if !second.pending_dirs.is_empty() {
             scope.spawn(|| second.visit_pending());
@@ -72,15 +88,23 @@ impl Search<'_> {
             if self.visited > VISITED_MAX {
                 return;
             }
-            let Ok(metadata) = entry.metadata() else { continue };
+            let Ok(metadata) = entry.metadata() else {
+                continue;
+            };
             let name = entry.file_name();
             let name = name.to_string_lossy();
             if is_unmodified_input(&metadata) || name.starts_with('.') || name == PYCACHE_DIR {
                 continue;
             }
-            let child_path =
-                if path.is_empty() { name.into_owned() } else { format!("{path}/{name}") };
-            let mut patterns = self.stored.iter().filter(|pattern| pattern.matches(&child_path));
+            let child_path = if path.is_empty() {
+                name.into_owned()
+            } else {
+                format!("{path}/{name}")
+            };
+            let mut patterns = self
+                .stored
+                .iter()
+                .filter(|pattern| pattern.matches(&child_path));
             if metadata.is_dir() {
                 if !patterns.any(PathPattern::is_whole_directory) {
                     self.pending_dirs.push((entry.path(), child_path));

@@ -61,7 +61,11 @@ type Project = Arc<Mutex<Option<Arc<Tree>>>>;
 /// The trial of a workspace, or of a checkpoint directory.
 pub fn trial_of(path: &Path) -> Option<Fence> {
     let name = path.file_name()?.to_str()?;
-    name.strip_prefix(CHECKPOINT_PREFIX).unwrap_or(name).parse().ok().map(Fence)
+    name.strip_prefix(CHECKPOINT_PREFIX)
+        .unwrap_or(name)
+        .parse()
+        .ok()
+        .map(Fence)
 }
 
 /// The workspace of a trial, and the copy of the project that it is.
@@ -151,7 +155,11 @@ impl Workspaces {
     ) -> Result<Workspaces, Error> {
         let workspaces = Workspaces::new(workspaces, workspaces, blobs, settings);
         let load_budget = Some(LoadBudget::new(LOADED_BYTES_MAX, LOAD_TIMEOUT.as_std()));
-        let workspaces = Workspaces { remote: Some(remote), load_budget, ..workspaces };
+        let workspaces = Workspaces {
+            remote: Some(remote),
+            load_budget,
+            ..workspaces
+        };
         workspaces.store()?;
         Ok(workspaces)
     }
@@ -168,7 +176,10 @@ impl Workspaces {
 
     /// All workspaces that are there.
     pub fn list(&self) -> Vec<PathBuf> {
-        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        let entries = fs::read_dir(&self.directory)
+            .into_iter()
+            .flatten()
+            .flatten();
         entries.map(|entry| entry.path()).collect()
     }
 
@@ -190,7 +201,10 @@ impl Workspaces {
 
     /// The text of a large value, which is in the local store.
     pub fn read_large_value(&self, digest: Digest) -> Result<String, Error> {
-        match self.store().and_then(|store| StoredItems(store).large_value(digest)) {
+        match self
+            .store()
+            .and_then(|store| StoredItems(store).large_value(digest))
+        {
             // The next start fetches the value again.
             Err(error) if self.remote.is_some() && error.code != Code::BadProject => {
                 Err(Error::new(Code::Busy, error.to_string()))
@@ -223,9 +237,15 @@ impl Workspaces {
 
     /// Fetches a trial's project and input files. Returns its workspace; None if it runs in place.
     pub fn prepare(&self, start: &StartTrial) -> Result<Option<PreparedWorkspace>, Error> {
-        let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
+        let environment = self
+            .environment
+            .get()
+            .map(Vec::as_slice)
+            .unwrap_or_default();
         if self.is_in_place(start) {
-            self.secret_caches.for_trial(start).fetch_missing(&start.task, &self.root, environment);
+            self.secret_caches
+                .for_trial(start)
+                .fetch_missing(&start.task, &self.root, environment);
             return self.get_inputs(start, &self.root).map(|()| None);
         }
         let path = self.workspace_of(start.fence);
@@ -249,7 +269,9 @@ impl Workspaces {
                 let chowned = run_as.chown_tree(&path);
                 chowned.map_err(|error| Error::storage("give", &path, &error))?;
             }
-            self.secret_caches.for_trial(start).fetch_missing(&start.task, &path, environment);
+            self.secret_caches
+                .for_trial(start)
+                .fetch_missing(&start.task, &path, environment);
             Ok(copy)
         });
         let copy = created.inspect_err(|_| self.remove(&path))?;
@@ -259,7 +281,11 @@ impl Workspaces {
 
     /// Not for the worker's loop: the submitter decides how much there is to read.
     pub(super) fn virtual_environment(&self, task: &Task, workspace: &Path) -> ResolvedEnvironment {
-        let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
+        let environment = self
+            .environment
+            .get()
+            .map(Vec::as_slice)
+            .unwrap_or_default();
         let fallback = self.directory.parent().unwrap_or(workspace);
         let cache_dir = virtual_environment::cache_dir(environment, fallback);
         VirtualEnvironment::for_task(task, workspace, true, &cache_dir)
@@ -289,7 +315,9 @@ impl Workspaces {
             }
         };
         let selected = select_artifacts(self, catalog, &start.scope.artifacts(), &exists_locally)?;
-        selected.iter().try_for_each(|tree| unpacker.unpack(tree, &directory))?;
+        selected
+            .iter()
+            .try_for_each(|tree| unpacker.unpack(tree, &directory))?;
         self.record_unpacked(&selected, &directory);
         Ok(())
     }
@@ -317,7 +345,9 @@ impl Workspaces {
             Err(error) => {
                 let text = error_text("cannot store artifacts", &error);
                 let masked = ended.masks.as_ref().map(|masks| masks.mask_str(&text));
-                outcome.outputs.retain(|output| OutputKind::Environment.matches(&output.key));
+                outcome
+                    .outputs
+                    .retain(|output| OutputKind::Environment.matches(&output.key));
                 Outcome {
                     status: TrialStatus::Failed(ExitReason::InvalidOutput),
                     last_lines: masked.unwrap_or(text).into(),
@@ -337,24 +367,37 @@ impl Workspaces {
         catalog_put::mask_notebook(ended)?;
         let has_succeeded = outcome.status == TrialStatus::Succeeded;
         let attempt = self.attempts.get(outcome.fence);
-        let inputs = attempt.as_ref().map(|attempt| attempt.inputs()).unwrap_or_default();
+        let inputs = attempt
+            .as_ref()
+            .map(|attempt| attempt.inputs())
+            .unwrap_or_default();
         match inputs.iter().try_for_each(|input| self.check_input(input)) {
             Err(error) if has_succeeded => return Err(error),
             // This may be why the step failed, also if another step was at fault.
             Err(error) => {
                 let text = single_line(&error);
-                let text = ended.masks.as_ref().map_or(text.clone(), |masks| masks.mask_str(&text));
-                outcome.last_lines =
-                    format!("{}\n{text}", outcome.last_lines.trim_end()).trim_start().into();
+                let text = ended
+                    .masks
+                    .as_ref()
+                    .map_or(text.clone(), |masks| masks.mask_str(&text));
+                outcome.last_lines = format!("{}\n{text}", outcome.last_lines.trim_end())
+                    .trim_start()
+                    .into();
             }
             Ok(()) => {}
         }
         let scratch = self.attempts.scratch_dir(outcome.fence);
         // The step may have left a link there, to a directory that its container does not show.
         let preserved = scratch.join(PUT_LINKS_SUBDIR).canonicalize().ok();
-        let own_scratch = scratch.canonicalize().ok().filter(|_| !scratch.is_symlink());
+        let own_scratch = scratch
+            .canonicalize()
+            .ok()
+            .filter(|_| !scratch.is_symlink());
         let preserved = preserved.filter(|it| own_scratch.iter().any(|own| it.starts_with(own)));
-        let input_paths: Vec<_> = inputs.iter().flat_map(|it| it.path.canonicalize()).collect();
+        let input_paths: Vec<_> = inputs
+            .iter()
+            .flat_map(|it| it.path.canonicalize())
+            .collect();
         let workspace = ended.workspace.as_ref();
         let snapshot = workspace.and_then(Workspace::snapshot);
         // A resident process still uses the files in its directory, and not all are the step's.
@@ -374,7 +417,10 @@ impl Workspaces {
             let (task, kinds) = (&*ended.task, &*attempt.start.kinds);
             returned_data::restore_references(task, kinds, &inputs, &mut outcome.outputs);
             if returned_data::returns_data(task)
-                || outcome.outputs.iter().any(|it| returned_data::names_data(it, kinds))
+                || outcome
+                    .outputs
+                    .iter()
+                    .any(|it| returned_data::names_data(it, kinds))
             {
                 let own = match &ended.workspace {
                     Some(workspace) => vec![workspace.path()],
@@ -382,8 +428,10 @@ impl Workspaces {
                     None => vec![&*self.root, &*ended.directory],
                 };
                 let own = own.into_iter().flat_map(Path::canonicalize);
-                let allowed: Vec<_> =
-                    own.chain(own_scratch.clone()).chain(input_paths.iter().cloned()).collect();
+                let allowed: Vec<_> = own
+                    .chain(own_scratch.clone())
+                    .chain(input_paths.iter().cloned())
+                    .collect();
                 Returner {
                     workspaces: self,
                     fence: outcome.fence,
@@ -400,19 +448,32 @@ impl Workspaces {
         }
         large_values::offload(&mut writer, &mut outcome.outputs)?;
         outcome.outputs.extend(artifacts);
-        let reserved = if ended.task.is_traced() { OUTCOME_RESERVE_BYTES } else { 0 };
+        let reserved = if ended.task.is_traced() {
+            OUTCOME_RESERVE_BYTES
+        } else {
+            0
+        };
         if outcome.bytes() + reserved > OUTCOME_BYTES_MAX {
             return Err(Error::new(Code::BadProject, "the step has too many outputs to record")
                 .with_help("putting one directory instead of each file, and combining the values into one JSON object"));
         }
         if private.is_some() {
-            let checkpointed = if has_succeeded { &[][..] } else { &ended.task.keep };
+            let checkpointed = if has_succeeded {
+                &[][..]
+            } else {
+                &ended.task.keep
+            };
             let stored = catalog.put.iter().chain(checkpointed);
-            let stored: Vec<_> = stored.filter_map(|text| PathPattern::new(text).ok()).collect();
+            let stored: Vec<_> = stored
+                .filter_map(|text| PathPattern::new(text).ok())
+                .collect();
             if let Some(mut note) =
                 run_as::impersonate(|| unstored_files::summary(&ended.directory, &stored))
             {
-                ended.masks.iter().for_each(|masks| mask_value(masks, &mut note));
+                ended
+                    .masks
+                    .iter()
+                    .for_each(|masks| mask_value(masks, &mut note));
                 outcome.outputs.push(note);
                 if outcome.bytes() + reserved > OUTCOME_BYTES_MAX {
                     outcome.outputs.pop();
@@ -458,7 +519,11 @@ impl Workspaces {
         self.clear_pool();
         self.inputs.evict(u64::MAX);
         let store = self.store()?;
-        if is_idle { store.remove(blobs).map(|()| true) } else { store.remove_unused(blobs) }
+        if is_idle {
+            store.remove(blobs).map(|()| true)
+        } else {
+            store.remove_unused(blobs)
+        }
     }
 
     pub(super) fn resize_caches(&self) -> Result<(), Error> {
@@ -516,10 +581,13 @@ impl Workspaces {
     ) -> Result<(), Error> {
         let store = self.store()?;
         let Some(remote) = &self.remote else {
-            return blobs.into_iter().try_for_each(|blob| store.read(blob).map(|_| ()));
+            return blobs
+                .into_iter()
+                .try_for_each(|blob| store.read(blob).map(|_| ()));
         };
         let is_missing = |blob: &Digest| store.read(*blob).is_err();
-        self.fetches.fetch_missing(blobs, is_missing, |missing| remote.fetch(store, missing))
+        self.fetches
+            .fetch_missing(blobs, is_missing, |missing| remote.fetch(store, missing))
     }
 }
 
@@ -535,7 +603,11 @@ impl BlobSource for Workspaces {
     }
 
     fn prefetch(&self, blobs: &[Digest]) -> Result<(), Error> {
-        if self.remote.is_some() { self.ensure_local(blobs.iter().copied()) } else { Ok(()) }
+        if self.remote.is_some() {
+            self.ensure_local(blobs.iter().copied())
+        } else {
+            Ok(())
+        }
     }
 
     fn make_room(
@@ -572,5 +644,7 @@ pub fn error_text(context: &str, error: &Error) -> String {
 pub fn single_line(error: &Error) -> String {
     let details = error.details.iter().map(|detail| format!("; {detail}"));
     let help = error.help.iter().map(|help| format!("; try: {help}"));
-    details.chain(help).fold(error.message.clone(), |line, part| line + &part)
+    details
+        .chain(help)
+        .fold(error.message.clone(), |line, part| line + &part)
 }

@@ -173,7 +173,10 @@ impl Environments {
 
     /// Sets whether the steps are those of a cluster.
     pub fn on_cluster(self, is_on_cluster: bool) -> Self {
-        Environments { is_on_cluster, ..self }
+        Environments {
+            is_on_cluster,
+            ..self
+        }
     }
 
     /// Reads the texts of large values with this reader, and takes the paths of inputs from
@@ -183,7 +186,11 @@ impl Environments {
         read_large_value: large_value::LargeValueReader,
         attempts: Option<Attempts>,
     ) -> Self {
-        Environments { read_large_value, attempts, ..self }
+        Environments {
+            read_large_value,
+            attempts,
+            ..self
+        }
     }
 
     /// Prepares the environment of a trial with `extra_variables`, such as secrets, and
@@ -214,7 +221,10 @@ impl Environments {
             && !has_placeholders(task)
             && let Some(text) = self.inline_arguments(start)?
         {
-            let without_values = StartTrial { scope: Scope::default(), ..start.clone() };
+            let without_values = StartTrial {
+                scope: Scope::default(),
+                ..start.clone()
+            };
             let key = self.share(&without_values, extra_variables, batch)?;
             let mut environment = self.for_trial(start, key, false)?;
             environment.additions.push_entry(ARGUMENTS, &text);
@@ -242,17 +252,31 @@ impl Environments {
         batch: &mut RequestBatch,
     ) -> io::Result<ScopeKey> {
         let task = Some(&start.task).filter(|task| has_own_variables(task, extra_variables));
-        let preceding =
-            start.preceding_steps.as_ref().map_or(0, |preceding| Arc::as_ptr(preceding) as usize);
+        let preceding = start
+            .preceding_steps
+            .as_ref()
+            .map_or(0, |preceding| Arc::as_ptr(preceding) as usize);
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(extra_variables);
-        let key = ScopeKey { preceding, variables_hash: hash, ..key_of(start, &start.scope, task) };
+        let key = ScopeKey {
+            preceding,
+            variables_hash: hash,
+            ..key_of(start, &start.scope, task)
+        };
         if !self.is_intact(&key) {
             // Keep the count: running trials will still release the damaged environment.
-            let references = self.by_key.remove(&key).map_or(0, |damaged| damaged.references);
+            let references = self
+                .by_key
+                .remove(&key)
+                .map_or(0, |damaged| damaged.references);
             let map = parameters::map_scope(&start.scope, &start.name.maps);
-            let map = map.map(|scope| self.define_for_map(start, scope, batch)).transpose()?;
+            let map = map
+                .map(|scope| self.define_for_map(start, scope, batch))
+                .transpose()?;
             let shared = self.define_for_steps(start, map, extra_variables, batch)?;
-            let shared = SharedEnvironment { references, ..shared };
+            let shared = SharedEnvironment {
+                references,
+                ..shared
+            };
             if !shared.values.is_empty() {
                 self.latest = Some(key);
             }
@@ -286,14 +310,23 @@ impl Environments {
                 trace_ids::traceparent(&name.run_id, name.origin, &name.path, name.attempt);
             additions.push_entry(trace_ids::TRACEPARENT, parent.as_bytes());
         }
-        Ok(TrialEnvironment { key, id, additions, output })
+        Ok(TrialEnvironment {
+            key,
+            id,
+            additions,
+            output,
+        })
     }
 
     /// The startup modules come first, so that Python lists no other directory before they run.
     fn traced_python_path(&self, entries: &PackedStrings) -> Vec<u8> {
         let own = python_path_in(entries);
         let startup = self.library.join(STARTUP_DIR);
-        [startup.as_os_str().as_bytes(), own.as_ref().unwrap_or(&self.python_path)].join(&b':')
+        [
+            startup.as_os_str().as_bytes(),
+            own.as_ref().unwrap_or(&self.python_path),
+        ]
+        .join(&b':')
     }
 
     /// Records the end of a trial that was prepared with `key`.
@@ -330,12 +363,20 @@ impl Environments {
     ) -> io::Result<SharedEnvironment> {
         let has_own = has_own_variables(&start.task, extra_variables);
         let is_plain = !has_own && map.is_none() && start.preceding_steps.is_none();
-        let extension = if is_plain { self.extend_latest(start) } else { None };
+        let extension = if is_plain {
+            self.extend_latest(start)
+        } else {
+            None
+        };
         let map_environment = map.and_then(|key| self.by_key.get(&key));
         let (base_id, mut values, mut own_values) = match (map_environment, extension) {
             (Some(map), _) => {
                 let base_id = Some((map.id, map.budget));
-                (base_id, map.values.clone(), parameters::of_item(&start.scope))
+                (
+                    base_id,
+                    map.values.clone(),
+                    parameters::of_item(&start.scope),
+                )
             }
             (None, Some((base_id, values, own_values))) => (Some(base_id), values, own_values),
             (None, None) => (None, BTreeMap::new(), start.scope.flatten()),
@@ -386,7 +427,11 @@ impl Environments {
         }
         let _keep_alive = (start.scope.clone(), Some(start.task.clone()));
         let preceding = start.preceding_steps.clone();
-        let values = if is_plain && fit { values } else { BTreeMap::new() };
+        let values = if is_plain && fit {
+            values
+        } else {
+            BTreeMap::new()
+        };
         Ok(SharedEnvironment {
             id,
             references: 0,
@@ -418,7 +463,11 @@ impl Environments {
         }
         let mut added = start.scope.overlay.added_since(&scope.overlay)?;
         added.retain(|(name, _)| !OutputKind::File.matches(name));
-        Some(((latest.id, latest.budget), values, added.into_iter().collect()))
+        Some((
+            (latest.id, latest.budget),
+            values,
+            added.into_iter().collect(),
+        ))
     }
 
     /// The environment that all items of a map extend: the parameters that the map sees. Its lists
@@ -429,12 +478,18 @@ impl Environments {
         scope: &Arc<Scope>,
         batch: &mut RequestBatch,
     ) -> io::Result<ScopeKey> {
-        let map_scope = Scope { overlay: ValueView::default(), base: Some(scope.clone()) };
+        let map_scope = Scope {
+            overlay: ValueView::default(),
+            base: Some(scope.clone()),
+        };
         let key = key_of(start, &map_scope, None);
         if self.is_intact(&key) {
             return Ok(key);
         }
-        let references = self.by_key.remove(&key).map_or(0, |damaged| damaged.references);
+        let references = self
+            .by_key
+            .remove(&key)
+            .map_or(0, |damaged| damaged.references);
         let lists = parameters::lists(scope, &start.name.maps);
         let mut values = scope.flatten();
         values.retain(|name, value| !lists.get(name).is_some_and(|list| list.ptr_eq(value)));
@@ -466,11 +521,17 @@ impl Environments {
 
     /// A value as a step finds it in its parameters.
     fn as_parameter(&self, start: &StartTrial, value: &Value) -> Value {
-        if gets_paths(&start.task) { self.with_paths(value) } else { value.clone() }
+        if gets_paths(&start.task) {
+            self.with_paths(value)
+        } else {
+            value.clone()
+        }
     }
 
     fn with_paths(&self, value: &Value) -> Value {
-        self.attempts.as_ref().map_or_else(|| value.clone(), |attempts| attempts.with_paths(value))
+        self.attempts
+            .as_ref()
+            .map_or_else(|| value.clone(), |attempts| attempts.with_paths(value))
     }
 
     /// The texts of large values get their paths when they are read.
@@ -566,7 +627,9 @@ impl Environments {
     ) -> io::Result<(PathBuf, FileStamp)> {
         let directory = self.directory(start.name.run);
         let path =
-            directory.join(PARAMETERS_DIR).join(format!("{}.{}", start.fence, kind.extension()));
+            directory
+                .join(PARAMETERS_DIR)
+                .join(format!("{}.{}", start.fence, kind.extension()));
         let file = create_shared(&path).or_else(|_| {
             // The first file of its run: its directory does not exist yet.
             fs::create_dir_all(directory.join(OUTPUTS_DIR))?;
@@ -603,9 +666,16 @@ impl Environments {
 
     fn remove_idle(&mut self, batch: &mut RequestBatch) {
         let is_idle = |(_, shared): &(&ScopeKey, &SharedEnvironment)| shared.references == 0;
-        let idle: Vec<ScopeKey> = self.by_key.iter().filter(is_idle).map(|(key, _)| *key).collect();
+        let idle: Vec<ScopeKey> = self
+            .by_key
+            .iter()
+            .filter(is_idle)
+            .map(|(key, _)| *key)
+            .collect();
         for key in idle {
-            let Some(shared) = self.by_key.remove(&key) else { continue };
+            let Some(shared) = self.by_key.remove(&key) else {
+                continue;
+            };
             batch.push(&Request::RemoveEnvironment { id: shared.id });
             shared.map.into_iter().for_each(|map| self.unreference(map));
             let failures = shared.preceding.map(|_| failures_path(&shared.file));
@@ -634,14 +704,19 @@ impl Environments {
 
     /// The path of `$DAGMAR_OUTPUT`.
     pub fn output_path(&self, run: RunNo, fence: Fence) -> PathBuf {
-        self.directory(run).join(OUTPUTS_DIR).join(fence.to_string())
+        self.directory(run)
+            .join(OUTPUTS_DIR)
+            .join(fence.to_string())
     }
 }
 
 /// Appends the SDK's directory to the user's search path.
 pub(super) fn with_library(path: &[u8], library: &Path) -> Vec<u8> {
     let dirs = [path, library.as_os_str().as_bytes()];
-    dirs.into_iter().filter(|dir| !dir.is_empty()).collect::<Vec<_>>().join(&b':')
+    dirs.into_iter()
+        .filter(|dir| !dir.is_empty())
+        .collect::<Vec<_>>()
+        .join(&b':')
 }
 
 /// Whether a task cannot share its environment with other tasks.
@@ -656,13 +731,19 @@ fn has_startup_modules(task: &Task) -> bool {
 fn python_path_in(entries: &PackedStrings) -> Option<Vec<u8>> {
     let entries = entries.view();
     let values = entries.iter().filter_map(|entry| {
-        entry.to_bytes().strip_prefix(PYTHON_PATH.as_bytes())?.strip_prefix(b"=")
+        entry
+            .to_bytes()
+            .strip_prefix(PYTHON_PATH.as_bytes())?
+            .strip_prefix(b"=")
     });
     values.last().map(<[u8]>::to_vec)
 }
 
 fn key_of(start: &StartTrial, scope: &Scope, task: Option<&Arc<Task>>) -> ScopeKey {
-    let base = scope.base.as_ref().map_or(0, |base| Arc::as_ptr(base) as usize);
+    let base = scope
+        .base
+        .as_ref()
+        .map_or(0, |base| Arc::as_ptr(base) as usize);
     let task = task.map_or(0, |task| Arc::as_ptr(task) as usize);
     let (run, overlay) = (start.name.run, scope.overlay.identity());
     let (gets_paths, gets_variables) = (gets_paths(&start.task), gets_variables(&start.task));
@@ -682,7 +763,9 @@ fn key_of(start: &StartTrial, scope: &Scope, task: Option<&Arc<Task>>) -> ScopeK
 /// has only the parameters that it asks for, and no tracer sees the use of a variable. Neither
 /// does a function that is called with exactly its `with`.
 pub fn gets_variables(task: &Task) -> bool {
-    let Function::Process(TaskCommand::Python(function)) = &task.function else { return true };
+    let Function::Process(TaskCommand::Python(function)) = &task.function else {
+        return true;
+    };
     task.cache.is_none() && function.conversion != ValueConversion::None
 }
 
@@ -735,7 +818,9 @@ impl ParameterFile {
         let mut kinds = [ParameterFile::Parameters, ParameterFile::Lists].into_iter();
         kinds.find(|it| {
             it.extension() == extension
-                && path.parent().is_some_and(|dir| dir.ends_with(PARAMETERS_DIR))
+                && path
+                    .parent()
+                    .is_some_and(|dir| dir.ends_with(PARAMETERS_DIR))
         })
     }
 
@@ -757,7 +842,10 @@ fn add_run_variables(start: &StartTrial, is_on_cluster: bool, entries: &mut Pack
     if is_on_cluster {
         entries.push_entry(ON_CLUSTER, b"1");
     }
-    let (run, tag) = (start.name.run_id.as_str().as_bytes(), start.name.tag.as_bytes());
+    let (run, tag) = (
+        start.name.run_id.as_str().as_bytes(),
+        start.name.tag.as_bytes(),
+    );
     for name in ["DAGMAR_RUN", "MAGNUS_RUN_ID", "RUNNABLE_RUN_ID"] {
         entries.push_entry(name, run);
     }
@@ -779,9 +867,16 @@ fn trial_variables(start: &StartTrial, output: &Path) -> PackedStrings {
     let mut entries = PackedStrings::new();
     let key = format_step_reference(&name.run_id, &name.path);
     entries.push_entry("DAGMAR_OUTPUT", output.as_os_str().as_bytes());
-    entries.push_entry(METRICS, outputs::metrics_path(output).as_os_str().as_bytes());
+    entries.push_entry(
+        METRICS,
+        outputs::metrics_path(output).as_os_str().as_bytes(),
+    );
     entries.push_entry("DAGMAR_STEP", format_step_path(&name.path).as_bytes());
-    for variable in ["DAGMAR_ATTEMPT", "MAGNUS_STEP_ATTEMPT", "RUNNABLE_STEP_ATTEMPT"] {
+    for variable in [
+        "DAGMAR_ATTEMPT",
+        "MAGNUS_STEP_ATTEMPT",
+        "RUNNABLE_STEP_ATTEMPT",
+    ] {
         entries.push_entry(variable, name.attempt.to_string().as_bytes());
     }
     entries.push_entry("DAGMAR_FENCE", start.fence.to_string().as_bytes());
@@ -792,8 +887,9 @@ fn trial_variables(start: &StartTrial, output: &Path) -> PackedStrings {
     } else {
         parameters::items_identity(&start.scope, &name.maps)
     };
-    let items =
-        items.map_or_else(String::new, |items| format!(":{:.8}", Digest::of(items.as_bytes())));
+    let items = items.map_or_else(String::new, |items| {
+        format!(":{:.8}", Digest::of(items.as_bytes()))
+    });
     entries.push_entry("DAGMAR_IDEMPOTENCY_KEY", format!("{key}{items}").as_bytes());
     if !name.indices.is_empty() {
         let indices: Vec<String> = name.indices.iter().map(u32::to_string).collect();
@@ -812,13 +908,22 @@ struct FileStamp {
 impl FileStamp {
     pub fn of(file: &Path) -> io::Result<FileStamp> {
         let metadata = fs::symlink_metadata(file)?;
-        Ok(FileStamp { inode: metadata.ino(), changed: (metadata.ctime(), metadata.ctime_nsec()) })
+        Ok(FileStamp {
+            inode: metadata.ino(),
+            changed: (metadata.ctime(), metadata.ctime_nsec()),
+        })
     }
 }
 
 /// Creates a file that steps share, and that none of them may change.
 fn create_shared(path: &Path) -> io::Result<fs::File> {
-    let create = || fs::OpenOptions::new().write(true).create_new(true).mode(0o444).open(path);
+    let create = || {
+        fs::OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o444)
+            .open(path)
+    };
     match create() {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             fs::remove_file(path)?;

@@ -55,7 +55,9 @@ const PREAMBLE: &str = concat!(
 const UNTOUCHED: &str = "# not written\n";
 
 /// Words that a script needs to export anything; without them it gets no preamble.
-const EXPORT_HINTS: [&str; 7] = ["_PRM_", "eval", "export", "read", "source", "declare", "typeset"];
+const EXPORT_HINTS: [&str; 7] = [
+    "_PRM_", "eval", "export", "read", "source", "declare", "typeset",
+];
 
 /// Adds the preamble to a script that needs it, and returns whether it did. Variables in `returns`
 /// are collected with or without an `export`.
@@ -63,8 +65,11 @@ pub fn with_preamble<'a>(script: &'a str, returns: &[Return]) -> (Cow<'a, str>, 
     if returns.is_empty() && !may_export(script) {
         return (Cow::Borrowed(script), false);
     }
-    let declared: Vec<&str> =
-        returns.iter().map(|entry| &*entry.name).filter(|name| is_variable_name(name)).collect();
+    let declared: Vec<&str> = returns
+        .iter()
+        .map(|entry| &*entry.name)
+        .filter(|name| is_variable_name(name))
+        .collect();
     let preamble = if declared.is_empty() {
         Cow::Borrowed(PREAMBLE)
     } else {
@@ -79,7 +84,11 @@ pub fn with_preamble<'a>(script: &'a str, returns: &[Return]) -> (Cow<'a, str>, 
             format!("{preamble}{blank}dagmar_trap{rest}")
         }
         // `trap` later in the first line: correct exports matter more than line numbers.
-        _ if script.lines().next().is_some_and(|line| line.contains("trap")) => {
+        _ if script
+            .lines()
+            .next()
+            .is_some_and(|line| line.contains("trap")) =>
+        {
             format!("{preamble}\n{script}")
         }
         _ => format!("{preamble}{script}"),
@@ -142,7 +151,10 @@ pub fn outputs(
 ) -> Result<BTreeMap<String, OutputValue>, BadOutput> {
     if exports.is_empty() {
         let reason = "write failed; the disk may be full".to_owned();
-        return Err(BadOutput { location: OutputLocation::Exports, reason });
+        return Err(BadOutput {
+            location: OutputLocation::Exports,
+            reason,
+        });
     }
     let mut changed = BTreeMap::new();
     let exported = parse_variables(exports, returns)?;
@@ -150,8 +162,13 @@ pub fn outputs(
         for (variable, text) in &exported {
             let is_known = |name: &str| parameters.get(name).is_some();
             let name = parameter::name_after_prefix(prefix, variable, is_known);
-            let Some(name) = name.filter(|name| !name.is_empty()) else { continue };
-            if parameters.get(&name).is_some_and(|value| is_unchanged(value, text)) {
+            let Some(name) = name.filter(|name| !name.is_empty()) else {
+                continue;
+            };
+            if parameters
+                .get(&name)
+                .is_some_and(|value| is_unchanged(value, text))
+            {
                 continue;
             }
             let error = |reason: &str| BadOutput {
@@ -159,7 +176,10 @@ pub fn outputs(
                 reason: reason.to_owned(),
             };
             if !parameter::is_name(&name) {
-                return Err(error(&format!("invalid parameter name: {}", parameter::NAME_RULE)));
+                return Err(error(&format!(
+                    "invalid parameter name: {}",
+                    parameter::NAME_RULE
+                )));
             }
             let Ok(text) = std::str::from_utf8(text) else {
                 return Err(error("invalid UTF-8; a parameter must be text or JSON"));
@@ -174,14 +194,22 @@ pub fn outputs(
         }
     }
     for Return { name, .. } in returns {
-        let Some(text) = exported.get(name) else { continue };
+        let Some(text) = exported.get(name) else {
+            continue;
+        };
         let Ok(text) = std::str::from_utf8(text) else {
             let reason = "invalid UTF-8; a parameter must be text or JSON".to_owned();
-            return Err(BadOutput { location: OutputLocation::Variable(name.clone()), reason });
+            return Err(BadOutput {
+                location: OutputLocation::Variable(name.clone()),
+                reason,
+            });
         };
         let value = kinds.parse(name, text);
-        let output =
-            OutputValue { key: OutputKind::Parameter.key(name), value, source: OutputSource::File };
+        let output = OutputValue {
+            key: OutputKind::Parameter.key(name),
+            value,
+            source: OutputSource::File,
+        };
         changed.insert(name.clone(), output);
     }
     Ok(changed)
@@ -192,7 +220,10 @@ pub fn metrics(exports: &[u8]) -> Vec<MetricRecord<'static>> {
     if !String::from_utf8_lossy(exports).contains("_TRACK_") {
         return Vec::new();
     }
-    let (exported, now) = (parse_variables(exports, &[]).unwrap_or_default(), clock::wall());
+    let (exported, now) = (
+        parse_variables(exports, &[]).unwrap_or_default(),
+        clock::wall(),
+    );
     let records = exported.iter().filter_map(|(variable, text)| {
         MetricRecord::from_variable(variable, &String::from_utf8_lossy(text), now)
     });
@@ -211,25 +242,39 @@ fn parse_variables(
     for command in Commands::new(exports) {
         let Ok(words) = command else {
             let reason = "cannot be parsed; write outputs to $DAGMAR_OUTPUT instead".to_owned();
-            return Err(BadOutput { location: OutputLocation::Exports, reason });
+            return Err(BadOutput {
+                location: OutputLocation::Exports,
+                reason,
+            });
         };
         // `export name=text`, `declare -x name=text`; without `=` it has no value. `declare -ax`
         // is a list of bash, and `-Ax` a table.
         let is_list = words.get(1).is_some_and(|flags| {
             flags.starts_with(b"-") && flags.iter().any(|flag| b"aA".contains(flag))
         });
-        let Some(word) = words.into_iter().skip(1).find(|word| !word.starts_with(b"-")) else {
+        let Some(word) = words
+            .into_iter()
+            .skip(1)
+            .find(|word| !word.starts_with(b"-"))
+        else {
             continue;
         };
-        let Some(equals) = word.iter().position(|byte| *byte == b'=') else { continue };
-        let Ok(name) = std::str::from_utf8(&word[..equals]) else { continue };
+        let Some(equals) = word.iter().position(|byte| *byte == b'=') else {
+            continue;
+        };
+        let Ok(name) = std::str::from_utf8(&word[..equals]) else {
+            continue;
+        };
         let is_reserved = parameter::is_variable(name) || step_metrics::is_variable(name);
         if is_reserved || returns.iter().any(|entry| entry.name == name) {
             if is_list {
                 let reason = "shell arrays are not supported; write JSON to $DAGMAR_OUTPUT, \
                               such as `echo \"names=[1, 2]\" >> \"$DAGMAR_OUTPUT\"`";
                 let location = OutputLocation::Variable(name.to_owned());
-                return Err(BadOutput { location, reason: reason.to_owned() });
+                return Err(BadOutput {
+                    location,
+                    reason: reason.to_owned(),
+                });
             }
             exported.insert(name.to_owned(), word[equals + 1..].to_vec());
         }
@@ -250,37 +295,57 @@ mod tests {
 
     fn test_parameters() -> Scope {
         let values = [("x", "1"), ("Big", "true"), ("text", "\"a b\"")];
-        let overlay = values.iter().fold(ValueView::default(), |view, (name, value)| {
-            view.with(&Arc::from(*name), 0, Value::infer(value))
-        });
-        Scope { overlay, base: None }
+        let overlay = values
+            .iter()
+            .fold(ValueView::default(), |view, (name, value)| {
+                view.with(&Arc::from(*name), 0, Value::infer(value))
+            });
+        Scope {
+            overlay,
+            base: None,
+        }
     }
 
     fn kinds() -> ParameterKinds {
-        [("version".to_owned(), ParameterKind::Text)].into_iter().collect()
+        [("version".to_owned(), ParameterKind::Text)]
+            .into_iter()
+            .collect()
     }
 
     #[track_caller]
     fn check(exports: &[u8], expected: &[(&str, &str)]) {
         let changed = outputs(exports, &test_parameters(), &[], &kinds()).unwrap();
-        let changed: Vec<_> =
-            changed.values().map(|entry| (&*entry.key, entry.value.raw_json())).collect();
+        let changed: Vec<_> = changed
+            .values()
+            .map(|entry| (&*entry.key, entry.value.raw_json()))
+            .collect();
         assert_eq!(changed, expected);
     }
 
     #[track_caller]
     fn assert_rejected(exports: &[u8], message: &str) {
-        let error = outputs(exports, &test_parameters(), &[], &kinds()).unwrap_err().to_string();
+        let error = outputs(exports, &test_parameters(), &[], &kinds())
+            .unwrap_err()
+            .to_string();
         assert!(error.starts_with(message), "{error}");
     }
 
     #[test]
     fn a_changed_variable_is_an_output() {
         check(b"export HOME='/root'\nexport MAGNUS_PRM_x='1'\n", &[]);
-        check(b"export MAGNUS_PRM_text='\"a b\"'\nexport DAGMAR_PRM_x='1'", &[]);
-        check(b"export MAGNUS_PRM_x='2'\nexport DAGMAR_PRM_x='1'\n", &[("x", "2")]);
+        check(
+            b"export MAGNUS_PRM_text='\"a b\"'\nexport DAGMAR_PRM_x='1'",
+            &[],
+        );
+        check(
+            b"export MAGNUS_PRM_x='2'\nexport DAGMAR_PRM_x='1'\n",
+            &[("x", "2")],
+        );
         check(b"export MAGNUS_PRM_text='a b'\n", &[("text", "\"a b\"")]);
-        check(b"declare -x RUNNABLE_PRM_y=\"[1,\n2]\"\nexport MAGNUS_PRM_z\n", &[("y", "[1, 2]")]);
+        check(
+            b"declare -x RUNNABLE_PRM_y=\"[1,\n2]\"\nexport MAGNUS_PRM_z\n",
+            &[("y", "[1, 2]")],
+        );
         check(b"export MAGNUS_PRM_=1\nexport JUNK=\xff\n", &[]);
         check(b"export MAGNUS_TRACK_m='1'\n", &[]);
     }
@@ -303,9 +368,15 @@ mod tests {
             .map(|entry| (&*entry.key, entry.value.raw_json(), entry.source))
             .collect();
         use OutputSource::File;
-        assert_eq!(actual, [("new", "{\"a\": 1}", File), ("text", "\"a b\"", File)]);
+        assert_eq!(
+            actual,
+            [("new", "{\"a\": 1}", File), ("text", "\"a b\"", File)]
+        );
         let (script, has_preamble) = with_preamble("x=1", &returns);
-        assert!(has_preamble && script.contains(r"\export text new unset;\export -p"), "{script}");
+        assert!(
+            has_preamble && script.contains(r"\export text new unset;\export -p"),
+            "{script}"
+        );
     }
 
     #[test]
@@ -313,15 +384,27 @@ mod tests {
         let array = b"declare -ax v=([0]=\"1\" [1]=\"2\")\n";
         let error =
             outputs(array, &test_parameters(), &[Return::named("v")], &kinds()).unwrap_err();
-        assert!(error.to_string().starts_with("variable v: shell arrays"), "{error}");
+        assert!(
+            error.to_string().starts_with("variable v: shell arrays"),
+            "{error}"
+        );
         check(array, &[]);
     }
 
     #[test]
     fn a_declared_text_keeps_its_digits_and_loses_its_quotes() {
-        check(b"export MAGNUS_PRM_version='1.10'\n", &[("version", "\"1.10\"")]);
-        check(b"export MAGNUS_PRM_version='\"1.10\"'\n", &[("version", "\"1.10\"")]);
-        check(b"export MAGNUS_PRM_sha='12e4567'\n", &[("sha", "\"12e4567\"")]);
+        check(
+            b"export MAGNUS_PRM_version='1.10'\n",
+            &[("version", "\"1.10\"")],
+        );
+        check(
+            b"export MAGNUS_PRM_version='\"1.10\"'\n",
+            &[("version", "\"1.10\"")],
+        );
+        check(
+            b"export MAGNUS_PRM_sha='12e4567'\n",
+            &[("sha", "\"12e4567\"")],
+        );
     }
 
     #[test]
@@ -348,20 +431,34 @@ mod tests {
 
     #[test]
     fn an_invalid_export_is_named() {
-        assert_rejected(b"export MAGNUS_PRM_x=\xff\n", "variable MAGNUS_PRM_x: invalid UTF-8");
+        assert_rejected(
+            b"export MAGNUS_PRM_x=\xff\n",
+            "variable MAGNUS_PRM_x: invalid UTF-8",
+        );
         let long = format!("export DAGMAR_PRM_{}=1\n", "y".repeat(300));
         assert_rejected(long.as_bytes(), "variable DAGMAR_PRM_yyyy");
-        assert_rejected(b"export MAGNUS_PRM_x='1", "exported variables: cannot be parsed");
+        assert_rejected(
+            b"export MAGNUS_PRM_x='1",
+            "exported variables: cannot be parsed",
+        );
     }
 
     #[test]
     fn only_scripts_that_may_export_get_the_preamble() {
         let has_preamble = |script| with_preamble(script, &[]).1;
-        for script in ["/bin/true", "echo \"rows=$x\" >> \"$DAGMAR_OUTPUT\"", "python3 a.py ./b.c"]
-        {
+        for script in [
+            "/bin/true",
+            "echo \"rows=$x\" >> \"$DAGMAR_OUTPUT\"",
+            "python3 a.py ./b.c",
+        ] {
             assert!(!has_preamble(script), "{script}");
         }
-        for script in ["export MAGNUS_PRM_x=1", "cd a;. ./b", "eval \"$code\"", "set -a\n. x"] {
+        for script in [
+            "export MAGNUS_PRM_x=1",
+            "cd a;. ./b",
+            "eval \"$code\"",
+            "set -a\n. x",
+        ] {
             assert!(has_preamble(script), "{script}");
         }
     }

@@ -32,7 +32,10 @@ pub struct RunHome(PathBuf);
 impl RunHomes {
     /// Takes over the homes that an earlier daemon left in `root`.
     pub fn open(root: PathBuf) -> RunHomes {
-        let homes = RunHomes { root, homes: Mutex::default() };
+        let homes = RunHomes {
+            root,
+            homes: Mutex::default(),
+        };
         for entry in fs::read_dir(&homes.root).into_iter().flatten().flatten() {
             homes.hold(entry.path());
         }
@@ -86,11 +89,14 @@ impl RunHome {
 
     /// `HOME` and `TMPDIR`, unless the task sets them itself.
     pub fn variables(&self, task: &Task) -> Vec<(String, Vec<u8>)> {
-        [("HOME", self.0.clone()), ("TMPDIR", self.0.join(TEMP_SUBDIR))]
-            .into_iter()
-            .filter(|(name, _)| task.environment.env.iter().all(|(own, _)| own != name))
-            .map(|(name, path)| (name.to_owned(), path.into_os_string().into_vec()))
-            .collect()
+        [
+            ("HOME", self.0.clone()),
+            ("TMPDIR", self.0.join(TEMP_SUBDIR)),
+        ]
+        .into_iter()
+        .filter(|(name, _)| task.environment.env.iter().all(|(own, _)| own != name))
+        .map(|(name, path)| (name.to_owned(), path.into_os_string().into_vec()))
+        .collect()
     }
 }
 
@@ -101,14 +107,26 @@ mod tests {
     #[test]
     fn a_home_expires_some_time_after_its_last_step_also_after_a_restart() {
         let root = tempfile::TempDir::new().unwrap();
-        let left = RunHomes::open(root.path().to_owned()).acquire(RunNo(1)).unwrap().0.clone();
+        let left = RunHomes::open(root.path().to_owned())
+            .acquire(RunNo(1))
+            .unwrap()
+            .0
+            .clone();
         let homes = RunHomes::open(root.path().to_owned());
         let busy = homes.acquire(RunNo(2)).unwrap();
         let later = Instant::now() + HOME_IDLE_TIME;
         assert_eq!(homes.expire(later, HOME_IDLE_TIME).len(), 1);
         assert!(!left.exists() && busy.0.join(TEMP_SUBDIR).exists());
         drop(busy);
-        assert_eq!(homes.expire(later + HOME_IDLE_TIME / 2, HOME_IDLE_TIME).len(), 0);
-        assert_eq!(homes.expire(later + HOME_IDLE_TIME, HOME_IDLE_TIME).len(), 1);
+        assert_eq!(
+            homes
+                .expire(later + HOME_IDLE_TIME / 2, HOME_IDLE_TIME)
+                .len(),
+            0
+        );
+        assert_eq!(
+            homes.expire(later + HOME_IDLE_TIME, HOME_IDLE_TIME).len(),
+            1
+        );
     }
 }

@@ -48,8 +48,9 @@ pub fn collect(
 ) -> Result<Vec<OutputValue>, BadOutput> {
     let lines = read(path, OutputLocation::File, VALUES_BYTES_MAX);
     let exports = parameters.map(|parameters| (exported_variables::exports_path(path), parameters));
-    let exported =
-        exports.as_ref().map(|(path, _)| read(path, OutputLocation::Exports, EXPORTS_BYTES_MAX));
+    let exported = exports
+        .as_ref()
+        .map(|(path, _)| read(path, OutputLocation::Exports, EXPORTS_BYTES_MAX));
     let lines = lines?.map_or_else(|| Ok(Vec::new()), |bytes| parse(&bytes, kinds))?;
     let (Some(exported), Some(parameters)) = (exported.transpose()?, parameters) else {
         return Ok(lines);
@@ -63,16 +64,28 @@ pub fn collect(
     let exported = exported.ok_or_else(deleted)?;
     let mut merged = exported_variables::outputs(&exported, parameters, returns, kinds)?;
     for (name, output) in &merged {
-        check_is_data(name, &output.value)
-            .map_err(|reason| BadOutput { location: OutputLocation::Exports, reason })?;
+        check_is_data(name, &output.value).map_err(|reason| BadOutput {
+            location: OutputLocation::Exports,
+            reason,
+        })?;
     }
     // A line of the file wins over a variable.
-    merged.extend(lines.into_iter().map(|output| (output.key.to_string(), output)));
+    merged.extend(
+        lines
+            .into_iter()
+            .map(|output| (output.key.to_string(), output)),
+    );
     let merged: Vec<OutputValue> = merged.into_values().collect();
-    let size: usize =
-        merged.iter().map(|output| output.key.len() + output.value.raw_json().len()).sum();
+    let size: usize = merged
+        .iter()
+        .map(|output| output.key.len() + output.value.raw_json().len())
+        .sum();
     if size > VALUES_BYTES_MAX {
-        Err(too_large(OutputLocation::All, "the total size", VALUES_BYTES_MAX))
+        Err(too_large(
+            OutputLocation::All,
+            "the total size",
+            VALUES_BYTES_MAX,
+        ))
     } else {
         Ok(merged)
     }
@@ -83,9 +96,16 @@ pub fn collect(
 fn check_is_data(name: &str, value: &Value) -> Result<(), String> {
     let json = value.raw_json();
     let is_key = |key: &&str| json.contains(&format!("\"{key}\": "));
-    let keys = if json.starts_with(['{', '[']) { &EXECUTABLE_KEYS[..] } else { &[] };
+    let keys = if json.starts_with(['{', '[']) {
+        &EXECUTABLE_KEYS[..]
+    } else {
+        &[]
+    };
     match keys.iter().copied().find(is_key) {
-        Some(key) => Err(format!("`{}` contains the reserved key `{key}`", sanitize(name))),
+        Some(key) => Err(format!(
+            "`{}` contains the reserved key `{key}`",
+            sanitize(name)
+        )),
         None => Ok(()),
     }
 }
@@ -93,9 +113,14 @@ fn check_is_data(name: &str, value: &Value) -> Result<(), String> {
 /// Whether the outputs need the catalog: an outcome holds only small values, and a step may
 /// have named files while it ran.
 pub fn needs_catalog(outputs: &[OutputValue]) -> bool {
-    let bytes: usize = outputs.iter().map(|output| output.value.raw_json().len()).sum();
+    let bytes: usize = outputs
+        .iter()
+        .map(|output| output.value.raw_json().len())
+        .sum();
     bytes > LARGE_VALUE_BYTES
-        || outputs.iter().any(|output| OutputKind::FileRequest.matches(&output.key))
+        || outputs
+            .iter()
+            .any(|output| OutputKind::FileRequest.matches(&output.key))
 }
 
 /// None if there is no such file.
@@ -104,21 +129,28 @@ fn read(
     location: OutputLocation,
     max_bytes: usize,
 ) -> Result<Option<Vec<u8>>, BadOutput> {
-    let error_at = |reason: String| BadOutput { location: location.clone(), reason };
+    let error_at = |reason: String| BadOutput {
+        location: location.clone(),
+        reason,
+    };
     // The task may have left a link or a FIFO here: do not follow the one, nor wait for the other.
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
     let file = match run_as::impersonate(|| rustix::fs::open(path, flags, Mode::empty())) {
         Ok(file) => fs::File::from(file),
         Err(Errno::NOENT) => return Ok(None),
         Err(Errno::LOOP) => {
-            return Err(error_at("expected a regular file, found a symbolic link".into()));
+            return Err(error_at(
+                "expected a regular file, found a symbolic link".into(),
+            ));
         }
         Err(errno) => return Err(error_at(format!("cannot read the file: {errno}"))),
     };
     match file.metadata() {
         Ok(metadata) if metadata.is_file() => {}
         Ok(_) => {
-            return Err(error_at("not a regular file; write lines such as `name=value`".into()));
+            return Err(error_at(
+                "not a regular file; write lines such as `name=value`".into(),
+            ));
         }
         Err(error) => return Err(error_at(format!("cannot read the file: {error}"))),
     }
@@ -135,22 +167,35 @@ fn read(
 
 /// Adds a code identity to the file of a task that has ended.
 pub fn append_identity(path: &Path, identity: &OutputValue) -> io::Result<()> {
-    let kind = OutputKind::CodeIdentity.name_in(&identity.key).unwrap_or_default();
+    let kind = OutputKind::CodeIdentity
+        .name_in(&identity.key)
+        .unwrap_or_default();
     // The task may have left a line without an end.
     let line = format!("\n{CODE}{kind}={}\n", identity.value.raw_json());
     // As above: the task may have left a link or a FIFO here.
     let flags = OFlags::APPEND | OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW;
-    let file = rustix::fs::open(path, flags | OFlags::NONBLOCK, Mode::from_bits_retain(0o644))?;
+    let file = rustix::fs::open(
+        path,
+        flags | OFlags::NONBLOCK,
+        Mode::from_bits_retain(0o644),
+    )?;
     fs::File::from(file).write_all(line.as_bytes())
 }
 
 /// Reads the code identities of a failed task, of which nothing else counts.
 pub fn read_identities(path: &Path) -> Vec<OutputValue> {
-    let mut content =
-        read(path, OutputLocation::File, VALUES_BYTES_MAX).ok().flatten().unwrap_or_default();
+    let mut content = read(path, OutputLocation::File, VALUES_BYTES_MAX)
+        .ok()
+        .flatten()
+        .unwrap_or_default();
     let is_reserved = |line: &[u8]| line.is_empty() || line.starts_with(CODE.as_bytes());
-    let lines = content.rsplit(|byte| *byte == b'\n').take_while(|line| is_reserved(line));
-    let bytes = lines.map(|line| line.len() + 1).sum::<usize>().min(content.len());
+    let lines = content
+        .rsplit(|byte| *byte == b'\n')
+        .take_while(|line| is_reserved(line));
+    let bytes = lines
+        .map(|line| line.len() + 1)
+        .sum::<usize>()
+        .min(content.len());
     let trailer = content.split_off(content.len() - bytes);
     parse(&trailer, &ParameterKinds::default()).unwrap_or_default()
 }
@@ -172,7 +217,9 @@ pub fn metrics_path(output: &Path) -> PathBuf {
 /// The metrics that a script has exported, whether or not it succeeded.
 pub fn exported_metrics(output: &Path) -> Vec<MetricRecord<'static>> {
     let path = exported_variables::exports_path(output);
-    let exports = read(&path, OutputLocation::Exports, EXPORTS_BYTES_MAX).ok().flatten();
+    let exports = read(&path, OutputLocation::Exports, EXPORTS_BYTES_MAX)
+        .ok()
+        .flatten();
     exported_variables::metrics(&exports.unwrap_or_default())
 }
 
@@ -209,7 +256,10 @@ enum Precedence {
 pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, BadOutput> {
     let mut values: BTreeMap<&str, Ranked> = BTreeMap::new();
     let mut others: BTreeMap<Arc<str>, OutputValue> = BTreeMap::new();
-    let mut lines = Lines { rest: bytes, number: 0 };
+    let mut lines = Lines {
+        rest: bytes,
+        number: 0,
+    };
     while let Some(line) = lines.next()? {
         if line.is_empty() {
             continue;
@@ -248,7 +298,10 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
         }
         if !parameter::is_name(name) {
             let rule = parameter::NAME_RULE;
-            return Err(bad(&format!("invalid parameter name `{}`: {rule}", sanitize(name))));
+            return Err(bad(&format!(
+                "invalid parameter name `{}`: {rule}",
+                sanitize(name)
+            )));
         }
         let value = if heredoc {
             let text = lines.read_heredoc(line[split_at + 2..].trim(), number)?;
@@ -259,16 +312,25 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
         check_is_data(name, &value).map_err(|reason| bad(&reason))?;
         add_ranked(&mut values, name, (Precedence::Line, value));
     }
-    let size: usize =
-        values.iter().map(|(name, (_, value))| name.len() + value.raw_json().len()).sum();
+    let size: usize = values
+        .iter()
+        .map(|(name, (_, value))| name.len() + value.raw_json().len())
+        .sum();
     if size > VALUES_BYTES_MAX {
-        return Err(too_large(OutputLocation::File, "the size as JSON", VALUES_BYTES_MAX));
+        return Err(too_large(
+            OutputLocation::File,
+            "the size as JSON",
+            VALUES_BYTES_MAX,
+        ));
     }
     Ok(by_name(others, values))
 }
 
 fn add_ranked<'a>(values: &mut BTreeMap<&'a str, Ranked>, name: &'a str, ranked: Ranked) {
-    if values.get(name).is_none_or(|(earlier, _)| *earlier <= ranked.0) {
+    if values
+        .get(name)
+        .is_none_or(|(earlier, _)| *earlier <= ranked.0)
+    {
         values.insert(name, ranked);
     }
 }
@@ -307,11 +369,17 @@ fn parse_other(line: &str) -> Option<Option<OutputValue>> {
 fn parse_typed<'a>(line: &'a str, kinds: &ParameterKinds) -> Option<(&'a str, Precedence, Value)> {
     let (way, rest) = line.split_once(' ')?;
     let (name, json) = rest.split_once('=')?;
-    let value = Value::parse(json).ok().filter(|_| parameter::is_name(name))?;
+    let value = Value::parse(json)
+        .ok()
+        .filter(|_| parameter::is_name(name))?;
     match way {
         "return" => Some((name, Precedence::Returned, value)),
         "set" => Some((name, Precedence::Set, value)),
-        "variable" => Some((name, Precedence::Set, kinds.parse_variable(name, &value.as_text()?))),
+        "variable" => Some((
+            name,
+            Precedence::Set,
+            kinds.parse_variable(name, &value.as_text()?),
+        )),
         _ => None,
     }
 }
@@ -352,9 +420,14 @@ impl<'a> Lines<'a> {
 
     /// The lines before `end`, which stands alone in a line.
     fn read_heredoc(&mut self, end: &str, start_line: usize) -> Result<String, BadOutput> {
-        let bad = |reason| BadOutput { location: OutputLocation::Line(start_line), reason };
+        let bad = |reason| BadOutput {
+            location: OutputLocation::Line(start_line),
+            reason,
+        };
         if end.is_empty() {
-            return Err(bad("missing delimiter after `<<`; expected `name<<END`".to_owned()));
+            return Err(bad(
+                "missing delimiter after `<<`; expected `name<<END`".to_owned()
+            ));
         }
         let mut text = String::new();
         let mut first = true;
@@ -367,7 +440,9 @@ impl<'a> Lines<'a> {
             }
             text.push_str(line);
         }
-        Err(bad(format!("unterminated multi-line value; expected a line `{end}`")))
+        Err(bad(format!(
+            "unterminated multi-line value; expected a line `{end}`"
+        )))
     }
 }
 
@@ -378,8 +453,10 @@ mod tests {
     #[track_caller]
     fn check(file: &[u8], expected: &[(&str, &str)]) {
         let outputs = parse(file, &ParameterKinds::default()).unwrap();
-        let outputs: Vec<_> =
-            outputs.iter().map(|output| (&*output.key, output.value.raw_json())).collect();
+        let outputs: Vec<_> = outputs
+            .iter()
+            .map(|output| (&*output.key, output.value.raw_json()))
+            .collect();
         assert_eq!(outputs, expected);
     }
 
@@ -418,13 +495,19 @@ mod tests {
         let kinds = [("version".to_owned(), Text), ("n".to_owned(), Integer)];
         let kinds = kinds.into_iter().collect();
         let outputs = parse(b"version=1.10\nn=few\nsha=12e4567\nrate=1.10\n", &kinds).unwrap();
-        let values: Vec<_> = outputs.iter().map(|output| output.value.raw_json()).collect();
+        let values: Vec<_> = outputs
+            .iter()
+            .map(|output| output.value.raw_json())
+            .collect();
         assert_eq!(values, ["\"few\"", "1.10", "\"12e4567\"", "\"1.10\""]);
     }
 
     #[test]
     fn the_last_line_wins_with_any_line_ending() {
-        check(b"a=1\r\na=2\r\n\r\nb=x\r\na=3", &[("a", "3"), ("b", "\"x\"")]);
+        check(
+            b"a=1\r\na=2\r\n\r\nb=x\r\na=3",
+            &[("a", "3"), ("b", "\"x\"")],
+        );
         check(b"", &[]);
         check(b"\n\n", &[]);
         check(b" a-b = 1", &[("a-b", "1")]);
@@ -432,7 +515,10 @@ mod tests {
 
     #[test]
     fn a_heredoc_value_spans_lines() {
-        check(b"a<<EOF\none\n  two=2\n\nEOF\nb=1\n", &[("a", r#""one\n  two=2\n""#), ("b", "1")]);
+        check(
+            b"a<<EOF\none\n  two=2\n\nEOF\nb=1\n",
+            &[("a", r#""one\n  two=2\n""#), ("b", "1")],
+        );
         check(b"a<<EOF\r\n{\r\n\"x\": 1}\r\nEOF", &[("a", "{\"x\": 1}")]);
         check(b"a<<E\nE\n", &[("a", "\"\"")]);
         check(b"a=1<<2\n", &[("a", "\"1<<2\"")]);
@@ -454,7 +540,11 @@ mod tests {
             |name: &str| format!("invalid parameter name `{name}`: {}", parameter::NAME_RULE);
         assert_rejected(b"a\x07b=1\n", OutputLocation::Line(1), &invalid("a\\u{7}b"));
         assert_rejected(b"a b=1\n", OutputLocation::Line(1), &invalid("a b"));
-        assert_rejected(b"ok=1\r\na\0=1\r\n", OutputLocation::Line(2), &invalid("a\\u{0}"));
+        assert_rejected(
+            b"ok=1\r\na\0=1\r\n",
+            OutputLocation::Line(2),
+            &invalid("a\\u{0}"),
+        );
         assert_rejected(b"x y<<END\nEND\n", OutputLocation::Line(1), &invalid("x y"));
         let long = "n".repeat(300);
         let short = "n".repeat(60);
@@ -463,20 +553,34 @@ mod tests {
             OutputLocation::Line(1),
             &invalid(&format!("{short}…")),
         );
-        assert_rejected(b"\x7fELF\x02\x01\x00=\xd0", OutputLocation::Line(1), "invalid UTF-8");
+        assert_rejected(
+            b"\x7fELF\x02\x01\x00=\xd0",
+            OutputLocation::Line(1),
+            "invalid UTF-8",
+        );
     }
 
     #[test]
     fn outputs_over_the_limit_are_refused() {
         let text = "x".repeat(100_000);
-        check(format!("a={text}\n").as_bytes(), &[("a", &format!("\"{text}\""))]);
+        check(
+            format!("a={text}\n").as_bytes(),
+            &[("a", &format!("\"{text}\""))],
+        );
         let many = "é".repeat(VALUES_BYTES_MAX / 5);
-        assert_rejected(format!("a={many}\n").as_bytes(), OutputLocation::File, "64 MiB");
+        assert_rejected(
+            format!("a={many}\n").as_bytes(),
+            OutputLocation::File,
+            "64 MiB",
+        );
     }
 
     #[test]
     fn typed_lines_keep_their_types_and_returned_values_win() {
-        let kinds = [("version".to_owned(), dagmar_common::graph::ParameterKind::Text)];
+        let kinds = [(
+            "version".to_owned(),
+            dagmar_common::graph::ParameterKind::Text,
+        )];
         let file = "\u{1e}return version=\"1.10\"\n\u{1e}return a=\"1\"\na=2\nb=1\n\u{1e}set b=2\n\
                     \u{1e}variable c=\"[1,2]\"\n\u{1e}set d=\"7\"\n";
         let outputs = parse(file.as_bytes(), &kinds.into_iter().collect()).unwrap();
@@ -493,7 +597,14 @@ mod tests {
             ("version", "\"1.10\"", File),
         ];
         assert_eq!(found, expected);
-        for bad in ["", "return", "return a", "return a b=1", "return a=x", "give a=1"] {
+        for bad in [
+            "",
+            "return",
+            "return a",
+            "return a b=1",
+            "return a=x",
+            "give a=1",
+        ] {
             assert_rejected(
                 format!("\u{1e}{bad}\n").as_bytes(),
                 OutputLocation::Line(1),
@@ -508,7 +619,10 @@ mod tests {
         let directory = tempfile::TempDir::new().unwrap();
         let path = directory.path().join("out");
         create(&path);
-        match (collect(&path, None, &[], &ParameterKinds::default()), expected) {
+        match (
+            collect(&path, None, &[], &ParameterKinds::default()),
+            expected,
+        ) {
             (Ok(outputs), Ok(count)) => assert_eq!(outputs.len(), count),
             (Err(bad), Err(reason)) => assert!(bad.reason.contains(reason), "{bad}"),
             (found, _) => panic!("{found:?}"),
@@ -544,33 +658,59 @@ mod tests {
         let create = |lines: &str, exports: &str| {
             fs::write(&path, lines).unwrap();
             fs::write(exported_variables::exports_path(&path), exports).unwrap();
-            let collected =
-                collect(&path, Some(&Scope::default()), &[], &ParameterKinds::default());
+            let collected = collect(
+                &path,
+                Some(&Scope::default()),
+                &[],
+                &ParameterKinds::default(),
+            );
             remove(&path, true);
             assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
             collected
         };
-        let all = create("x=1\nb=2\n", "export MAGNUS_PRM_x=9\nexport MAGNUS_PRM_a=3\n").unwrap();
+        let all = create(
+            "x=1\nb=2\n",
+            "export MAGNUS_PRM_x=9\nexport MAGNUS_PRM_a=3\n",
+        )
+        .unwrap();
         let all: Vec<_> = all
             .iter()
             .map(|output| (&*output.key, output.value.raw_json(), output.source))
             .collect();
         use OutputSource::{File, Variable};
-        assert_eq!(all, [("a", "3", Variable), ("b", "2", File), ("x", "1", File)]);
+        assert_eq!(
+            all,
+            [("a", "3", Variable), ("b", "2", File), ("x", "1", File)]
+        );
         let exports = format!("export DAGMAR_PRM_b={}", "x".repeat(1_000));
         let much = "x".repeat(VALUES_BYTES_MAX - 100);
-        let bad = create(&format!("a={much}\n"), &exports).unwrap_err().to_string();
-        assert!(bad.starts_with("step outputs: the total size exceeds 64 MiB; "), "{bad}");
+        let bad = create(&format!("a={much}\n"), &exports)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            bad.starts_with("step outputs: the total size exceeds 64 MiB; "),
+            "{bad}"
+        );
         let refused = || {
-            let collected =
-                collect(&path, Some(&Scope::default()), &[], &ParameterKinds::default());
+            let collected = collect(
+                &path,
+                Some(&Scope::default()),
+                &[],
+                &ParameterKinds::default(),
+            );
             collected.unwrap_err().to_string()
         };
         let bad = refused();
-        assert!(bad.starts_with("exported variables: their file was deleted"), "{bad}");
+        assert!(
+            bad.starts_with("exported variables: their file was deleted"),
+            "{bad}"
+        );
         fs::create_dir(exported_variables::exports_path(&path)).unwrap();
         let bad = refused();
-        assert!(bad.starts_with("exported variables: not a regular file"), "{bad}");
+        assert!(
+            bad.starts_with("exported variables: not a regular file"),
+            "{bad}"
+        );
     }
 
     #[test]

@@ -72,7 +72,10 @@ pub fn write_file(
             written = out.write_all(text.as_bytes());
             written.is_ok()
         });
-        read.map_err(|error| WriteError::Value { name: name.clone(), error })?;
+        read.map_err(|error| WriteError::Value {
+            name: name.clone(),
+            error,
+        })?;
         written?;
         separator = ", ";
     }
@@ -93,14 +96,21 @@ pub fn substitute<'t>(
     let values = |name: &str| scope.get(name).cloned();
     let result = Template(text).to_delivered_variable(&values, delivered);
     result.map(Cow::Owned).map_err(|error| {
-        io::Error::new(io::ErrorKind::InvalidData, BindError::in_template("env", text, error))
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            BindError::in_template("env", text, error),
+        )
     })
 }
 
 /// The scope that all items of the innermost map around a trial share. The trial's own scope and
 /// that of its item are above it.
 pub fn map_scope<'a>(scope: &'a Scope, maps: &[MapNames]) -> Option<&'a Arc<Scope>> {
-    if maps.is_empty() { None } else { scope.base.as_ref()?.base.as_ref() }
+    if maps.is_empty() {
+        None
+    } else {
+        scope.base.as_ref()?.base.as_ref()
+    }
 }
 
 /// The parameters of a trial's item, and those that its steps wrote.
@@ -111,7 +121,10 @@ pub fn of_item(scope: &Scope) -> Parameters {
             values.insert(name.clone(), value.clone());
         }
     };
-    scope.base.iter().for_each(|item| item.overlay.for_each(&mut add));
+    scope
+        .base
+        .iter()
+        .for_each(|item| item.overlay.for_each(&mut add));
     scope.overlay.for_each(&mut add);
     values
 }
@@ -119,7 +132,9 @@ pub fn of_item(scope: &Scope) -> Parameters {
 /// Visits the entries of a trial's scope, the outermost first, except for the lists of its maps.
 pub fn for_each_given(start: &StartTrial, visit: &mut dyn FnMut(&Arc<str>, &Value)) {
     let (scope, maps) = (&start.scope, &start.name.maps);
-    let Some(map) = map_scope(scope, maps) else { return scope.for_each(visit) };
+    let Some(map) = map_scope(scope, maps) else {
+        return scope.for_each(visit);
+    };
     let lists = lists(map, maps);
     map.for_each(&mut |name, value| {
         if !lists.get(name).is_some_and(|list| list.ptr_eq(value)) {
@@ -127,7 +142,9 @@ pub fn for_each_given(start: &StartTrial, visit: &mut dyn FnMut(&Arc<str>, &Valu
         }
     });
     for frame in scope.base.as_deref().into_iter().chain([scope]) {
-        frame.overlay.for_each(&mut |name, _, value| visit(name, value));
+        frame
+            .overlay
+            .for_each(&mut |name, _, value| visit(name, value));
     }
 }
 
@@ -143,7 +160,10 @@ pub fn lists(scope: &Scope, maps: &[MapNames]) -> Parameters {
                 lists.entry(name.clone()).or_insert_with(|| list.clone());
             }
         }
-        map = map_scope.base.as_ref().and_then(|item| item.base.as_deref());
+        map = map_scope
+            .base
+            .as_ref()
+            .and_then(|item| item.base.as_deref());
     }
     lists
 }
@@ -172,7 +192,10 @@ fn items_object(scope: &Scope, maps: &[MapNames], convert: fn(&Value) -> Value) 
                 items.push((name, convert(item_scope.overlay.get(name)?.1)));
             }
         }
-        frame = item_scope.base.as_deref().and_then(|enclosing| enclosing.base.as_deref());
+        frame = item_scope
+            .base
+            .as_deref()
+            .and_then(|enclosing| enclosing.base.as_deref());
     }
     items.reverse();
     let items = items
@@ -213,7 +236,11 @@ pub fn add_variables(
 fn variables_size(name: &str, json: &str, bare: Option<&str>) -> usize {
     let prefixed_size = |prefix: &str| prefix.len() + name.len() + 2 + json.len();
     let plain = bare.map_or(0, |bare| name.len() + 2 + bare.len());
-    PREFIXES.iter().map(|prefix| prefixed_size(prefix)).sum::<usize>() + plain
+    PREFIXES
+        .iter()
+        .map(|prefix| prefixed_size(prefix))
+        .sum::<usize>()
+        + plain
 }
 
 /// Whether a shell accepts the name as a variable, and no program depends on it.
@@ -229,14 +256,22 @@ mod tests {
     use super::*;
 
     fn values(entries: &[(&str, Value)]) -> Parameters {
-        entries.iter().map(|(name, value)| (Arc::from(*name), value.clone())).collect()
+        entries
+            .iter()
+            .map(|(name, value)| (Arc::from(*name), value.clone()))
+            .collect()
     }
 
     fn scope(entries: &[(&str, Value)]) -> Scope {
-        let overlay = entries.iter().fold(ValueView::default(), |view, (name, value)| {
-            view.with(&Arc::from(*name), 0, value.clone())
-        });
-        Scope { overlay, base: None }
+        let overlay = entries
+            .iter()
+            .fold(ValueView::default(), |view, (name, value)| {
+                view.with(&Arc::from(*name), 0, value.clone())
+            });
+        Scope {
+            overlay,
+            base: None,
+        }
     }
 
     fn variables(entries: &[(&str, Value)]) -> PackedStrings {
@@ -250,7 +285,11 @@ mod tests {
 
     #[track_caller]
     fn check(variables: &PackedStrings, name: &str, value: Option<&str>) {
-        assert_eq!(variables.view().value_of(name), value.map(str::as_bytes), "{name}");
+        assert_eq!(
+            variables.view().value_of(name),
+            value.map(str::as_bytes),
+            "{name}"
+        );
     }
 
     #[test]
@@ -269,7 +308,15 @@ mod tests {
 
     #[test]
     fn plain_names_never_replace_variables_of_programs() {
-        let hidden = ["PATH", "HOME", "TMPDIR", "BASH_ENV", "PS4", "LD_PRELOAD", "PYTHONPATH"];
+        let hidden = [
+            "PATH",
+            "HOME",
+            "TMPDIR",
+            "BASH_ENV",
+            "PS4",
+            "LD_PRELOAD",
+            "PYTHONPATH",
+        ];
         for name in hidden.into_iter().chain(["DAGMAR_RUN", "a-b", "1a", "a b"]) {
             let packed = variables(&[(name, Value::text("x"))]);
             check(&packed, name, None);
@@ -282,22 +329,35 @@ mod tests {
     fn map_items_have_the_form_of_magnus() {
         fn scope_with(name: &str, value: &str, base: Option<Scope>) -> Scope {
             let base = base.map(Arc::new);
-            Scope { base, ..scope(&[(name, Value::infer(value))]) }
+            Scope {
+                base,
+                ..scope(&[(name, Value::infer(value))])
+            }
         }
         let names = |all: &[&str]| {
-            let one =
-                |name: &&str| MapNames { lists: vec!["all".into()], items: vec![Arc::from(*name)] };
+            let one = |name: &&str| MapNames {
+                lists: vec!["all".into()],
+                items: vec![Arc::from(*name)],
+            };
             all.iter().map(one).collect::<Vec<_>>()
         };
         let initial = scope_with("a", "0", None);
-        assert_eq!(items_text(&scope_with("b", "1", Some(initial.clone())), &[]), None);
+        assert_eq!(
+            items_text(&scope_with("b", "1", Some(initial.clone())), &[]),
+            None
+        );
         // A value that a step wrote under the item's name is not the item.
         let item = scope_with("a", "{\"k\":1}", Some(scope_with("c", "2", Some(initial))));
         let in_one = scope_with("a", "written", Some(item));
         let one = items_text(&in_one, &names(&["a"]));
         assert_eq!(one.as_deref(), Some(r#"{"a": {"k": 1}}"#));
-        let in_two =
-            |name| scope_with("z", "9", Some(scope_with(name, "\"x y\"", Some(in_one.clone()))));
+        let in_two = |name| {
+            scope_with(
+                "z",
+                "9",
+                Some(scope_with(name, "\"x y\"", Some(in_one.clone()))),
+            )
+        };
         let two = items_text(&in_two("b"), &names(&["a", "b"]));
         assert_eq!(two.as_deref(), Some(r#"{"a": {"k": 1}, "b": "x y"}"#));
         let inner = items_text(&in_two("a"), &names(&["a", "a"]));
@@ -313,24 +373,45 @@ mod tests {
         use dagmar_common::ids::Digest;
 
         let names = |all: [&str; 2]| all.map(Arc::from).to_vec();
-        let maps = [MapNames { lists: names(["rates", "data"]), items: names(["rate", "file"]) }];
+        let maps = [MapNames {
+            lists: names(["rates", "data"]),
+            items: names(["rate", "file"]),
+        }];
         let shared = ["rates", "data", "other"].map(|name| (name, Value::infer("[1]")));
         let shared = Arc::new(scope(&shared));
-        assert_eq!(lists(&shared, &maps).into_keys().collect::<Vec<_>>(), names(["data", "rates"]));
+        assert_eq!(
+            lists(&shared, &maps).into_keys().collect::<Vec<_>>(),
+            names(["data", "rates"])
+        );
 
         let trial = |bytes: &[u8]| {
             let (hash, location) = (Digest::of(bytes), FileLocation::Blob);
-            let content = FileContent { hash, size: 1, is_executable: false, location };
-            let file = DataRef::File { name: "a/b.jpg".into(), content }.to_value();
+            let content = FileContent {
+                hash,
+                size: 1,
+                is_executable: false,
+                location,
+            };
+            let file = DataRef::File {
+                name: "a/b.jpg".into(),
+                content,
+            }
+            .to_value();
             let item = scope(&[("rate", Value::infer("1")), ("file", file)]);
             Scope {
-                base: Some(Arc::new(Scope { base: Some(shared.clone()), ..item })),
+                base: Some(Arc::new(Scope {
+                    base: Some(shared.clone()),
+                    ..item
+                })),
                 ..scope(&[])
             }
         };
         let text = items_text(&trial(b"x"), &maps);
         assert_eq!(text.as_deref(), Some(r#"{"rate": 1, "file": "a/b.jpg"}"#));
-        assert_ne!(items_identity(&trial(b"x"), &maps), items_identity(&trial(b"y"), &maps));
+        assert_ne!(
+            items_identity(&trial(b"x"), &maps),
+            items_identity(&trial(b"y"), &maps)
+        );
     }
 
     #[test]
@@ -338,7 +419,12 @@ mod tests {
         let large = Value::text(&"x".repeat(ENVIRONMENT_VALUE_BYTES_MAX - 1));
         let fits = Value::text(&"x".repeat(ENVIRONMENT_VALUE_BYTES_MAX - 2));
         let nul = Value::text("a\0b");
-        let all = [("large", large), ("fits", fits), ("nul", nul), ("a=b", Value::text("c"))];
+        let all = [
+            ("large", large),
+            ("fits", fits),
+            ("nul", nul),
+            ("a=b", Value::text("c")),
+        ];
         let packed = variables(&all);
         check(&packed, "large", None);
         check(&packed, "DAGMAR_PRM_large", None);
@@ -349,20 +435,27 @@ mod tests {
         let file: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!(file["nul"], "a\0b");
         assert_eq!(file["a=b"], "c");
-        assert_eq!(file["large"].as_str().map(str::len), Some(ENVIRONMENT_VALUE_BYTES_MAX - 1));
+        assert_eq!(
+            file["large"].as_str().map(str::len),
+            Some(ENVIRONMENT_VALUE_BYTES_MAX - 1)
+        );
     }
 
     #[test]
     fn the_environment_is_bounded_and_a_parameter_has_all_forms_or_none() {
         let names: Vec<String> = (10..40).map(|number| format!("p{number}")).collect();
         let value = Value::text(&"y".repeat(50 << 10));
-        let all: Vec<_> = names.iter().map(|name| (name.as_str(), value.clone())).collect();
+        let all: Vec<_> = names
+            .iter()
+            .map(|name| (name.as_str(), value.clone()))
+            .collect();
         let packed = variables(&all);
         assert!(packed.view().bytes().len() <= ENVIRONMENT_BYTES_MAX);
         for name in &names {
             let forms = PREFIXES.iter().map(|prefix| format!("{prefix}{name}"));
-            let present =
-                forms.chain([name.clone()]).filter(|form| packed.view().value_of(form).is_some());
+            let present = forms
+                .chain([name.clone()])
+                .filter(|form| packed.view().value_of(form).is_some());
             assert!(matches!(present.count(), 0 | 4), "{name}");
         }
         check(&packed, "p39", None);

@@ -165,7 +165,11 @@ pub fn shared_library_dir(inherited: &[(OsString, OsString)]) -> Option<PathBuf>
     if dir.is_relative() || !is_own(&dir) {
         return None;
     }
-    DirBuilder::new().recursive(true).mode(0o700).create(&dir).ok()?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&dir)
+        .ok()?;
     // The home directory may be in a repository.
     write_missing(&dir.join(".gitignore"), "*\n").ok()?;
     dir.canonicalize().ok().filter(|dir| is_own(dir))
@@ -192,7 +196,10 @@ fn install_library(parent: &Path) -> io::Result<PathBuf> {
 
 /// The length also finds a file that a power failure has truncated.
 fn write_missing(path: &Path, text: &str) -> io::Result<()> {
-    if path.metadata().is_ok_and(|metadata| metadata.len() == text.len() as u64) {
+    if path
+        .metadata()
+        .is_ok_and(|metadata| metadata.len() == text.len() as u64)
+    {
         return Ok(());
     }
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
@@ -218,8 +225,10 @@ impl PythonSdk {
         let library = shared.and_then(|dir| install_library(dir).ok());
         let library = library.map_or_else(|| install_library(&own_dir), Ok)?;
         let is_virtual_env = |(name, _): &&(OsString, OsString)| name == VIRTUAL_ENV;
-        let virtual_env =
-            inherited.iter().find(is_virtual_env).map(|(_, path)| PathBuf::from(path));
+        let virtual_env = inherited
+            .iter()
+            .find(is_virtual_env)
+            .map(|(_, path)| PathBuf::from(path));
         let environments = virtual_environment::cache_dir(inherited, root);
         Ok(PythonSdk {
             library,
@@ -249,7 +258,10 @@ impl PythonSdk {
 
     /// Names the project that outlives its trials.
     pub fn in_place(self, project: &Path) -> PythonSdk {
-        PythonSdk { in_place: project.to_owned(), ..self }
+        PythonSdk {
+            in_place: project.to_owned(),
+            ..self
+        }
     }
 
     /// The directory that holds the package `dagmar`.
@@ -272,9 +284,17 @@ impl PythonSdk {
         directory: &Path,
         environment: Option<&VirtualEnvironment>,
     ) -> Option<(PackedStrings, String)> {
-        let mode = if function.is_reducer { "reducer" } else { "function" };
-        let interpreter =
-            self.interpreter(function.interpreter.as_deref(), task, directory, environment);
+        let mode = if function.is_reducer {
+            "reducer"
+        } else {
+            "function"
+        };
+        let interpreter = self.interpreter(
+            function.interpreter.as_deref(),
+            task,
+            directory,
+            environment,
+        );
         let aliases = function.import_as.join(",");
         let mut argv = vec![&*function.path, &aliases, function.conversion.as_str()];
         argv.extend(function.python_values.iter().map(String::as_str));
@@ -289,11 +309,22 @@ impl PythonSdk {
         directory: &Path,
         environment: Option<&VirtualEnvironment>,
     ) -> Option<(PackedStrings, String)> {
-        let Notebook { path, output_path, output_tag, interpreter, import_as, conversion } =
-            notebook;
+        let Notebook {
+            path,
+            output_path,
+            output_tag,
+            interpreter,
+            import_as,
+            conversion,
+        } = notebook;
         let interpreter = self.interpreter(interpreter.as_deref(), task, directory, environment);
-        let argv: [&str; 5] =
-            [path, &import_as.join(","), output_path, output_tag, conversion.as_str()];
+        let argv: [&str; 5] = [
+            path,
+            &import_as.join(","),
+            output_path,
+            output_tag,
+            conversion.as_str(),
+        ];
         self.pack(&interpreter, "notebook", &argv, task)
     }
 
@@ -345,15 +376,26 @@ impl PythonSdk {
         if let Some(environment) = environment {
             return environment.interpreter();
         }
-        let declared = task.environment.env.iter().find(|(name, _)| name == VIRTUAL_ENV);
-        let active = declared.map(|(_, path)| directory.join(path)).or(self.virtual_env.clone());
-        active.and_then(|path| in_virtual_env(&path)).unwrap_or_else(|| "python3".into())
+        let declared = task
+            .environment
+            .env
+            .iter()
+            .find(|(name, _)| name == VIRTUAL_ENV);
+        let active = declared
+            .map(|(_, path)| directory.join(path))
+            .or(self.virtual_env.clone());
+        active
+            .and_then(|path| in_virtual_env(&path))
+            .unwrap_or_else(|| "python3".into())
     }
 }
 
 fn in_virtual_env(path: &Path) -> Option<PathBuf> {
     let names = ["bin/python3", "bin/python"];
-    names.iter().map(|name| path.join(name)).find(|python| run_as::impersonate(|| python.exists()))
+    names
+        .iter()
+        .map(|name| path.join(name))
+        .find(|python| run_as::impersonate(|| python.exists()))
 }
 
 #[cfg(test)]
@@ -365,10 +407,15 @@ mod tests {
     #[track_caller]
     fn check(python: &PythonSdk, configured: Option<&str>, env: &[(&str, &str)], expected: &Path) {
         let mut task = Task::default();
-        let env = env.iter().map(|(name, value)| (name.to_string(), value.to_string()));
+        let env = env
+            .iter()
+            .map(|(name, value)| (name.to_string(), value.to_string()));
         task.environment.env = env.collect();
         let project = python.library.join("project");
-        assert_eq!(python.interpreter(configured, &task, &project, None), expected);
+        assert_eq!(
+            python.interpreter(configured, &task, &project, None),
+            expected
+        );
     }
 
     #[test]
@@ -392,11 +439,31 @@ mod tests {
         check(&python(None), None, &[], Path::new("python3"));
         check(&python(Some("gone")), None, &[], Path::new("python3"));
         check(&python(Some("active")), None, &[], &active);
-        check(&python(Some("active")), None, &[("VIRTUAL_ENV", ".venv")], &local);
+        check(
+            &python(Some("active")),
+            None,
+            &[("VIRTUAL_ENV", ".venv")],
+            &local,
+        );
         check(&python(Some("active")), Some(".venv"), &[], &local);
-        check(&python(Some("active")), Some("python3.12"), &[], Path::new("python3.12"));
-        check(&python(None), Some("./bin/py"), &[], &root.join("project/./bin/py"));
-        check(&python(None), Some("/opt/python"), &[], Path::new("/opt/python"));
+        check(
+            &python(Some("active")),
+            Some("python3.12"),
+            &[],
+            Path::new("python3.12"),
+        );
+        check(
+            &python(None),
+            Some("./bin/py"),
+            &[],
+            &root.join("project/./bin/py"),
+        );
+        check(
+            &python(None),
+            Some("/opt/python"),
+            &[],
+            Path::new("/opt/python"),
+        );
     }
 
     #[test]
@@ -426,7 +493,10 @@ mod tests {
         let directory = TempDir::new().unwrap();
         let file = directory.path().join("file");
         fs::write(&file, "").unwrap();
-        let sudo = [("HOME".into(), directory.path().into()), ("SUDO_UID".into(), "1".into())];
+        let sudo = [
+            ("HOME".into(), directory.path().into()),
+            ("SUDO_UID".into(), "1".into()),
+        ];
         for inherited in [&[][..], &[("HOME".into(), file.clone().into())], &sudo] {
             assert_eq!(shared_library_dir(inherited), None);
         }
@@ -450,6 +520,9 @@ mod tests {
         }
         modules.retain(|name| name != "compat/alias_shim.py");
         modules.sort();
-        assert_eq!(modules, Vec::from_iter(PACKAGE.iter().map(|(name, _)| *name)));
+        assert_eq!(
+            modules,
+            Vec::from_iter(PACKAGE.iter().map(|(name, _)| *name))
+        );
     }
 }

@@ -13,7 +13,9 @@ const FUNCTION: &str = "_function";
 
 /// The function of a task that asks for a resident process, and can have one.
 pub fn resident_function(task: &Task) -> Option<&PythonFunction> {
-    let Function::Process(TaskCommand::Python(function)) = &task.function else { return None };
+    let Function::Process(TaskCommand::Python(function)) = &task.function else {
+        return None;
+    };
     let is_possible = || crate::executor::for_task(task).is_direct() && !task.guarantees.exclusive;
     (function.is_resident && is_possible()).then_some(function)
 }
@@ -21,12 +23,21 @@ pub fn resident_function(task: &Task) -> Option<&PythonFunction> {
 /// The arguments that a resident process loads once: those of the constructor, a function that is
 /// passed by value, and the values from which these are computed.
 pub fn process_arguments(task: &Task, scope: &Scope) -> Parameters {
-    let names = || task.arguments.iter().flatten().map(|argument| argument.name());
+    let names = || {
+        task.arguments
+            .iter()
+            .flatten()
+            .map(|argument| argument.name())
+    };
     let is_loaded_once = |name: &&str| name.starts_with(CONSTRUCTOR_PREFIX) || *name == FUNCTION;
-    let (mut found, mut pending) =
-        (Parameters::new(), Vec::from_iter(names().filter(is_loaded_once)));
+    let (mut found, mut pending) = (
+        Parameters::new(),
+        Vec::from_iter(names().filter(is_loaded_once)),
+    );
     while let Some(name) = pending.pop() {
-        let Some(value) = scope.get(name) else { continue };
+        let Some(value) = scope.get(name) else {
+            continue;
+        };
         let json = value.raw_json();
         if found.insert(name.into(), value.clone()).is_none() && json.contains(EXPRESSION_KEY) {
             pending.extend(names().filter(|name| json.contains(Value::text(name).raw_json())));

@@ -46,18 +46,34 @@ enum SecretCacheKey {
     /// A run without a code snapshot, whose project has no identity.
     Run(RunNo),
     /// A copy of a project, and the paths and hashes of the artifacts in it.
-    Workspace { code: Digest, artifacts: Vec<(String, Digest)> },
+    Workspace {
+        code: Digest,
+        artifacts: Vec<(String, Digest)>,
+    },
 }
 
 impl SecretCaches {
     pub fn new(host: HostSecrets) -> SecretCaches {
-        SecretCaches { host: Arc::new(host), ..SecretCaches::default() }
+        SecretCaches {
+            host: Arc::new(host),
+            ..SecretCaches::default()
+        }
     }
 
     /// The cache that is valid for this trial.
     pub fn for_trial(&self, start: &StartTrial) -> Arc<SecretCache> {
-        let new = || Arc::new(SecretCache { host: self.host.clone(), ..SecretCache::default() });
-        if !start.task.secrets.all().any(|(source, _)| source.is_external()) {
+        let new = || {
+            Arc::new(SecretCache {
+                host: self.host.clone(),
+                ..SecretCache::default()
+            })
+        };
+        if !start
+            .task
+            .secrets
+            .all()
+            .any(|(source, _)| source.is_external())
+        {
             return new();
         }
         let key = SecretCacheKey::of(start);
@@ -68,7 +84,10 @@ impl SecretCaches {
         {
             caches.retain(|_, (last_used, _)| *last_used > oldest);
         }
-        while caches.values().map(|(_, cache)| cache.bytes()).sum::<usize>()
+        while caches
+            .values()
+            .map(|(_, cache)| cache.bytes())
+            .sum::<usize>()
             > CACHED_SECRETS_BYTES_MAX
             && let Some(oldest) = caches.values().map(|(last_used, _)| *last_used).min()
         {
@@ -96,14 +115,27 @@ impl SecretCacheKey {
         let Some(code) = start.code_snapshot.filter(|_| start.task.keep.is_empty()) else {
             return SecretCacheKey::Run(start.name.run);
         };
-        let patterns = start.task.catalog.get.iter().filter_map(|text| PathPattern::new(text).ok());
+        let patterns = start
+            .task
+            .catalog
+            .get
+            .iter()
+            .filter_map(|text| PathPattern::new(text).ok());
         let patterns: Vec<PathPattern> = patterns.collect();
         let is_input = |artifact: &Artifact| patterns.iter().any(|it| artifact.may_match(it));
-        let working_dir = start.task.environment.working_dir.as_deref().unwrap_or_default();
+        let working_dir = start
+            .task
+            .environment
+            .working_dir
+            .as_deref()
+            .unwrap_or_default();
         let artifacts = start.scope.artifacts().into_iter().filter(is_input);
         let artifacts =
             artifacts.map(|file| (format!("{working_dir}/{}", file.path()), file.hash()));
-        SecretCacheKey::Workspace { code, artifacts: artifacts.collect() }
+        SecretCacheKey::Workspace {
+            code,
+            artifacts: artifacts.collect(),
+        }
     }
 }
 
@@ -134,11 +166,16 @@ impl SecretCache {
         // a worker without a task user.
         let command = |program: &str| {
             let mut command = run_as::helper_command(program);
-            command.env_clear().envs(variables.iter().cloned()).current_dir(directory);
+            command
+                .env_clear()
+                .envs(variables.iter().cloned())
+                .current_dir(directory);
             command
         };
         for (source, names) in self.to_fetch(task) {
-            let Some(lookup) = secrets::fetch(source, &names, command) else { continue };
+            let Some(lookup) = secrets::fetch(source, &names, command) else {
+                continue;
+            };
             // Secrets that are only masked need not exist.
             let failures = names.iter().zip(&lookup).filter(|(name, lookup)| {
                 lookup.is_err()
@@ -148,8 +185,9 @@ impl SecretCache {
             metrics::counter!(SECRET_FAILURES).increment(failures.count() as u64);
             let fetched_at = Instant::now();
             let names = names.into_iter().map(str::to_owned);
-            let cached =
-                names.zip(lookup).map(|(name, lookup)| (name, CachedSecret { lookup, fetched_at }));
+            let cached = names
+                .zip(lookup)
+                .map(|(name, lookup)| (name, CachedSecret { lookup, fetched_at }));
             let mut by_source = lock(&self.by_source);
             by_source.entry(source.clone()).or_default().extend(cached);
             let values = by_source.values().flat_map(HashMap::values);
@@ -175,10 +213,15 @@ impl SecretCache {
     fn to_fetch<'a>(&self, task: &'a Task) -> BTreeMap<&'a SecretSource, Vec<&'a str>> {
         let (cached_secrets, required) = (lock(&self.by_source), &task.secrets.names);
         let mut to_fetch: BTreeMap<_, Vec<&str>> = BTreeMap::new();
-        for (source, name) in task.secrets.all().filter(|(source, _)| source.is_external()) {
+        for (source, name) in task
+            .secrets
+            .all()
+            .filter(|(source, _)| source.is_external())
+        {
             let is_optional = *source != task.secrets.source || !required.contains(name);
-            let cached =
-                cached_secrets.get(source).and_then(|cached_secrets| cached_secrets.get(name));
+            let cached = cached_secrets
+                .get(source)
+                .and_then(|cached_secrets| cached_secrets.get(name));
             let is_fresh = cached.is_some_and(|cached| {
                 cached.fetched_at.elapsed() < TTL && (is_optional || cached.lookup.is_ok())
             });
@@ -209,7 +252,9 @@ mod tests {
     #[track_caller]
     fn check(text: &str, expected: Result<&str, &str>) {
         let (secret_cache, directory) = (SecretCache::default(), TempDir::new().unwrap());
-        let source = SecretSource::Command { text: text.to_owned() };
+        let source = SecretSource::Command {
+            text: text.to_owned(),
+        };
         let task = task(source.clone(), &["TOKEN"]);
         assert!(secret_cache.needs_fetch(&task) && secret_cache.find(&source, "TOKEN").is_none());
         secret_cache.fetch_missing(&task, directory.path(), &[]);
@@ -238,7 +283,11 @@ mod tests {
         let (secret_cache, directory) = (SecretCache::default(), TempDir::new().unwrap());
         let program = directory.path().join("dagmar-test");
         let response = r#"{"protocol": 1, "result": {"secrets": {"A": "a b", "B": 7}}}"#;
-        fs::write(&program, format!("#!/bin/sh\necho >>calls\necho '{response}'\n")).unwrap();
+        fs::write(
+            &program,
+            format!("#!/bin/sh\necho >>calls\necho '{response}'\n"),
+        )
+        .unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
         let source = SecretSource::Plugin("exec:test".parse().unwrap());
         let variables = [("PATH".into(), directory.path().into())];
@@ -249,11 +298,18 @@ mod tests {
         );
         let found = |name| secret_cache.find(&source, name).unwrap();
         assert_eq!(found("A"), Ok(b"a b".to_vec()));
-        assert!(found("B").unwrap_err().contains("expected an object of strings"));
+        assert!(
+            found("B")
+                .unwrap_err()
+                .contains("expected an object of strings")
+        );
         assert_eq!(
             found("C"),
             Err("the plugin `dagmar-test` did not return the secret".to_owned())
         );
-        assert_eq!(fs::read_to_string(directory.path().join("calls")).unwrap(), "\n");
+        assert_eq!(
+            fs::read_to_string(directory.path().join("calls")).unwrap(),
+            "\n"
+        );
     }
 }

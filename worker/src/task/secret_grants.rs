@@ -43,12 +43,18 @@ fn labels_of<'a>(
 ) -> Vec<(String, String)> {
     let mut merged = BTreeMap::new();
     for Granted { namespaces, value } in grants {
-        match (merged.entry(value).or_insert_with(|| namespaces.clone()), namespaces) {
+        match (
+            merged.entry(value).or_insert_with(|| namespaces.clone()),
+            namespaces,
+        ) {
             (NamespaceSet::Only(all), NamespaceSet::Only(more)) => all.extend(more.clone()),
             (all, _) => *all = NamespaceSet::All,
         }
     }
-    merged.iter().filter_map(|(name, to)| location.granted_label(name, to)).collect()
+    merged
+        .iter()
+        .filter_map(|(name, to)| location.granted_label(name, to))
+        .collect()
 }
 
 impl SecretGrants {
@@ -63,9 +69,16 @@ impl SecretGrants {
             }
             is_set
         });
-        let files = Vec::from_iter(file_names().take(FILES_MAX).flat_map(|it| self.of_file(&it)));
-        [labels_of(SecretLocation::Variable, variables), labels_of(SecretLocation::File, &files)]
-            .concat()
+        let files = Vec::from_iter(
+            file_names()
+                .take(FILES_MAX)
+                .flat_map(|it| self.of_file(&it)),
+        );
+        [
+            labels_of(SecretLocation::Variable, variables),
+            labels_of(SecretLocation::File, &files),
+        ]
+        .concat()
     }
 
     fn of_file(&self, name: &str) -> Vec<Granted<String>> {
@@ -73,7 +86,10 @@ impl SecretGrants {
         grants.retain(|grant| grant.value == name);
         if grants.is_empty() {
             let namespaces = NamespaceSet::single(Namespace::DEFAULT);
-            grants.push(Granted { namespaces, value: name.to_owned() });
+            grants.push(Granted {
+                namespaces,
+                value: name.to_owned(),
+            });
         }
         grants
     }
@@ -89,27 +105,48 @@ pub struct HostSecrets {
 impl HostSecrets {
     /// The granted variables, and the one that names the directory of secrets.
     pub fn variables(&self) -> Vec<(OsString, OsString)> {
-        let names = self.grants.secret.iter().filter_map(|grant| grant.to(&self.namespace));
-        let names = names.map(String::as_str).chain([SYSTEMD_CREDENTIALS_VARIABLE]);
+        let names = self
+            .grants
+            .secret
+            .iter()
+            .filter_map(|grant| grant.to(&self.namespace));
+        let names = names
+            .map(String::as_str)
+            .chain([SYSTEMD_CREDENTIALS_VARIABLE]);
         names.filter_map(variable).collect()
     }
 
     pub(super) fn has_file(&self, name: &str) -> bool {
-        self.grants.of_file(name).iter().any(|grant| grant.namespaces.contains(&self.namespace))
+        self.grants
+            .of_file(name)
+            .iter()
+            .any(|grant| grant.namespaces.contains(&self.namespace))
     }
 
     /// Commands and plugins need no grant, because they run with the rights of the step.
     pub(super) fn check_fetch(&self, source: &SecretSource, name: &str) -> Result<(), String> {
-        let SecretSource::Aws { prefix, location, .. } = source else { return Ok(()) };
+        let SecretSource::Aws {
+            prefix, location, ..
+        } = source
+        else {
+            return Ok(());
+        };
         let (grants, namespace) = (&self.grants.aws_secrets, &self.namespace);
-        let id = if location.is_empty() { format!("{prefix}{name}") } else { location.clone() };
+        let id = if location.is_empty() {
+            format!("{prefix}{name}")
+        } else {
+            location.clone()
+        };
         // An ARN can name any secret, so it must not pass for a name that starts with `a`.
         let covers = |granted: &String| {
             id.starts_with(granted)
                 && (granted.is_empty() || granted.contains(':') == id.contains(':'))
         };
         if grants.is_empty() && namespace.is_default()
-            || grants.iter().filter_map(|grant| grant.to(namespace)).any(covers)
+            || grants
+                .iter()
+                .filter_map(|grant| grant.to(namespace))
+                .any(covers)
         {
             return Ok(());
         }
@@ -123,7 +160,10 @@ impl HostSecrets {
     pub fn check_files_are_private(&self) -> Result<(), Error> {
         let directory = directory();
         let can_read = |name| run_as::impersonate(|| File::open(directory.join(name)).is_ok());
-        if !file_names().filter(|name| !self.has_file(name)).any(can_read) {
+        if !file_names()
+            .filter(|name| !self.has_file(name))
+            .any(can_read)
+        {
             return Ok(());
         }
         let directory = directory.display();
@@ -143,7 +183,9 @@ fn directory() -> PathBuf {
 
 fn file_names() -> impl Iterator<Item = String> {
     let files = fs::read_dir(directory()).into_iter().flatten().flatten();
-    files.filter(|file| file.path().is_file()).filter_map(|it| it.file_name().into_string().ok())
+    files
+        .filter(|file| file.path().is_file())
+        .filter_map(|it| it.file_name().into_string().ok())
 }
 
 #[cfg(test)]
@@ -151,13 +193,23 @@ mod tests {
     use super::*;
 
     fn grants(texts: &[&str]) -> Vec<Granted<String>> {
-        texts.iter().map(|text| parse_grant(text).unwrap()).collect()
+        texts
+            .iter()
+            .map(|text| parse_grant(text).unwrap())
+            .collect()
     }
 
     fn host(namespace: &str, texts: &[&str]) -> HostSecrets {
         let (secret_file, aws_secrets) = (grants(texts), grants(texts));
-        let grants = SecretGrants { secret_file, aws_secrets, ..SecretGrants::default() };
-        HostSecrets { grants, namespace: namespace.parse().unwrap() }
+        let grants = SecretGrants {
+            secret_file,
+            aws_secrets,
+            ..SecretGrants::default()
+        };
+        HostSecrets {
+            grants,
+            namespace: namespace.parse().unwrap(),
+        }
     }
 
     #[test]
@@ -176,7 +228,10 @@ mod tests {
     #[test]
     fn a_file_belongs_to_default_until_it_is_granted() {
         let files = |namespace| ["A", "B"].map(|name| host(namespace, &["ml:B"]).has_file(name));
-        assert_eq!(["default", "ml", "etl"].map(files), [[true, false], [false, true], [false; 2]]);
+        assert_eq!(
+            ["default", "ml", "etl"].map(files),
+            [[true, false], [false, true], [false; 2]]
+        );
     }
 
     #[test]
@@ -187,10 +242,20 @@ mod tests {
             ("default", &["ml:ml/"], "ml/", "", false),
             ("ml", &["ml:ml/"], "ml/", "", true),
             ("ml", &["ml:ml/"], "ml/", "etl/all", false),
-            ("ml", &["ml:a"], "", "arn:aws:secretsmanager:r:1:secret:etl/all", false),
+            (
+                "ml",
+                &["ml:a"],
+                "",
+                "arn:aws:secretsmanager:r:1:secret:etl/all",
+                false,
+            ),
         ] {
             let (prefix, location) = (prefix.to_owned(), location.to_owned());
-            let source = SecretSource::Aws { region: String::new(), prefix, location };
+            let source = SecretSource::Aws {
+                region: String::new(),
+                prefix,
+                location,
+            };
             let is_granted = host(namespace, grants).check_fetch(&source, "KEY").is_ok();
             assert_eq!(is_granted, expected, "{namespace} {grants:?} {source:?}");
         }

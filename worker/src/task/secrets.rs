@@ -93,7 +93,11 @@ impl TaskSecrets {
                 self.values.push(part.as_bytes());
             }
         }
-        if self.values.push(value) { Ok(()) } else { Err(BadSecret::HasNul) }
+        if self.values.push(value) {
+            Ok(())
+        } else {
+            Err(BadSecret::HasNul)
+        }
     }
 }
 
@@ -118,7 +122,10 @@ pub fn look_up(
     let source = OpenSource::open(&secrets.source, environment, secret_cache, roots);
     for name in &secrets.names {
         let Some(value) = source.find(name) else {
-            return Err(format!("cannot read secret `{name}`: {}", source.missing_reason(name)));
+            return Err(format!(
+                "cannot read secret `{name}`: {}",
+                source.missing_reason(name)
+            ));
         };
         resolved.mask(&value).map_err(|bad| bad.describe(name))?;
         resolved.variables.push((name.clone(), value));
@@ -126,7 +133,9 @@ pub fn look_up(
 
     // The step can do without the others. It must not run with one unmasked, though.
     let mut mask_optional = |source: &OpenSource<'_>, name: &String| {
-        let Some(value) = source.find(name) else { return Ok(None) };
+        let Some(value) = source.find(name) else {
+            return Ok(None);
+        };
         match resolved.mask(&value) {
             Ok(()) => Ok(Some((name.clone(), value))),
             Err(BadSecret::HasNul) => Ok(None),
@@ -155,8 +164,15 @@ fn strings_in(json: &Json) -> Vec<String> {
     match json {
         Json::String(text) => {
             let is_word = text.bytes().all(|byte| byte.is_ascii_alphabetic());
-            let min_length = if is_word { JSON_WORD_LENGTH_MIN } else { JSON_STRING_LENGTH_MIN };
-            (text.len() >= min_length).then(|| text.clone()).into_iter().collect()
+            let min_length = if is_word {
+                JSON_WORD_LENGTH_MIN
+            } else {
+                JSON_STRING_LENGTH_MIN
+            };
+            (text.len() >= min_length)
+                .then(|| text.clone())
+                .into_iter()
+                .collect()
         }
         Json::Array(list) => list.iter().flat_map(strings_in).collect(),
         Json::Object(fields) => fields.values().flat_map(strings_in).collect(),
@@ -203,7 +219,9 @@ pub fn mask_value(masks: &Masks, output: &mut OutputValue) {
 }
 
 pub fn mask_path(masks: Option<&Masks>, path: &Path) -> PathBuf {
-    let Some(masks) = masks else { return path.to_owned() };
+    let Some(masks) = masks else {
+        return path.to_owned();
+    };
     let masked = masks.mask_bytes(path.as_os_str().as_encoded_bytes());
     let masked = PathBuf::from(OsString::from_vec(masked));
     if masked != path {
@@ -239,9 +257,11 @@ impl<'a> OpenSource<'a> {
         let is_in_copy = |name: &str| run_as::impersonate(|| copy.join(name).exists());
         let path = |name: &str| if is_in_copy(name) { copy } else { project }.join(name);
         match source {
-            SecretSource::Environment { prefix, suffix } => {
-                OpenSource::Environment { variables, prefix, suffix }
-            }
+            SecretSource::Environment { prefix, suffix } => OpenSource::Environment {
+                variables,
+                prefix,
+                suffix,
+            },
             SecretSource::Dotenv { file } => {
                 let text = untrusted_files::read(&path(file), OUTPUT_BYTES_MAX).ok();
                 let text = text.and_then(|text| String::from_utf8(text).ok());
@@ -265,23 +285,32 @@ impl<'a> OpenSource<'a> {
             return None;
         }
         match self {
-            OpenSource::Environment { variables, prefix, suffix } => {
+            OpenSource::Environment {
+                variables,
+                prefix,
+                suffix,
+            } => {
                 let value = variable(variables, &format!("{prefix}{name}{suffix}"))?;
                 Some(value.as_bytes().to_vec())
             }
-            OpenSource::Dotenv(_, values) => {
-                values.as_ref()?.get(name)?.clone().ok().map(String::into_bytes)
-            }
+            OpenSource::Dotenv(_, values) => values
+                .as_ref()?
+                .get(name)?
+                .clone()
+                .ok()
+                .map(String::into_bytes),
             OpenSource::HostFiles(_, host) if !host.has_file(name) => None,
             OpenSource::HostFiles(dir, _) => {
                 // The operator has chosen this directory, so it is read with the daemon's
                 // privileges.
                 let file = dagmar_storage::regular_file::open(&dir.join(name)).ok()?;
-                dagmar_storage::regular_file::read(file, OUTPUT_BYTES_MAX).ok().map(trim_line_end)
+                dagmar_storage::regular_file::read(file, OUTPUT_BYTES_MAX)
+                    .ok()
+                    .map(trim_line_end)
             }
-            OpenSource::NamedFiles(dir) => {
-                untrusted_files::read(&dir.join(name), OUTPUT_BYTES_MAX).ok().map(trim_line_end)
-            }
+            OpenSource::NamedFiles(dir) => untrusted_files::read(&dir.join(name), OUTPUT_BYTES_MAX)
+                .ok()
+                .map(trim_line_end),
             OpenSource::Fetched(secret_cache, source) => secret_cache.find(source, name)?.ok(),
         }
     }
@@ -303,7 +332,10 @@ impl<'a> OpenSource<'a> {
             },
             OpenSource::HostFiles(dir, _) => format!("file {} not found", dir.join(name).display()),
             OpenSource::NamedFiles(dir) => {
-                format!("file {} not found or not readable by steps", dir.join(name).display())
+                format!(
+                    "file {} not found or not readable by steps",
+                    dir.join(name).display()
+                )
             }
             OpenSource::Fetched(secret_cache, source) => match secret_cache.find(source, name) {
                 Some(Err(reason)) => reason,
@@ -355,12 +387,19 @@ mod tests {
         task.secrets.masked = vec!["GONE".to_owned(), "TWICE".to_owned()];
         task.secrets.source = source;
         match (
-            look_up(&task, &environment, &SecretCache::default(), [directory.path(); 2]),
+            look_up(
+                &task,
+                &environment,
+                &SecretCache::default(),
+                [directory.path(); 2],
+            ),
             expected,
         ) {
             (Ok(resolved), Ok(expected)) => {
-                let values =
-                    resolved.variables.iter().map(|(_, value)| String::from_utf8_lossy(value));
+                let values = resolved
+                    .variables
+                    .iter()
+                    .map(|(_, value)| String::from_utf8_lossy(value));
                 assert_eq!(values.collect::<Vec<_>>(), expected);
             }
             (Err(found), Err(expected)) => assert!(found.contains(expected), "{found}"),
@@ -376,24 +415,49 @@ mod tests {
         };
         check(environment(""), &["TOKEN"], Ok(&["other"]));
         check(environment("APP_"), &["TOKEN"], Ok(&["from env"]));
-        check(environment("APP_"), &["KEY"], Err("secret `KEY`: `APP_KEY` is not set"));
-        let dotenv = |file: &str| SecretSource::Dotenv { file: file.to_owned() };
-        check(dotenv(".env"), &["TOKEN", "PLAIN", "TWICE"], Ok(&["a b#c", "x=y", "2"]));
+        check(
+            environment("APP_"),
+            &["KEY"],
+            Err("secret `KEY`: `APP_KEY` is not set"),
+        );
+        let dotenv = |file: &str| SecretSource::Dotenv {
+            file: file.to_owned(),
+        };
+        check(
+            dotenv(".env"),
+            &["TOKEN", "PLAIN", "TWICE"],
+            Ok(&["a b#c", "x=y", "2"]),
+        );
         check(dotenv(".env"), &["KEY"], Err("has no line `KEY=…`"));
-        check(dotenv("gone"), &["KEY"], Err("cannot read `gone`; secret files that git"));
-        check(dotenv("/gone"), &["KEY"], Err("each worker needs this file"));
-        let files = SecretSource::Files { folder: "secrets".to_owned() };
+        check(
+            dotenv("gone"),
+            &["KEY"],
+            Err("cannot read `gone`; secret files that git"),
+        );
+        check(
+            dotenv("/gone"),
+            &["KEY"],
+            Err("each worker needs this file"),
+        );
+        let files = SecretSource::Files {
+            folder: "secrets".to_owned(),
+        };
         check(files.clone(), &["TOKEN"], Ok(&["from file"]));
         check(files, &["KEY"], Err("secrets/KEY"));
     }
 
     #[test]
     fn outputs_hold_no_secret() {
-        let masks =
-            Masks::from_secrets([&b"12345678"[..], b"pass\"word"].into_iter()).unwrap().unwrap();
+        let masks = Masks::from_secrets([&b"12345678"[..], b"pass\"word"].into_iter())
+            .unwrap()
+            .unwrap();
         let check = |name: &str, value: &str, expected: [&str; 2]| {
             let (name, value) = (name.into(), Value::infer(value));
-            let mut output = OutputValue { key: name, value, source: OutputSource::File };
+            let mut output = OutputValue {
+                key: name,
+                value,
+                source: OutputSource::File,
+            };
             mask_outputs(&masks, std::slice::from_mut(&mut output));
             assert_eq!([&*output.key, output.value.raw_json()], expected);
         };
@@ -413,8 +477,14 @@ mod tests {
         let secret = r#"{"user": "production", "keys": ["hunter22", "a b"], "port": 12345678}"#;
         secrets.mask(secret.as_bytes()).unwrap();
         let text = "production hunter22 a b 12345678";
-        let masks = MaskCache::default().get(secrets.values.view()).unwrap().unwrap();
+        let masks = MaskCache::default()
+            .get(secrets.values.view())
+            .unwrap()
+            .unwrap();
         let masked = masks.mask_bytes(text.as_bytes());
-        assert_eq!(String::from_utf8_lossy(&masked), "production *** a b 12345678");
+        assert_eq!(
+            String::from_utf8_lossy(&masked),
+            "production *** a b 12345678"
+        );
     }
 }

@@ -33,7 +33,9 @@ impl<'a> Commands<'a> {
                     self.next_byte();
                     self.ansi_c_quoted(word.get_or_insert_default())?;
                 }
-                b'\\' => word.get_or_insert_default().push(self.next_byte().ok_or(Unterminated)?),
+                b'\\' => word
+                    .get_or_insert_default()
+                    .push(self.next_byte().ok_or(Unterminated)?),
                 _ => word.get_or_insert_default().push(byte),
             }
         }
@@ -42,7 +44,11 @@ impl<'a> Commands<'a> {
     }
 
     fn single_quoted(&mut self, word: &mut Vec<u8>) -> Result<(), Unterminated> {
-        let end = self.rest.iter().position(|byte| *byte == b'\'').ok_or(Unterminated)?;
+        let end = self
+            .rest
+            .iter()
+            .position(|byte| *byte == b'\'')
+            .ok_or(Unterminated)?;
         word.extend_from_slice(&self.rest[..end]);
         self.rest = &self.rest[end + 1..];
         Ok(())
@@ -89,7 +95,10 @@ impl<'a> Commands<'a> {
     fn number(&mut self, first: u8, radix: u32, digits_max: usize) -> u8 {
         let mut number = u32::from(first);
         for _ in 0..digits_max {
-            let digit = self.rest.first().and_then(|byte| char::from(*byte).to_digit(radix));
+            let digit = self
+                .rest
+                .first()
+                .and_then(|byte| char::from(*byte).to_digit(radix));
             let Some(digit) = digit else { break };
             number = number * radix + digit;
             self.next_byte();
@@ -119,18 +128,34 @@ mod tests {
 
     #[test]
     fn each_quote_has_its_rules() {
-        check(b"export A='a b'\nexport B\n", &[&[b"export", b"A=a b"], &[b"export", b"B"]]);
+        check(
+            b"export A='a b'\nexport B\n",
+            &[&[b"export", b"A=a b"], &[b"export", b"B"]],
+        );
         check(br#"A='it'"'"'s "x" \y'"#, &[&[br#"A=it's "x" \y"#]]);
         check(br#"A="\$x \"q\" \\ \z `""#, &[&[br#"A=$x "q" \ \z `"#]]);
-        check(br"A=$'a\nb\t\'\\\001\377\x41'c", &[&[b"A=a\nb\t'\\\x01\xffAc"]]);
-        check(b"A='one\n\ntwo' B=\"x\ny\"\nC=a\\ b", &[&[b"A=one\n\ntwo", b"B=x\ny"], &[b"C=a b"]]);
-        check(b"A=''\n\n  \nB=\xff\xfe", &[&[b"A="], &[], &[], &[b"B=\xff\xfe"]]);
+        check(
+            br"A=$'a\nb\t\'\\\001\377\x41'c",
+            &[&[b"A=a\nb\t'\\\x01\xffAc"]],
+        );
+        check(
+            b"A='one\n\ntwo' B=\"x\ny\"\nC=a\\ b",
+            &[&[b"A=one\n\ntwo", b"B=x\ny"], &[b"C=a b"]],
+        );
+        check(
+            b"A=''\n\n  \nB=\xff\xfe",
+            &[&[b"A="], &[], &[], &[b"B=\xff\xfe"]],
+        );
     }
 
     #[test]
     fn an_unterminated_quote_is_an_error() {
         for text in ["A='x", "A=\"x", "A=$'x", "A=x\\"] {
-            assert_eq!(Commands::new(text.as_bytes()).next(), Some(Err(Unterminated)), "{text}");
+            assert_eq!(
+                Commands::new(text.as_bytes()).next(),
+                Some(Err(Unterminated)),
+                "{text}"
+            );
         }
     }
 }

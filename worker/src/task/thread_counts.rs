@@ -35,10 +35,15 @@ pub struct ThreadCounts {
 impl ThreadCounts {
     /// Takes note of a variable that a user has set.
     pub fn observe(&mut self, name: &OsStr, value: &OsStr) {
-        let Some(known) = VARIABLES.into_iter().find(|known| name == *known) else { return };
+        let Some(known) = VARIABLES.into_iter().find(|known| name == *known) else {
+            return;
+        };
         self.chosen.push(known);
         if known == OPENMP {
-            self.openmp = value.to_str().and_then(|it| it.parse().ok()).filter(|it| *it > 0);
+            self.openmp = value
+                .to_str()
+                .and_then(|it| it.parse().ok())
+                .filter(|it| *it > 0);
         }
     }
 
@@ -49,17 +54,28 @@ impl ThreadCounts {
 
     /// Adds the variables of a task, unless they are those of [`Self::add_base`].
     pub fn add_for_task(&self, task: &Task, entries: &mut PackedStrings) {
-        let (cpus, env) = (task.resources.cpu_millis.div_ceil(1_000), &task.environment.env);
-        if cpus > 1 || env.iter().any(|(name, _)| VARIABLES.contains(&name.as_str())) {
+        let (cpus, env) = (
+            task.resources.cpu_millis.div_ceil(1_000),
+            &task.environment.env,
+        );
+        if cpus > 1
+            || env
+                .iter()
+                .any(|(name, _)| VARIABLES.contains(&name.as_str()))
+        {
             let mut counts = self.clone();
-            env.iter().for_each(|(name, value)| counts.observe(name.as_ref(), value.as_ref()));
+            env.iter()
+                .for_each(|(name, value)| counts.observe(name.as_ref(), value.as_ref()));
             counts.add(cpus.max(1), entries);
         }
     }
 
     fn add(&self, cpus: u32, entries: &mut PackedStrings) {
         let count = self.openmp.unwrap_or(cpus).to_string();
-        for name in VARIABLES.into_iter().filter(|name| !self.chosen.contains(name)) {
+        for name in VARIABLES
+            .into_iter()
+            .filter(|name| !self.chosen.contains(name))
+        {
             entries.push_entry(name, count.as_bytes());
         }
         let defaults: Vec<&str> = [&*count].into_iter().chain(self.chosen.clone()).collect();
@@ -68,7 +84,10 @@ impl ThreadCounts {
 }
 
 pub fn is_variable(name: &[u8]) -> bool {
-    VARIABLES.iter().chain([&DEFAULTS]).any(|known| known.as_bytes() == name)
+    VARIABLES
+        .iter()
+        .chain([&DEFAULTS])
+        .any(|known| known.as_bytes() == name)
 }
 
 /// The variables of this process, without the defaults that it has as a step of another run.

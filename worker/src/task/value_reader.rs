@@ -46,7 +46,11 @@ struct RepeatBudget {
 
 impl RepeatBudget {
     fn new(max_bytes: usize) -> RefCell<Self> {
-        RefCell::new(RepeatBudget { seen: HashSet::new(), repeated_bytes: 0, max_bytes })
+        RefCell::new(RepeatBudget {
+            seen: HashSet::new(),
+            repeated_bytes: 0,
+            max_bytes,
+        })
     }
 
     /// `bytes` is what was really read, since a reference can claim any size.
@@ -76,7 +80,11 @@ impl<'a> ValueReader<'a> {
     pub fn new(start: &StartTrial, read: impl Fn(Digest) -> Result<String, Error> + 'a) -> Self {
         let namespace = start.name.namespace.clone();
         let budget = RepeatBudget::new(REPEATED_VALUES_BYTES_MAX);
-        ValueReader { namespace, read: Box::new(read), budget }
+        ValueReader {
+            namespace,
+            read: Box::new(read),
+            budget,
+        }
     }
 
     /// `visit` must not block, nor read another text.
@@ -140,7 +148,10 @@ impl<'a> ValueReader<'a> {
 
     /// The references to data in a value. Drop each list before taking the next.
     pub fn data_lists(&self, value: &Value) -> impl Iterator<Item = Result<DataList, Error>> {
-        let inline = DataList { references: data::references_in(value).collect(), _turn: None };
+        let inline = DataList {
+            references: data::references_in(value).collect(),
+            _turn: None,
+        };
         let stored = large_value::references_in(value).into_iter();
         std::iter::once(Ok(inline)).chain(stored.map(|digest| self.data_list(digest)))
     }
@@ -152,14 +163,20 @@ impl<'a> ValueReader<'a> {
             (is_short || references.peek().is_none()).then(|| references.collect())
         })?;
         if let Some(references) = short_list {
-            return Ok(DataList { references, _turn: None });
+            return Ok(DataList {
+                references,
+                _turn: None,
+            });
         }
 
         let turn = LONG_LIST.wait(&self.namespace);
         let _text_turn = STORED_TEXT.wait(&self.namespace);
         // The budget has been charged for this text already.
         let text = Value::from_raw_json((self.read)(digest)?);
-        Ok(DataList { references: data::references_in(&text).collect(), _turn: Some(turn) })
+        Ok(DataList {
+            references: data::references_in(&text).collect(),
+            _turn: Some(turn),
+        })
     }
 }
 
@@ -178,7 +195,10 @@ mod tests {
 
     fn list_of_references(count: usize) -> Value {
         let reference = large_value::reference(Digest::default(), 1);
-        Value::from_raw_json(format!("[{}]", vec![reference.raw_json(); count].join(", ")))
+        Value::from_raw_json(format!(
+            "[{}]",
+            vec![reference.raw_json(); count].join(", ")
+        ))
     }
 
     #[test]
@@ -186,7 +206,11 @@ mod tests {
         let reader = reader_of("12345", 5);
         let converted = reader.read_short(&list_of_references(2), &|_| Value::text("x"));
         assert_eq!(converted, Ok(Some(Value::infer(r#"["x", "x"]"#))));
-        assert!(reader.read_short(&list_of_references(1), &Value::clone).is_err());
+        assert!(
+            reader
+                .read_short(&list_of_references(1), &Value::clone)
+                .is_err()
+        );
     }
 
     #[test]
@@ -194,7 +218,10 @@ mod tests {
         let reader = reader_of("12345", 0);
         for byte in 0..3 {
             let value = large_value::reference(Digest([byte; 32]), 5);
-            assert_eq!(reader.read_short(&value, &Value::clone), Ok(Some(Value::infer("12345"))));
+            assert_eq!(
+                reader.read_short(&value, &Value::clone),
+                Ok(Some(Value::infer("12345")))
+            );
         }
     }
 
@@ -202,19 +229,28 @@ mod tests {
     fn a_value_is_short_if_it_is_after_its_conversion() {
         let text = "1".repeat(ENVIRONMENT_VALUE_BYTES_MAX);
         let reader = reader_of(&text, usize::MAX);
-        assert_eq!(reader.read_short(&list_of_references(1), &Value::clone), Ok(None));
+        assert_eq!(
+            reader.read_short(&list_of_references(1), &Value::clone),
+            Ok(None)
+        );
         let converted = reader.read_short(&list_of_references(1), &|_| Value::text("x"));
         assert_eq!(converted, Ok(Some(Value::infer(r#"["x"]"#))));
     }
 
     #[test]
     fn short_and_long_lists_give_all_their_references() {
-        let object = DataRef::Object { type_name: "set".into(), blob: Digest::of(b"x"), size: 1 };
+        let object = DataRef::Object {
+            type_name: "set".into(),
+            blob: Digest::of(b"x"),
+            size: 1,
+        };
         for count in [1, 3_000] {
             let text = format!("[{}]", vec![object.to_value().raw_json(); count].join(", "));
             let reader = reader_of(&text, 2 * text.len());
             let value = list_of_references(2);
-            let lengths = reader.data_lists(&value).map(|list| list.unwrap().references.len());
+            let lengths = reader
+                .data_lists(&value)
+                .map(|list| list.unwrap().references.len());
             assert_eq!(lengths.collect::<Vec<_>>(), [0, count, count]);
         }
     }

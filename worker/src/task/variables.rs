@@ -104,8 +104,9 @@ pub fn declared_by(task: &Task) -> BTreeSet<String> {
 /// the `declared` ones, its parameters, and ours.
 pub fn of_step(declared: &BTreeSet<String>) -> impl Iterator<Item = (String, String)> {
     let parameters = env::var_os("DAGMAR_PARAMETERS").and_then(|path| fs::read(path).ok());
-    let parameters: Map<String, Json> =
-        parameters.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+    let parameters: Map<String, Json> = parameters
+        .and_then(|text| serde_json::from_slice(&text).ok())
+        .unwrap_or_default();
     let variables = env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     variables.filter(move |(name, _)| {

@@ -56,33 +56,61 @@ impl ColdSteps {
             return None;
         }
         // Preloaded modules would see the placeholders instead of their values.
-        if start.task.environment.env.iter().any(|(_, value)| !Template(value).is_plain()) {
+        if start
+            .task
+            .environment
+            .env
+            .iter()
+            .any(|(_, value)| !Template(value).is_plain())
+        {
             return None;
         }
         if environment.is_some_and(|environment| !environment.is_built) {
             return None;
         }
-        let interpreter =
-            python.interpreter(function.interpreter.as_deref(), &start.task, project, environment);
+        let interpreter = python.interpreter(
+            function.interpreter.as_deref(),
+            &start.task,
+            project,
+            environment,
+        );
         if is_copy && interpreter.starts_with(project) {
             return None;
         }
         let mut changes = environment_changes(python, &start.task);
         // Libraries read these when they are imported.
         for entry in additions.view().iter().map(|entry| entry.to_bytes()) {
-            if entry.split(|byte| *byte == b'=').next().is_some_and(thread_counts::is_variable) {
+            if entry
+                .split(|byte| *byte == b'=')
+                .next()
+                .is_some_and(thread_counts::is_variable)
+            {
                 changes.push(entry);
             }
         }
         let mut argv = PackedStrings::new();
         argv.push(interpreter.as_os_str().as_bytes());
         argv.push(
-            python.library().join("dagmar/runtime/forkserver/main.py").as_os_str().as_bytes(),
+            python
+                .library()
+                .join("dagmar/runtime/forkserver/main.py")
+                .as_os_str()
+                .as_bytes(),
         );
         // The project in a copy changes with each trial.
-        let shared_project = if is_copy { b"" } else { project.as_os_str().as_bytes() };
+        let shared_project = if is_copy {
+            b""
+        } else {
+            project.as_os_str().as_bytes()
+        };
         // Each combination of settings has its own file.
-        let mut key = [argv.view().bytes(), shared_project, b"\0", changes.view().bytes()].concat();
+        let mut key = [
+            argv.view().bytes(),
+            shared_project,
+            b"\0",
+            changes.view().bytes(),
+        ]
+        .concat();
         if interpreter.is_relative() {
             // Above their own directories, all copies find the same files.
             let top = if is_copy { project } else { Path::new("") };
@@ -120,7 +148,11 @@ impl ColdSteps {
 
 fn step_of(name: &TrialName) -> StepKey {
     let is_index = |part: &&str| part.bytes().all(|byte| byte.is_ascii_digit());
-    let parts: Vec<&str> = name.path.split('.').filter(|part| !is_index(part)).collect();
+    let parts: Vec<&str> = name
+        .path
+        .split('.')
+        .filter(|part| !is_index(part))
+        .collect();
     (name.run, parts.join("."))
 }
 
@@ -129,7 +161,11 @@ pub(crate) fn version_files(directory: &Path, top: &Path) -> Vec<u8> {
     let dirs = directory.ancestors().take_while(|dir| dir.starts_with(top));
     let read = |file: &Path| untrusted_files::read(file, VERSION_FILE_BYTES_MAX).ok();
     let nearest = |name| dirs.clone().find_map(|dir| read(&dir.join(name)));
-    VERSION_FILES.into_iter().filter_map(nearest).flatten().collect()
+    VERSION_FILES
+        .into_iter()
+        .filter_map(nearest)
+        .flatten()
+        .collect()
 }
 
 /// The variables of the step alone, and without a value those that hold secrets: the process must

@@ -77,7 +77,10 @@ impl Record {
             1 => {
                 let (boot, mark) = fields.split_at_checked(UUID_BYTES)?;
                 let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
-                return Some(Record::Opened { boot: text(boot)?, mark: text(mark)? });
+                return Some(Record::Opened {
+                    boot: text(boot)?,
+                    mark: text(mark)?,
+                });
             }
             6 => return outcome::decode(fields).map(Record::Finished),
             _ => {}
@@ -91,13 +94,24 @@ impl Record {
                 let run = RunNo(u64::from_le_bytes(*run));
                 let path = std::str::from_utf8(path).ok()?.into();
                 let cpu_millis = u32::from_le_bytes(*cpu_millis);
-                Some(Record::Requested { fence, trial: RecordedTrial { run, path, cpu_millis } })
+                Some(Record::Requested {
+                    fence,
+                    trial: RecordedTrial {
+                        run,
+                        path,
+                        cpu_millis,
+                    },
+                })
             }
             (3, 12) => {
                 let (pid, boot_us) = fields.split_first_chunk()?;
                 let (pid, boot_us) = (u32::from_le_bytes(*pid), boot_us.try_into().ok()?);
                 let boot_us = u64::from_le_bytes(boot_us);
-                Some(Record::Started(RecordedProcess { fence, pid, boot_us }))
+                Some(Record::Started(RecordedProcess {
+                    fence,
+                    pid,
+                    boot_us,
+                }))
             }
             (4, 0) => Some(Record::Acknowledged { fence }),
             _ => None,
@@ -112,17 +126,33 @@ mod tests {
     /// The stored forms are frozen: every later version reads these bytes.
     #[test]
     fn records_match_the_golden_file() {
-        let trial = RecordedTrial { run: RunNo(7), path: "m.1.s".into(), cpu_millis: 1_000 };
+        let trial = RecordedTrial {
+            run: RunNo(7),
+            path: "m.1.s".into(),
+            cpu_millis: 1_000,
+        };
         let records = [
-            Record::Opened { boot: "b".repeat(UUID_BYTES), mark: "m".repeat(UUID_BYTES) },
-            Record::Requested { fence: Fence(258), trial },
-            Record::Started(RecordedProcess { fence: Fence(1), pid: 2, boot_us: 3 }),
+            Record::Opened {
+                boot: "b".repeat(UUID_BYTES),
+                mark: "m".repeat(UUID_BYTES),
+            },
+            Record::Requested {
+                fence: Fence(258),
+                trial,
+            },
+            Record::Started(RecordedProcess {
+                fence: Fence(1),
+                pid: 2,
+                boot_us: 3,
+            }),
             Record::Acknowledged { fence: Fence(9) },
         ];
         let finished = outcome::tests::full_outcomes().map(Record::Finished);
         let records = Vec::from_iter(records.into_iter().chain(finished));
         let mut bytes = Vec::new();
-        records.iter().for_each(|record| record.seal_into(&mut bytes));
+        records
+            .iter()
+            .for_each(|record| record.seal_into(&mut bytes));
         let golden = dagmar_golden::frozen("worker-records-v1.bin", &bytes);
         let mut rest = &golden[..];
         for record in records {

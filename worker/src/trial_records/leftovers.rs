@@ -69,7 +69,10 @@ impl Leftovers {
                 };
             rest = remainder;
             let Some(record) = Record::decode(body) else {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "unknown record type"));
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "unknown record type",
+                ));
             };
             if !leftovers.has_records && !matches!(record, Record::Opened { .. }) {
                 return Err(io::Error::new(
@@ -84,7 +87,13 @@ impl Leftovers {
                     file_mark = Some(SupervisorMark(mark));
                 }
                 Record::Requested { fence, trial } => {
-                    leftovers.open.insert(fence, OpenTrial { trial, ..OpenTrial::default() });
+                    leftovers.open.insert(
+                        fence,
+                        OpenTrial {
+                            trial,
+                            ..OpenTrial::default()
+                        },
+                    );
                 }
                 Record::Started(process) => {
                     leftovers.open.entry(process.fence).or_default().process = Some(process);
@@ -101,10 +110,16 @@ impl Leftovers {
         }
         if leftovers.mark.is_none() {
             // The host has restarted, and files that a step wrote may be lost: it runs again.
-            leftovers.open.values_mut().for_each(|trial| trial.outcome = None);
+            leftovers
+                .open
+                .values_mut()
+                .for_each(|trial| trial.outcome = None);
         }
         let intact_length = (bytes.len() - rest.len()) as u64;
-        Ok((leftovers, file_mark.map(|file_mark| (file_mark, intact_length))))
+        Ok((
+            leftovers,
+            file_mark.map(|file_mark| (file_mark, intact_length)),
+        ))
     }
 
     /// The mark of the earlier supervisor, if its processes may still run.
@@ -118,7 +133,9 @@ impl Leftovers {
     }
 
     fn processes(&self) -> impl Iterator<Item = &RecordedProcess> {
-        self.open.values().filter_map(|trial| trial.process.as_ref())
+        self.open
+            .values()
+            .filter_map(|trial| trial.process.as_ref())
     }
 
     /// Kills all processes that are left, and returns their number.
@@ -147,7 +164,9 @@ pub(super) fn kill_groups<'a>(processes: impl Iterator<Item = &'a RecordedProces
 /// The members of a recorded process's group. Empty if the process is gone or its pid was reused,
 /// which its start time shows.
 fn group_of(process: &RecordedProcess) -> Vec<ProcessStat> {
-    let Some(leader) = procfs::stat(process.pid) else { return Vec::new() };
+    let Some(leader) = procfs::stat(process.pid) else {
+        return Vec::new();
+    };
     let ticks = u128::from(process.boot_us) * TICKS_PER_SECOND;
     let expected = u64::try_from(ticks / 1_000_000).unwrap_or(u64::MAX);
     if leader.start_ticks.abs_diff(expected) > START_SLACK_TICKS || leader.group != process.pid {
@@ -158,7 +177,9 @@ fn group_of(process: &RecordedProcess) -> Vec<ProcessStat> {
         return Vec::new();
     }
     let all_pids = procfs::all_pids().filter_map(procfs::stat);
-    all_pids.filter(|stat| stat.group == process.pid && !stat.zombie).collect()
+    all_pids
+        .filter(|stat| stat.group == process.pid && !stat.zombie)
+        .collect()
 }
 
 #[cfg(test)]
@@ -175,7 +196,10 @@ mod tests {
         fn new(mark: &str) -> Self {
             let mut command = Command::new("sleep");
             command.arg("1000").env_clear().process_group(0);
-            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(Stdio::null());
             if !mark.is_empty() {
                 command.env("DAGMAR_SUPERVISOR", mark);
             }
@@ -188,7 +212,11 @@ mod tests {
         }
 
         fn recorded(&self, boot_us: u64) -> Option<RecordedProcess> {
-            Some(RecordedProcess { fence: Fence(1), pid: self.0.id(), boot_us })
+            Some(RecordedProcess {
+                fence: Fence(1),
+                pid: self.0.id(),
+                boot_us,
+            })
         }
     }
 
@@ -200,8 +228,19 @@ mod tests {
     }
 
     fn leftovers_with(mark: &SupervisorMark, process: Option<RecordedProcess>) -> Leftovers {
-        let open = [(Fence(1), OpenTrial { process, ..OpenTrial::default() })].into();
-        Leftovers { mark: Some(mark.clone()), open, has_records: true }
+        let open = [(
+            Fence(1),
+            OpenTrial {
+                process,
+                ..OpenTrial::default()
+            },
+        )]
+        .into();
+        Leftovers {
+            mark: Some(mark.clone()),
+            open,
+            has_records: true,
+        }
     }
 
     #[test]

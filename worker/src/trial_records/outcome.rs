@@ -13,7 +13,16 @@ use dagmar_common::usage::ResourceUsage;
 use dagmar_common::value::Value;
 
 pub(super) fn encode(outcome: &Outcome, out: &mut Vec<u8>) {
-    let Outcome { fence, status, started_at, duration, outputs, log, last_lines, usage } = outcome;
+    let Outcome {
+        fence,
+        status,
+        started_at,
+        duration,
+        outputs,
+        log,
+        last_lines,
+        usage,
+    } = outcome;
     out.extend(fence.0.to_le_bytes());
     let (kind, detail) = match *status {
         TrialStatus::Succeeded => (0, 0),
@@ -32,10 +41,20 @@ pub(super) fn encode(outcome: &Outcome, out: &mut Vec<u8>) {
     out.extend(started_at.0.to_le_bytes());
     out.extend(duration.0.to_le_bytes());
     out.push(u8::from(log.is_some()));
-    if let Some(LogRange { fence, segment, offset, length, dropped_bytes, .. }) = log {
+    if let Some(LogRange {
+        fence,
+        segment,
+        offset,
+        length,
+        dropped_bytes,
+        ..
+    }) = log
+    {
         out.extend(fence.0.to_le_bytes());
         out.extend(segment.to_le_bytes());
-        [offset, length, dropped_bytes].iter().for_each(|number| out.extend(number.to_le_bytes()));
+        [offset, length, dropped_bytes]
+            .iter()
+            .for_each(|number| out.extend(number.to_le_bytes()));
     }
     out.push(u8::from(usage.is_some()));
     if let Some(usage) = usage {
@@ -112,9 +131,22 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
             _ => return None,
         };
         let (name, value) = (fields.text()?.into(), Value::from_raw_json(fields.text()?));
-        outputs.push(OutputValue { key: name, value, source });
+        outputs.push(OutputValue {
+            key: name,
+            value,
+            source,
+        });
     }
-    Some(Outcome { fence, status, started_at, duration, outputs, log, last_lines, usage })
+    Some(Outcome {
+        fence,
+        status,
+        started_at,
+        duration,
+        outputs,
+        log,
+        last_lines,
+        usage,
+    })
 }
 
 struct Fields<'a>(&'a [u8]);
@@ -184,13 +216,20 @@ pub(super) mod tests {
             ExitReason::OutOfDisk,
         ];
         let statuses = failures.map(TrialStatus::Failed).into_iter();
-        statuses.chain([TrialStatus::Succeeded, TrialStatus::Cancelled]).map(full_outcome)
+        statuses
+            .chain([TrialStatus::Succeeded, TrialStatus::Cancelled])
+            .map(full_outcome)
     }
 
     #[test]
     fn outcomes_round_trip_and_truncation_is_detected() {
         for full in full_outcomes() {
-            let plain = Outcome { log: None, usage: None, outputs: Vec::new(), ..full.clone() };
+            let plain = Outcome {
+                log: None,
+                usage: None,
+                outputs: Vec::new(),
+                ..full.clone()
+            };
             for outcome in [full, plain] {
                 let mut bytes = Vec::new();
                 encode(&outcome, &mut bytes);

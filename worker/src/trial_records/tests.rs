@@ -25,7 +25,9 @@ impl Fixture {
     }
 
     fn request(&mut self, fences: impl IntoIterator<Item = u64>) {
-        fences.into_iter().for_each(|fence| self.records.requested(Fence(fence), trial(fence)));
+        fences
+            .into_iter()
+            .for_each(|fence| self.records.requested(Fence(fence), trial(fence)));
     }
 
     /// The open trials that a later daemon finds, as text.
@@ -34,11 +36,15 @@ impl Fixture {
         let describe = |(fence, open): (Fence, OpenTrial)| {
             assert!(open.trial == trial(fence.0) || open.trial == RecordedTrial::default());
             let began = if open.process.is_some() { " began" } else { "" };
-            let ended =
-                open.outcome.map_or(String::new(), |describe| format!(" {:?}", describe.status));
+            let ended = open
+                .outcome
+                .map_or(String::new(), |describe| format!(" {:?}", describe.status));
             format!("{fence}{began}{ended}")
         };
-        open.into_iter().map(describe).collect::<Vec<_>>().join(", ")
+        open.into_iter()
+            .map(describe)
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 }
 
@@ -47,11 +53,19 @@ fn mark() -> SupervisorMark {
 }
 
 fn trial(fence: u64) -> RecordedTrial {
-    RecordedTrial { run: RunNo(7), path: format!("s{fence}").into(), cpu_millis: 1_000 }
+    RecordedTrial {
+        run: RunNo(7),
+        path: format!("s{fence}").into(),
+        cpu_millis: 1_000,
+    }
 }
 
 fn process(fence: u64) -> RecordedProcess {
-    RecordedProcess { fence: Fence(fence), pid: 40, boot_us: 7 }
+    RecordedProcess {
+        fence: Fence(fence),
+        pid: 40,
+        boot_us: 7,
+    }
 }
 
 fn succeeded(fence: u64) -> Outcome {
@@ -91,12 +105,22 @@ fn open_trials_are_recovered_from_records_truncated_at_any_byte() {
         Leftovers::replay(&bytes[..length], "boot").unwrap();
     }
     let header_length = fixture.records.header.len();
-    assert!(!Leftovers::replay(&bytes[..header_length - 1], "boot").unwrap().has_records);
-    assert!(Leftovers::replay(&bytes[header_length..], "boot").is_err(), "no head");
+    assert!(
+        !Leftovers::replay(&bytes[..header_length - 1], "boot")
+            .unwrap()
+            .has_records
+    );
+    assert!(
+        Leftovers::replay(&bytes[header_length..], "boot").is_err(),
+        "no head"
+    );
     for bit in 0..bytes.len() * 8 {
         let mut damaged = bytes.clone();
         damaged[bit / 8] ^= 1 << (bit % 8);
-        assert!(Leftovers::replay(&damaged, "boot").is_err(), "bit {bit} is not detected");
+        assert!(
+            Leftovers::replay(&damaged, "boot").is_err(),
+            "bit {bit} is not detected"
+        );
     }
 }
 
@@ -109,7 +133,10 @@ fn outcomes_count_only_until_the_host_restarts() {
     fixture.records.write().unwrap();
     let bytes = fs::read(fixture.path()).unwrap();
     let leftovers = Leftovers::replay(&bytes, "another boot").unwrap();
-    assert_eq!((leftovers.mark, leftovers.open[&Fence(1)].outcome.clone()), (None, None));
+    assert_eq!(
+        (leftovers.mark, leftovers.open[&Fence(1)].outcome.clone()),
+        (None, None)
+    );
 }
 
 #[test]
@@ -129,7 +156,10 @@ fn a_long_file_is_compacted() {
     fixture.request([fence]);
     fixture.records.write().unwrap();
     assert!(fs::metadata(fixture.path()).unwrap().len() < 1_000);
-    assert_eq!(fixture.open_trials(), format!("1 began, 2 Succeeded, {fence}"));
+    assert_eq!(
+        fixture.open_trials(),
+        format!("1 began, 2 Succeeded, {fence}")
+    );
 }
 
 #[test]
@@ -151,14 +181,21 @@ fn truncation_of_durable_records_is_detected() {
     for length in 0..bytes.len() {
         fs::write(&path, &bytes[..length]).unwrap();
         let is_accepted = Leftovers::read(&path).is_ok_and(|leftovers| leftovers.has_records);
-        assert_eq!(is_accepted, length >= durable, "cut to {length} of {durable}");
+        assert_eq!(
+            is_accepted,
+            length >= durable,
+            "cut to {length} of {durable}"
+        );
     }
     fs::write(&path, &bytes[..durable - 1]).unwrap();
     for bit in 0..watermark_bytes.len() * 8 {
         let mut damaged = watermark_bytes.clone();
         damaged[bit / 8] ^= 1 << (bit % 8);
         fs::write(&watermark, damaged).unwrap();
-        assert!(Leftovers::read(&path).is_err(), "bit {bit} of the watermark hides the truncation");
+        assert!(
+            Leftovers::read(&path).is_err(),
+            "bit {bit} of the watermark hides the truncation"
+        );
     }
     // The watermark belongs to the old file, not to the shorter one of the next daemon.
     fs::write(&watermark, watermark_bytes).unwrap();

@@ -39,7 +39,11 @@ pub(super) struct Watermark {
 
 impl Watermark {
     pub fn new(records: &Path, file_mark: SupervisorMark) -> Self {
-        Watermark { path: watermark_path(records), file_mark, file: None }
+        Watermark {
+            path: watermark_path(records),
+            file_mark,
+            file: None,
+        }
     }
 
     /// Records that `length` bytes of the records are durable.
@@ -51,7 +55,10 @@ impl Watermark {
         let mut body = vec![TAG];
         body.extend_from_slice(self.file_mark.0.as_bytes());
         body.extend(length.to_le_bytes());
-        file.write_all_at(&envelope::seal(EnvelopeKind::WorkerRecord, VERSION, &body), 0)
+        file.write_all_at(
+            &envelope::seal(EnvelopeKind::WorkerRecord, VERSION, &body),
+            0,
+        )
     }
 
     /// Resets the watermark before the records shrink.
@@ -108,9 +115,14 @@ mod tests {
     fn a_watermark_matches_the_golden_file() {
         let directory = tempfile::tempdir().unwrap();
         let (records, mark) = (directory.path().join("records"), "m".repeat(UUID_BYTES));
-        Watermark::new(&records, SupervisorMark(mark.clone())).record(258).unwrap();
+        Watermark::new(&records, SupervisorMark(mark.clone()))
+            .record(258)
+            .unwrap();
         let written = fs::read(watermark_path(&records)).unwrap();
         let golden = dagmar_golden::frozen("worker-watermark-v1.bin", &written);
-        assert_eq!(decode(&golden[envelope::HEADER_BYTES..]), Some((mark.as_bytes(), 258)));
+        assert_eq!(
+            decode(&golden[envelope::HEADER_BYTES..]),
+            Some((mark.as_bytes(), 258))
+        );
     }
 }

@@ -37,7 +37,11 @@ impl VirtualEnvironment {
             return Ok(());
         }
         let has_uv = run_as::command("uv").arg("--version").output().is_ok();
-        if let Some(file) = self.file.as_ref().filter(|_| self.format.is_some() && !has_uv) {
+        if let Some(file) = self
+            .file
+            .as_ref()
+            .filter(|_| self.format.is_some() && !has_uv)
+        {
             return Err(format!(
                 "installing from {} needs uv, which is not in PATH; install it on this host, or \
                  write a requirements file with `uv export` and use that as `lockfile`",
@@ -45,24 +49,36 @@ impl VirtualEnvironment {
             ));
         }
         eprintln!("building the Python environment {}", self.dir.display());
-        let builder = Builder { environment: self, has_uv };
+        let builder = Builder {
+            environment: self,
+            has_uv,
+        };
         builder.create()?;
         builder.install()?;
         builder.copy_local_packages()?;
         builder.link_project()?;
-        builder.finish().map_err(|error| self.describe_error(&error))
+        builder
+            .finish()
+            .map_err(|error| self.describe_error(&error))
     }
 
     fn lock(&self) -> io::Result<File> {
         // Another user who could open the lock could hold it.
         let parent = self.dir.parent().unwrap_or(&self.dir);
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(parent)?;
         let path = self.dir.with_extension("lock");
         // Opening a named pipe would block every step that needs this environment.
         if fs::metadata(&path).is_ok_and(|metadata| !metadata.is_file()) {
             fs::remove_file(&path)?;
         }
-        let lock = File::options().create(true).append(true).mode(0o600).open(path)?;
+        let lock = File::options()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(path)?;
         flock(&lock, FlockOperation::LockExclusive)?;
         Ok(lock)
     }
@@ -100,13 +116,18 @@ impl Builder<'_> {
         };
         // uv reads `requires-python` and `.python-version` there.
         create.current_dir(self.uv_project().unwrap_or(Path::new(".")));
-        run("create the virtual environment", create.arg(dir).env_remove(VIRTUAL_ENV))
+        run(
+            "create the virtual environment",
+            create.arg(dir).env_remove(VIRTUAL_ENV),
+        )
     }
 
     /// The directory of the `uv.lock`, if the packages come from one.
     fn uv_project(&self) -> Option<&Path> {
         let VirtualEnvironment { file, format, .. } = self.environment;
-        file.as_ref().filter(|_| *format == Some(LockFormat::Uv))?.parent()
+        file.as_ref()
+            .filter(|_| *format == Some(LockFormat::Uv))?
+            .parent()
     }
 
     fn install(&self) -> Result<(), String> {
@@ -119,15 +140,27 @@ impl Builder<'_> {
         }
         let mut pip = self.installer();
         let omits_dependencies = environment.is_locked && environment.format.is_none();
-        pip.args(omits_dependencies.then_some("--no-deps")).args(&environment.packages);
-        pip.args(environment.file.iter().flat_map(|file| [OsStr::new("-r"), file.as_os_str()]));
+        pip.args(omits_dependencies.then_some("--no-deps"))
+            .args(&environment.packages);
+        pip.args(
+            environment
+                .file
+                .iter()
+                .flat_map(|file| [OsStr::new("-r"), file.as_os_str()]),
+        );
         // As constraints, the pinned versions leave indexes, URLs and paths to the requirements.
         if let Some(pin) = environment.pin.as_ref().filter(|_| !environment.is_exact) {
             let constraints = environment.dir.join("dagmar-constraints.txt");
-            let lines = pin.packages.iter().map(|(name, version)| format!("{name}=={version}\n"));
+            let lines = pin
+                .packages
+                .iter()
+                .map(|(name, version)| format!("{name}=={version}\n"));
             fs::write(&constraints, lines.collect::<String>())
                 .map_err(|error| environment.describe_error(&error))?;
-            return run("install the recorded package versions", pip.arg("-c").arg(constraints));
+            return run(
+                "install the recorded package versions",
+                pip.arg("-c").arg(constraints),
+            );
         }
         run("install the packages", &mut pip)
     }
@@ -135,21 +168,27 @@ impl Builder<'_> {
     fn sync(&self, project: &Path) -> Result<(), String> {
         let uv = |arguments: &[&str]| {
             let mut uv = command("uv", arguments);
-            uv.arg("--python").arg(self.environment.interpreter()).current_dir(project);
-            uv.env("UV_PROJECT_ENVIRONMENT", &self.environment.dir).env_remove("UV_FROZEN");
+            uv.arg("--python")
+                .arg(self.environment.interpreter())
+                .current_dir(project);
+            uv.env("UV_PROJECT_ENVIRONMENT", &self.environment.dir)
+                .env_remove("UV_FROZEN");
             uv
         };
-        run("install the packages", &mut uv(&["sync", "--locked", "--all-packages"])).map_err(
-            |failure| {
-                let is_current =
-                    uv(&["lock", "--check"]).output().is_ok_and(|it| it.status.success());
-                if is_current {
-                    return failure;
-                }
-                "cannot confirm that uv.lock matches pyproject.toml; run `uv lock` to update it"
-                    .to_owned()
-            },
+        run(
+            "install the packages",
+            &mut uv(&["sync", "--locked", "--all-packages"]),
         )
+        .map_err(|failure| {
+            let is_current = uv(&["lock", "--check"])
+                .output()
+                .is_ok_and(|it| it.status.success());
+            if is_current {
+                return failure;
+            }
+            "cannot confirm that uv.lock matches pyproject.toml; run `uv lock` to update it"
+                .to_owned()
+        })
     }
 
     /// Replaces the links of `-e`, and what was built from older sources: uv has a cache, and
@@ -161,7 +200,8 @@ impl Builder<'_> {
             let text = format!("[build]\nbuild_base = {}/build/{number}\n", dir.display());
             fs::write(&settings, text).map_err(|error| self.environment.describe_error(&error))?;
             let mut pip = self.installer();
-            pip.args(["--no-deps", "--force-reinstall"]).env("DIST_EXTRA_CONFIG", settings);
+            pip.args(["--no-deps", "--force-reinstall"])
+                .env("DIST_EXTRA_CONFIG", settings);
             run("install the packages", pip.arg(package))?;
         }
         Ok(())
@@ -169,14 +209,20 @@ impl Builder<'_> {
 
     fn link_project(&self) -> Result<(), String> {
         let environment = self.environment;
-        for site in site_dirs(&environment.dir).iter().filter(|_| environment.links_project) {
+        for site in site_dirs(&environment.dir)
+            .iter()
+            .filter(|_| environment.links_project)
+        {
             let module = site.join(PROJECT_LINK_FILE);
             fs::write(&module, PROJECT_LINK_SOURCE)
                 .map_err(|error| environment.describe_error(&error))?;
             let mut python = run_as::command(environment.interpreter());
             run(
                 "link the project",
-                python.arg("-I").arg(module).current_dir(&environment.project),
+                python
+                    .arg("-I")
+                    .arg(module)
+                    .current_dir(&environment.project),
             )?;
         }
         Ok(())
@@ -184,7 +230,11 @@ impl Builder<'_> {
 
     fn installer(&self) -> Command {
         let python = self.environment.interpreter();
-        let mut pip = run_as::command(if self.has_uv { Path::new("uv") } else { &python });
+        let mut pip = run_as::command(if self.has_uv {
+            Path::new("uv")
+        } else {
+            &python
+        });
         if self.has_uv {
             pip.args(["pip", "install", "--python"]).arg(&python)
         } else {
@@ -205,12 +255,18 @@ impl Builder<'_> {
             }
         }
         let mut python = run_as::command(self.environment.interpreter());
-        let version =
-            python.args(["-IS", "-c", "import sys; print(sys.version.split()[0])"]).output()?;
+        let version = python
+            .args(["-IS", "-c", "import sys; print(sys.version.split()[0])"])
+            .output()?;
         if !version.status.success() {
-            return Err(io::Error::other(String::from_utf8_lossy(&version.stderr).into_owned()));
+            return Err(io::Error::other(
+                String::from_utf8_lossy(&version.stderr).into_owned(),
+            ));
         }
-        fs::write(dir.join(HASHES_FILE), serde_json::to_vec(&integrity::hashes(dir))?)?;
+        fs::write(
+            dir.join(HASHES_FILE),
+            serde_json::to_vec(&integrity::hashes(dir))?,
+        )?;
         AtomicFile::write(&dir.join(VERSION_FILE), &version.stdout, Durability::None).map(drop)
     }
 }
@@ -229,7 +285,9 @@ fn run(action: &str, command: &mut Command) -> Result<(), String> {
     match result {
         Ok(status) if status.success() => Ok(()),
         Ok(_) => Err(format!("failed to {action}; see the output above")),
-        Err(error) => Err(format!("cannot start {program}: {error}; check that it is installed")),
+        Err(error) => Err(format!(
+            "cannot start {program}: {error}; check that it is installed"
+        )),
     }
 }
 

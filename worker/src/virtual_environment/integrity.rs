@@ -21,23 +21,36 @@ pub type PackageHashes = BTreeMap<String, String>;
 
 /// Covers the names and sizes of the files at the top of each package, and the installer's record.
 pub fn hashes(environment: &Path) -> PackageHashes {
-    let packages = site_dirs(environment).into_iter().flat_map(|dir| entries(&dir));
-    let packages = packages.filter(|path| !path.ends_with("__pycache__")).map(|package| {
-        let files = entries(&package).into_iter().chain([package.clone()]);
-        let lines: String = files.filter_map(|file| describe(&file)).collect();
-        (name_of(&package), Digest::of(lines.as_bytes()).to_string())
-    });
+    let packages = site_dirs(environment)
+        .into_iter()
+        .flat_map(|dir| entries(&dir));
+    let packages = packages
+        .filter(|path| !path.ends_with("__pycache__"))
+        .map(|package| {
+            let files = entries(&package).into_iter().chain([package.clone()]);
+            let lines: String = files.filter_map(|file| describe(&file)).collect();
+            (name_of(&package), Digest::of(lines.as_bytes()).to_string())
+        });
     packages.collect()
 }
 
 fn describe(file: &Path) -> Option<String> {
-    let size = fs::metadata(file).ok().filter(|metadata| !metadata.is_dir())?.len();
-    let record = file.ends_with(RECORD).then(|| untrusted_files::open(file).ok()).flatten();
+    let size = fs::metadata(file)
+        .ok()
+        .filter(|metadata| !metadata.is_dir())?
+        .len();
+    let record = file
+        .ends_with(RECORD)
+        .then(|| untrusted_files::open(file).ok())
+        .flatten();
     let record = record.and_then(|record| hash(record.take(RECORD_BYTES_MAX)).ok());
     let record = record.map(|hash| hash.to_string()).unwrap_or_default();
     Some(format!("{} {size} {record}\n", name_of(file)))
 }
 
 fn name_of(path: &Path) -> String {
-    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    path.file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned()
 }

@@ -12,8 +12,9 @@ use crate::untrusted_files;
 const METADATA_FILES: [&str; 3] = ["pyproject.toml", "setup.py", "setup.cfg"];
 /// The extensions of source files outside of directories with an `__init__.py`. Other files there
 /// may be the data and results of steps.
-const SOURCE_EXTENSIONS: [&str; 11] =
-    ["py", "pyx", "pxd", "toml", "cfg", "in", "c", "cc", "cpp", "h", "rs"];
+const SOURCE_EXTENSIONS: [&str; 11] = [
+    "py", "pyx", "pxd", "toml", "cfg", "in", "c", "cc", "cpp", "h", "rs",
+];
 /// Directories that installers write beside the code.
 const BUILD_DIRS: [&str; 3] = ["build", "dist", "target"];
 /// A larger file is identified by its size and its tail, where a wheel has its checksums.
@@ -37,16 +38,31 @@ impl LocalPackage {
     /// The package of one line of requirements; None if the line names no path. No environment may
     /// point into a `project` that `is_copy`, because the copy is removed with its step.
     pub fn from_requirement(line: &str, project: &Path, is_copy: bool) -> Option<LocalPackage> {
-        let line = line.split(['#', ';']).next()?.split(" --hash").next()?.trim();
-        let editable = ["--editable", "-e"].iter().find_map(|flag| line.strip_prefix(flag));
+        let line = line
+            .split(['#', ';'])
+            .next()?
+            .split(" --hash")
+            .next()?
+            .trim();
+        let editable = ["--editable", "-e"]
+            .iter()
+            .find_map(|flag| line.strip_prefix(flag));
         let name = editable.unwrap_or(line);
         let name = name.split_once(" @").map_or(name, |(_, location)| location);
-        let name = name.split('[').next()?.trim_matches([' ', '=', '"', '\'', '\\']);
-        let name = name.trim_start_matches("file://").trim_start_matches("file:");
+        let name = name
+            .split('[')
+            .next()?
+            .trim_matches([' ', '=', '"', '\'', '\\']);
+        let name = name
+            .trim_start_matches("file://")
+            .trim_start_matches("file:");
         let path = project.join(name);
         let is_path = (editable.is_some() || name.contains(['.', '/'])) && path.exists();
         let is_linked = editable.is_some() && !(is_copy && path.starts_with(project));
-        is_path.then_some(LocalPackage { path, link: is_linked.then_some(PackageLink::Absolute) })
+        is_path.then_some(LocalPackage {
+            path,
+            link: is_linked.then_some(PackageLink::Absolute),
+        })
     }
 
     /// A text that changes whenever the package has to be installed again.
@@ -72,7 +88,10 @@ fn hash_sources(dir: &Path, is_in_package: bool) -> io::Result<String> {
     entries.sort_by_cached_key(fs::DirEntry::file_name);
     let mut text = String::new();
     for entry in entries {
-        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+        let (path, name) = (
+            entry.path(),
+            entry.file_name().to_string_lossy().into_owned(),
+        );
         let is_build_output =
             name == "__pycache__" || !is_in_package && BUILD_DIRS.contains(&&*name);
         if name.starts_with('.') || is_build_output {

@@ -41,10 +41,22 @@ impl LockFormat {
         *text += &content;
         let directory = file.parent().unwrap_or(project);
         if self == LockFormat::Uv {
-            text.extend(UV_PROJECT_FILES.iter().flat_map(|it| read_text(&directory.join(it))));
+            text.extend(
+                UV_PROJECT_FILES
+                    .iter()
+                    .flat_map(|it| read_text(&directory.join(it))),
+            );
         }
-        let list = if self == LockFormat::Uv { "package" } else { "packages" };
-        let packages = lock.get(list).and_then(Value::as_array).into_iter().flatten();
+        let list = if self == LockFormat::Uv {
+            "package"
+        } else {
+            "packages"
+        };
+        let packages = lock
+            .get(list)
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten();
         let local = packages.filter_map(|package| {
             let (path, is_editable) = self.location(package)?;
             let path = without_dots(&directory.join(path));
@@ -64,14 +76,25 @@ impl LockFormat {
         match self {
             LockFormat::Uv => {
                 let source = package.get("source")?;
-                let kinds =
-                    [("editable", true), ("virtual", true), ("directory", false), ("path", false)];
-                kinds.into_iter().find_map(|(key, stays)| Some((source.get(key)?.as_str()?, stays)))
+                let kinds = [
+                    ("editable", true),
+                    ("virtual", true),
+                    ("directory", false),
+                    ("path", false),
+                ];
+                kinds
+                    .into_iter()
+                    .find_map(|(key, stays)| Some((source.get(key)?.as_str()?, stays)))
             }
             LockFormat::Pylock => {
-                let source = package.get("directory").or_else(|| package.get("archive"))?;
+                let source = package
+                    .get("directory")
+                    .or_else(|| package.get("archive"))?;
                 let is_editable = source.get("editable").and_then(Value::as_bool);
-                Some((source.get("path")?.as_str()?, is_editable.unwrap_or_default()))
+                Some((
+                    source.get("path")?.as_str()?,
+                    is_editable.unwrap_or_default(),
+                ))
             }
         }
     }

@@ -30,8 +30,14 @@ pub struct CgroupParents {
 
 impl CgroupParents {
     pub(crate) fn new(version: CgroupVersion, directories: PackedView<'_>) -> Option<Self> {
-        let mut paths = directories.iter().map(|path| OsStr::from_bytes(path.to_bytes()).into());
-        Some(CgroupParents { version, pids: paths.next()?, memory: paths.next()? })
+        let mut paths = directories
+            .iter()
+            .map(|path| OsStr::from_bytes(path.to_bytes()).into());
+        Some(CgroupParents {
+            version,
+            pids: paths.next()?,
+            memory: paths.next()?,
+        })
     }
 
     /// Removes the empty cgroups of supervisors that were killed.
@@ -62,7 +68,11 @@ impl Cgroup {
             (Some(memory), CgroupVersion::V2) => memory.clone(),
             _ => parents.pids.join(&name),
         };
-        let cgroup = Cgroup { version: parents.version, pids, memory };
+        let cgroup = Cgroup {
+            version: parents.version,
+            pids,
+            memory,
+        };
         cgroup.directories().try_for_each(fs::create_dir)?;
         if let Some(processes) = limits.processes {
             write(&cgroup.pids.join("pids.max"), processes)?;
@@ -86,7 +96,9 @@ impl Cgroup {
     }
 
     fn directories(&self) -> impl Iterator<Item = &PathBuf> {
-        [&self.pids].into_iter().chain(self.memory.iter().filter(|memory| **memory != self.pids))
+        [&self.pids]
+            .into_iter()
+            .chain(self.memory.iter().filter(|memory| **memory != self.pids))
     }
 
     /// What a new process needs to be in this cgroup before it runs its program.
@@ -98,13 +110,17 @@ impl Cgroup {
         };
         let open = |path: &PathBuf| File::options().write(true).open(path.join(members));
         let files = self.directories().map(|path| open(path).map(OwnedFd::from));
-        Ok(CgroupEntry { directory, member_files: files.collect::<io::Result<_>>()? })
+        Ok(CgroupEntry {
+            directory,
+            member_files: files.collect::<io::Result<_>>()?,
+        })
     }
 
     /// Moves a process here that already exists.
     pub(crate) fn add(&self, pid: Pid) -> io::Result<()> {
         let pid = pid.as_raw_nonzero();
-        self.directories().try_for_each(|directory| write(&directory.join("cgroup.procs"), pid))
+        self.directories()
+            .try_for_each(|directory| write(&directory.join("cgroup.procs"), pid))
     }
 
     pub(crate) fn members(&self) -> Vec<u32> {
@@ -119,7 +135,10 @@ impl Cgroup {
             CgroupVersion::V1 => "memory.oom_control",
             CgroupVersion::V2 => "memory.events",
         };
-        if self.memory.as_ref().is_some_and(|memory| counter(&memory.join(events), "oom_kill") > 0)
+        if self
+            .memory
+            .as_ref()
+            .is_some_and(|memory| counter(&memory.join(events), "oom_kill") > 0)
         {
             return Some(ExitCause::MemoryLimit);
         }
@@ -135,19 +154,28 @@ impl Drop for Cgroup {
 
 /// Writes a file of a cgroup, which must exist.
 pub fn write(file: &Path, value: impl ToString) -> io::Result<()> {
-    File::options().write(true).open(file)?.write_all(value.to_string().as_bytes())
+    File::options()
+        .write(true)
+        .open(file)?
+        .write_all(value.to_string().as_bytes())
 }
 
 /// A counter in a file with lines of `NAME NUMBER`; 0 if it is missing.
 pub fn counter(file: &Path, name: &str) -> u64 {
     let text = fs::read_to_string(file).unwrap_or_default();
-    let count = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    count.and_then(|count| count.trim().parse().ok()).unwrap_or(0)
+    let count = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    count
+        .and_then(|count| count.trim().parse().ok())
+        .unwrap_or(0)
 }
 
 pub fn children(cgroup: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = fs::read_dir(cgroup).into_iter().flatten().flatten();
-    entries.filter(|entry| entry.file_type().is_ok_and(|it| it.is_dir())).map(|entry| entry.path())
+    entries
+        .filter(|entry| entry.file_type().is_ok_and(|it| it.is_dir()))
+        .map(|entry| entry.path())
 }
 
 /// Removes a cgroup, with those that its task has made in it. One with a process stays.

@@ -19,7 +19,9 @@ impl Supervisor {
     pub(crate) fn on_leader_exit(&mut self, slot: u32, now: u64) {
         // A resident process may have finished its task first.
         self.receive_from_resident(slot, now);
-        let Some(process) = self.process(slot) else { return };
+        let Some(process) = self.process(slot) else {
+            return;
+        };
         process.record_leader_exit(now);
         self.tasks.set_timer(slot, None);
         self.clean_up(slot, now);
@@ -47,7 +49,8 @@ impl Supervisor {
         if drained && (survivors.is_empty() || timed_out) {
             self.report_exit(slot, &leader_exit, now);
         } else {
-            self.tasks.set_timer(slot, Some(now + KILL_POLL_INTERVAL_US));
+            self.tasks
+                .set_timer(slot, Some(now + KILL_POLL_INTERVAL_US));
         }
     }
 
@@ -55,16 +58,25 @@ impl Supervisor {
     /// are closed and no process is waited for, or when the time is over.
     fn await_survivors(&mut self, slot: u32, leader_exit: &LeaderExit, now: u64) -> bool {
         self.drain(slot, now);
-        let Some(process) = self.process(slot) else { return false };
+        let Some(process) = self.process(slot) else {
+            return false;
+        };
         let until = process.survivor_deadline(leader_exit);
         let (streams_closed, stopping) = (process.streams_closed(), process.is_stopping());
         if now < until && (stopping || !streams_closed) {
-            let survivors = if stopping { self.survivors(slot) } else { Vec::new() };
+            let survivors = if stopping {
+                self.survivors(slot)
+            } else {
+                Vec::new()
+            };
             if !streams_closed || !survivors.is_empty() {
                 self.terminate_survivors(slot, &survivors);
                 self.watch_pipes(slot);
-                let next =
-                    if stopping { until.min(now + SURVIVOR_POLL_INTERVAL_US) } else { until };
+                let next = if stopping {
+                    until.min(now + SURVIVOR_POLL_INTERVAL_US)
+                } else {
+                    until
+                };
                 self.tasks.set_timer(slot, Some(next));
                 return false;
             }
@@ -76,7 +88,9 @@ impl Supervisor {
     }
 
     fn terminate_survivors(&mut self, slot: u32, survivors: &[ProcessStat]) {
-        let Some(process) = self.process(slot) else { return };
+        let Some(process) = self.process(slot) else {
+            return;
+        };
         let group = pid_of(process);
         if process.mark_survivors_terminated() {
             let outside = survivors.iter().filter(|survivor| survivor.group != group);
@@ -89,7 +103,10 @@ impl Supervisor {
     /// Reads what is left in the pipes. Returns false if the outgoing buffer is full.
     fn drain(&mut self, slot: u32, now: u64) -> bool {
         for stream in [Stream::Stdout, Stream::Stderr] {
-            if self.process(slot).is_none_or(|process| process.pipes[stream as usize].is_closed()) {
+            if self
+                .process(slot)
+                .is_none_or(|process| process.pipes[stream as usize].is_closed())
+            {
                 continue;
             }
             if self.outgoing.is_full() {
@@ -101,8 +118,12 @@ impl Supervisor {
     }
 
     fn report_exit(&mut self, slot: u32, leader_exit: &LeaderExit, now: u64) {
-        let Some(task) = self.tasks.get_mut(slot) else { return };
-        let Some(process) = &mut task.process else { return };
+        let Some(task) = self.tasks.get_mut(slot) else {
+            return;
+        };
+        let Some(process) = &mut task.process else {
+            return;
+        };
         if let Some(guard) = process.guard.take() {
             guard.release();
         }
@@ -122,15 +143,27 @@ impl Supervisor {
         at_us: u64,
         now: u64,
     ) {
-        let Some(task) = self.tasks.remove(slot) else { return };
-        let Some(mut process) = task.process else { return };
+        let Some(task) = self.tasks.remove(slot) else {
+            return;
+        };
+        let Some(mut process) = task.process else {
+            return;
+        };
         let died_while_idle = process.cause() == ExitCause::Natural
-            && process.resident.as_ref().is_some_and(|resident| resident.has_unread());
+            && process
+                .resident
+                .as_ref()
+                .is_some_and(|resident| resident.has_unread());
         if !task.is_idle {
             process.meter.observe(usage);
-            process.cgroup_breach().into_iter().for_each(|cause| process.blame(cause));
+            process
+                .cgroup_breach()
+                .into_iter()
+                .for_each(|cause| process.blame(cause));
             let flush_by = self.flush_by(now);
-            process.output.finish(|event| self.outgoing.push_lazily(event, flush_by));
+            process
+                .output
+                .finish(|event| self.outgoing.push_lazily(event, flush_by));
             let end = if died_while_idle {
                 TaskEnd::Dequeued { fence: task.fence }
             } else {
@@ -150,9 +183,13 @@ impl Supervisor {
         if roots.is_empty() {
             return Vec::new();
         }
-        let Some(task) = self.tasks.get_mut(slot) else { return Vec::new() };
+        let Some(task) = self.tasks.get_mut(slot) else {
+            return Vec::new();
+        };
         let fence = task.marked_fence();
-        let Some(process) = &task.process else { return Vec::new() };
+        let Some(process) = &task.process else {
+            return Vec::new();
+        };
         let (group, in_cgroup) = (pid_of(process), process.cgroup_members());
         let mut survivors = Vec::new();
         for root in roots {
@@ -176,8 +213,12 @@ impl Supervisor {
         if roots.is_empty() {
             return;
         }
-        let groups: HashSet<u32> =
-            self.tasks.iter().filter_map(|task| task.process.as_ref()).map(pid_of).collect();
+        let groups: HashSet<u32> = self
+            .tasks
+            .iter()
+            .filter_map(|task| task.process.as_ref())
+            .map(pid_of)
+            .collect();
         for root in roots {
             // With `hidepid`, a process that is not dumpable has a pid and nothing else.
             let members = procfs::tree(root);
@@ -203,7 +244,9 @@ impl Supervisor {
             let tasks = processes
                 .flat_map(|process| [Some(pid_of(process)), process.guard_pid()])
                 .flatten();
-            tasks.chain(self.spawners.fork_servers().pids()).collect::<HashSet<u32>>()
+            tasks
+                .chain(self.spawners.fork_servers().pids())
+                .collect::<HashSet<u32>>()
         });
         self.orphans.roots(|pid| leaders.contains(&pid))
     }

@@ -18,5 +18,7 @@ pub fn thread_cpu_us() -> u64 {
 }
 
 fn micros(time: Timespec) -> i64 {
-    time.tv_sec.saturating_mul(1_000_000).saturating_add(time.tv_nsec / 1_000)
+    time.tv_sec
+        .saturating_mul(1_000_000)
+        .saturating_add(time.tv_nsec / 1_000)
 }

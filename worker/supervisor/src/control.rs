@@ -13,7 +13,9 @@ use crate::protocol::{Event, ExitCause, Exited, FrameReader, ListedTask, OnClose
 impl Supervisor {
     /// Handles a closed control socket. Returns whether the supervisor continues without a daemon.
     pub(crate) fn on_disconnect(&mut self, now: u64) -> bool {
-        let OnClose::Keep { for_us } = self.on_close else { return false };
+        let OnClose::Keep { for_us } = self.on_close else {
+            return false;
+        };
         if self.listener.is_none() || self.shutting_down {
             return false;
         }
@@ -39,7 +41,9 @@ impl Supervisor {
     /// the new daemon gets must be final.
     pub(crate) fn accept(&mut self) {
         loop {
-            let Some(listener) = &self.listener else { return };
+            let Some(listener) = &self.listener else {
+                return;
+            };
             let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
             let control = match rustix::net::accept_with(listener, flags) {
                 Ok(control) => control,
@@ -76,7 +80,11 @@ impl Supervisor {
             let process = task.process.as_ref();
             let cause = process.map_or(ExitCause::Natural, |process| process.cause());
             let started = process.map(|process| process.started(task.fence));
-            ListedTask { fence: task.fence, started, cause }
+            ListedTask {
+                fence: task.fence,
+                started,
+                cause,
+            }
         });
         let tasks = Event::TaskList(tasks.collect());
         self.outgoing.push(&tasks);
@@ -87,7 +95,9 @@ impl Supervisor {
     }
 
     pub(crate) fn send_welcome(&mut self) {
-        self.outgoing.push(&Event::Welcome { pid: std::process::id() });
+        self.outgoing.push(&Event::Welcome {
+            pid: std::process::id(),
+        });
     }
 
     /// Reports the end of a task, and repeats it to every new daemon until one acknowledges it.
@@ -110,8 +120,12 @@ impl Supervisor {
             return;
         }
         for slot in self.tasks.exclusive_slots() {
-            let Some(task) = self.tasks.get_mut(slot) else { continue };
-            let Some(process) = &mut task.process else { continue };
+            let Some(task) = self.tasks.get_mut(slot) else {
+                continue;
+            };
+            let Some(process) = &mut task.process else {
+                continue;
+            };
             process.stop(ExitCause::Deadline, now.saturating_add(EXCLUSIVE_GRACE_US));
             if process.leader_exit().is_none() {
                 let due = task.due();
@@ -125,8 +139,14 @@ impl Supervisor {
 #[derive(Clone, Copy, Debug)]
 pub enum TaskEnd {
     Exited(Exited),
-    Dequeued { fence: u64 },
-    SpawnFailed { fence: u64, stage: SpawnStage, errno: i32 },
+    Dequeued {
+        fence: u64,
+    },
+    SpawnFailed {
+        fence: u64,
+        stage: SpawnStage,
+        errno: i32,
+    },
 }
 
 impl TaskEnd {
@@ -141,9 +161,15 @@ impl TaskEnd {
         match *self {
             TaskEnd::Exited(exited) => Event::Exited(exited),
             TaskEnd::Dequeued { fence } => Event::Dequeued { fence },
-            TaskEnd::SpawnFailed { fence, stage, errno } => {
-                Event::SpawnFailed { fence, stage, errno }
-            }
+            TaskEnd::SpawnFailed {
+                fence,
+                stage,
+                errno,
+            } => Event::SpawnFailed {
+                fence,
+                stage,
+                errno,
+            },
         }
     }
 }

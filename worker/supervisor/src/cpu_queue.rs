@@ -65,7 +65,9 @@ impl CpuQueue {
         {
             Some(0)
         } else {
-            self.waiting.iter().position(|job| job.cpu_millis == 0 && has_resources(job))
+            self.waiting
+                .iter()
+                .position(|job| job.cpu_millis == 0 && has_resources(job))
         }
     }
 
@@ -137,8 +139,9 @@ mod tests {
 
     #[track_caller]
     fn assert_starts(cpu_queue: &mut CpuQueue, expected: &[u32]) {
-        let spawned: Vec<u32> =
-            std::iter::from_fn(|| cpu_queue.pop()).map(|job| job.slot).collect();
+        let spawned: Vec<u32> = std::iter::from_fn(|| cpu_queue.pop())
+            .map(|job| job.slot)
+            .collect();
         assert_eq!(spawned, expected);
     }
 

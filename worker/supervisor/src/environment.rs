@@ -32,10 +32,18 @@ impl Environment {
     /// The entries with changes: `name=value` sets a variable, `name` removes one.
     pub fn with_changes(&self, changes: PackedView<'_>) -> PackedStrings {
         let mut packed = PackedStrings::new();
-        let is_changed = |name| changes.iter().any(|change| name_of(change.to_bytes()) == name);
-        let unchanged =
-            self.entries().iter().filter(|entry| !is_changed(name_of(entry.to_bytes())));
-        let set = changes.iter().filter(|change| change.to_bytes().contains(&b'='));
+        let is_changed = |name| {
+            changes
+                .iter()
+                .any(|change| name_of(change.to_bytes()) == name)
+        };
+        let unchanged = self
+            .entries()
+            .iter()
+            .filter(|entry| !is_changed(name_of(entry.to_bytes())));
+        let set = changes
+            .iter()
+            .filter(|change| change.to_bytes().contains(&b'='));
         for entry in unchanged.chain(set) {
             packed.push(entry.to_bytes());
         }
@@ -76,7 +84,9 @@ impl Environments {
     /// Defines an environment. A later entry overrides an earlier one of the same name, and all of
     /// them override those of `base_id`.
     pub fn define(&mut self, id: u32, base_id: Option<u32>, entries: PackedView<'_>) {
-        let base = base_id.and_then(|base_id| self.by_id.get(&base_id)).cloned();
+        let base = base_id
+            .and_then(|base_id| self.by_id.get(&base_id))
+            .cloned();
         let mut packed = PackedStrings::new();
         let mut names: HashSet<&[u8]> = HashSet::from([MARK_VARIABLE.as_bytes()]);
         let _ = packed.push_entry(MARK_VARIABLE, &self.mark);
@@ -94,8 +104,18 @@ impl Environments {
                 packed.push(entry);
             }
         }
-        let path = packed.view().value_of("PATH").unwrap_or(DEFAULT_PATH).to_vec();
-        self.by_id.insert(id, Arc::new(Environment { entries: packed, path }));
+        let path = packed
+            .view()
+            .value_of("PATH")
+            .unwrap_or(DEFAULT_PATH)
+            .to_vec();
+        self.by_id.insert(
+            id,
+            Arc::new(Environment {
+                entries: packed,
+                path,
+            }),
+        );
     }
 }
 
@@ -121,7 +141,12 @@ mod tests {
         environments.define(2, Some(1), overrides.view());
         environments.remove(1);
         let environment = environments.get(2).unwrap();
-        for (name, value) in [("A", "4=5"), ("B", "3"), ("PATH", "/x"), (MARK_VARIABLE, "m")] {
+        for (name, value) in [
+            ("A", "4=5"),
+            ("B", "3"),
+            ("PATH", "/x"),
+            (MARK_VARIABLE, "m"),
+        ] {
             let found = environment.entries().value_of(name);
             assert_eq!(found, Some(value.as_bytes()), "{name}");
         }

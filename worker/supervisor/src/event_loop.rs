@@ -37,8 +37,9 @@ const WAKER: u64 = u64::MAX - 1;
 const LISTENER: u64 = u64::MAX - 2;
 pub const FORK_SERVER: u64 = u64::MAX - 3;
 
-const CONTROL_READ_FLAGS: EventFlags =
-    EventFlags::IN.union(EventFlags::RDHUP).union(EventFlags::ET);
+const CONTROL_READ_FLAGS: EventFlags = EventFlags::IN
+    .union(EventFlags::RDHUP)
+    .union(EventFlags::ET);
 
 /// The epoll token of a task's file: its slot and which file it is.
 pub fn token(slot: u32, task_fd: TaskFd) -> u64 {
@@ -131,11 +132,26 @@ impl Supervisor {
         let waker = rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         let waker = Arc::new(waker);
         rustix::io::ioctl_fionbio(&control, true)?;
-        epoll::add(&*epoll, &control, EventData::new_u64(CONTROL), CONTROL_READ_FLAGS)?;
-        epoll::add(&*epoll, &*waker, EventData::new_u64(WAKER), EventFlags::IN | EventFlags::ET)?;
+        epoll::add(
+            &*epoll,
+            &control,
+            EventData::new_u64(CONTROL),
+            CONTROL_READ_FLAGS,
+        )?;
+        epoll::add(
+            &*epoll,
+            &*waker,
+            EventData::new_u64(WAKER),
+            EventFlags::IN | EventFlags::ET,
+        )?;
         if let Some(listener) = &listener {
             rustix::io::ioctl_fionbio(listener, true)?;
-            epoll::add(&*epoll, listener, EventData::new_u64(LISTENER), EventFlags::IN)?;
+            epoll::add(
+                &*epoll,
+                listener,
+                EventData::new_u64(LISTENER),
+                EventFlags::IN,
+            )?;
         }
         Ok(Supervisor {
             control: Some(control),
@@ -191,7 +207,9 @@ impl Supervisor {
     /// Writes the events that the daemon may not have read to a file for the next one. Tasks are
     /// killed afterwards, so every exit in the file is a task's own.
     fn save_unread(&mut self) {
-        let Some(file) = self.unread_file.take() else { return };
+        let Some(file) = self.unread_file.take() else {
+            return;
+        };
         self.collect_spawned(clock::boot_us());
         let mut file = std::fs::File::from(file);
         for batch in self.outgoing.unread() {
@@ -236,7 +254,10 @@ impl Supervisor {
             if self.flush(now).is_err() && !self.on_disconnect(now) {
                 return LoopExit::Disconnected;
             }
-            if self.reconnect_deadline.is_some_and(|at| now >= at || self.is_drained()) {
+            if self
+                .reconnect_deadline
+                .is_some_and(|at| now >= at || self.is_drained())
+            {
                 return LoopExit::Disconnected;
             }
             if self.shutting_down && self.tasks.is_empty() && self.outgoing.is_empty() {
@@ -248,13 +269,19 @@ impl Supervisor {
     /// Sends what is due. Epoll watches for writability only while the socket is full; otherwise
     /// every read by the daemon would wake this loop.
     pub(crate) fn flush(&mut self, now: u64) -> Result<(), Errno> {
-        let Some(control) = &self.control else { return Ok(()) };
+        let Some(control) = &self.control else {
+            return Ok(());
+        };
         self.outgoing.flush(now, control)?;
         let blocked = self.outgoing.is_blocked();
         if std::mem::replace(&mut self.polling.awaits_writable, blocked) == blocked {
             return Ok(());
         }
-        let flags = if blocked { CONTROL_READ_FLAGS | EventFlags::OUT } else { CONTROL_READ_FLAGS };
+        let flags = if blocked {
+            CONTROL_READ_FLAGS | EventFlags::OUT
+        } else {
+            CONTROL_READ_FLAGS
+        };
         let data = EventData::new_u64(CONTROL);
         epoll::modify(&*self.polling.epoll, control, data, flags)
     }
@@ -264,12 +291,31 @@ impl Supervisor {
         let finished = self.spawners.is_busy().then_some(now + BUSY_FLUSH_US);
         let orphans = (!self.tasks.is_empty()).then_some(polling.next_orphan_sweep);
         let readable = (!polling.readable.is_empty() && !self.outgoing.is_full()).then_some(now);
-        let exclusive = self.tasks.has_exclusive().then(|| self.spawners.deadline()).flatten();
+        let exclusive = self
+            .tasks
+            .has_exclusive()
+            .then(|| self.spawners.deadline())
+            .flatten();
         let deadline = exclusive.filter(|at| *at > now);
-        let next = [finished, orphans, readable, self.tasks.next_timer(), self.outgoing.due()];
-        let samples = self.watchdog.next_round().filter(|_| !self.tasks.is_empty());
-        let next = next.into_iter().chain([deadline, samples, self.reconnect_deadline]);
-        let wait = next.flatten().min()?.saturating_sub(now).min(POLL_TIMEOUT_MAX_US);
+        let next = [
+            finished,
+            orphans,
+            readable,
+            self.tasks.next_timer(),
+            self.outgoing.due(),
+        ];
+        let samples = self
+            .watchdog
+            .next_round()
+            .filter(|_| !self.tasks.is_empty());
+        let next = next
+            .into_iter()
+            .chain([deadline, samples, self.reconnect_deadline]);
+        let wait = next
+            .flatten()
+            .min()?
+            .saturating_sub(now)
+            .min(POLL_TIMEOUT_MAX_US);
         Some(Timespec {
             tv_sec: (wait / 1_000_000) as i64,
             tv_nsec: (wait % 1_000_000 * 1_000) as i64,
@@ -293,7 +339,8 @@ impl Supervisor {
             }
             FORK_SERVER => {
                 for reason in self.spawners.fork_servers().remove_exited() {
-                    self.outgoing.push(&Event::ForkUnavailable { reason: &reason });
+                    self.outgoing
+                        .push(&Event::ForkUnavailable { reason: &reason });
                 }
             }
             token => {
@@ -330,7 +377,11 @@ impl Supervisor {
         for FinishedJob { slot, outcome } in finished.drain(..) {
             match outcome {
                 JobOutcome::Running(spawned) => self.track(slot, spawned, now),
-                JobOutcome::Exited { spawned, exit, at_us } => {
+                JobOutcome::Exited {
+                    spawned,
+                    exit,
+                    at_us,
+                } => {
                     self.report_start(slot, spawned, now);
                     self.finish(slot, exit, at_us, now);
                 }
@@ -342,13 +393,18 @@ impl Supervisor {
     }
 
     fn report_start(&mut self, slot: u32, mut spawned: Spawned, now: u64) {
-        let Some(task) = self.tasks.get_mut(slot) else { return };
+        let Some(task) = self.tasks.get_mut(slot) else {
+            return;
+        };
         let (fence, early_output) = (task.fence, std::mem::take(&mut spawned.early_output));
         let process = task.start(spawned);
         let event = Event::Started(process.started(fence));
         let flush_by = now + LAZY_FLUSH_US;
         self.outgoing.push_lazily(&event, flush_by);
-        for (stream, bytes) in [Stream::Stdout, Stream::Stderr].into_iter().zip(&early_output) {
+        for (stream, bytes) in [Stream::Stdout, Stream::Stderr]
+            .into_iter()
+            .zip(&early_output)
+        {
             if !bytes.is_empty() {
                 let send = |event: &Event<'_>| self.outgoing.push_lazily(event, flush_by);
                 process.output.push(stream, bytes, send);
@@ -358,7 +414,9 @@ impl Supervisor {
 
     fn track(&mut self, slot: u32, spawned: Spawned, now: u64) {
         self.report_start(slot, spawned, now);
-        let Some(task) = self.tasks.get_mut(slot) else { return };
+        let Some(task) = self.tasks.get_mut(slot) else {
+            return;
+        };
         let (due, stop_request) = (task.due(), task.stop_request.take());
         self.tasks.set_timer(slot, due);
         self.watch_pipes(slot);
@@ -368,22 +426,36 @@ impl Supervisor {
     }
 
     pub(crate) fn report_spawn_failure(&mut self, slot: u32, failure: SpawnError) {
-        let Some(task) = self.tasks.get_mut(slot) else { return };
+        let Some(task) = self.tasks.get_mut(slot) else {
+            return;
+        };
         if task.stop_request.is_some() {
             return self.report_dequeued(slot);
         }
         let (fence, SpawnError { stage, errno }) = (task.fence, failure);
         self.tasks.remove(slot);
-        self.report_end(TaskEnd::SpawnFailed { fence, stage, errno });
+        self.report_end(TaskEnd::SpawnFailed {
+            fence,
+            stage,
+            errno,
+        });
     }
 
     /// When an exit that is reported now must be sent.
     pub(crate) fn flush_by(&self, now: u64) -> u64 {
-        if self.spawners.is_saturated() { now + BUSY_FLUSH_US } else { now }
+        if self.spawners.is_saturated() {
+            now + BUSY_FLUSH_US
+        } else {
+            now
+        }
     }
 
     pub(crate) fn watch_pipes(&mut self, slot: u32) {
-        let Some(process) = self.tasks.get_mut(slot).and_then(|task| task.process.as_mut()) else {
+        let Some(process) = self
+            .tasks
+            .get_mut(slot)
+            .and_then(|task| task.process.as_mut())
+        else {
             return;
         };
         if std::mem::replace(&mut process.watched, true) {
@@ -393,11 +465,23 @@ impl Supervisor {
             let Some(file) = pipe.file() else { continue };
             let data = EventData::new_u64(token(slot, task_fd));
             // Fails only without memory; then the pipe is read when its task ends.
-            let _ = epoll::add(&*self.polling.epoll, file, data, EventFlags::IN | EventFlags::ET);
+            let _ = epoll::add(
+                &*self.polling.epoll,
+                file,
+                data,
+                EventFlags::IN | EventFlags::ET,
+            );
         }
         if let Some(resident) = &mut process.resident {
             let data = EventData::new_u64(token(slot, TaskFd::Socket));
-            if epoll::add(&*self.polling.epoll, resident.socket(), data, EventFlags::IN).is_err() {
+            if epoll::add(
+                &*self.polling.epoll,
+                resident.socket(),
+                data,
+                EventFlags::IN,
+            )
+            .is_err()
+            {
                 // Its answer is then read when it exits.
                 resident.dismiss();
             }
@@ -406,10 +490,16 @@ impl Supervisor {
 
     /// Watches for the socket of a resident process to become writable while a task is unsent.
     pub(crate) fn watch_writable(&mut self, slot: u32) {
-        let Some(resident) = self.tasks.get_mut(slot).and_then(Task::resident_mut) else { return };
+        let Some(resident) = self.tasks.get_mut(slot).and_then(Task::resident_mut) else {
+            return;
+        };
         let has_unsent = resident.has_unsent();
         if std::mem::replace(&mut resident.awaits_writable, has_unsent) != has_unsent {
-            let flags = if has_unsent { EventFlags::IN | EventFlags::OUT } else { EventFlags::IN };
+            let flags = if has_unsent {
+                EventFlags::IN | EventFlags::OUT
+            } else {
+                EventFlags::IN
+            };
             let data = EventData::new_u64(token(slot, TaskFd::Socket));
             // Changing a registration needs no memory.
             let _ = epoll::modify(&*self.polling.epoll, resident.socket(), data, flags);
@@ -417,9 +507,13 @@ impl Supervisor {
     }
 
     fn queue_pipe(&mut self, slot: u32, stream: Stream) {
-        let Some(task) = self.tasks.get_mut(slot) else { return };
+        let Some(task) = self.tasks.get_mut(slot) else {
+            return;
+        };
         let fence = task.fence;
-        let Some(process) = &mut task.process else { return };
+        let Some(process) = &mut task.process else {
+            return;
+        };
         let pipe = &mut process.pipes[stream as usize];
         if !std::mem::replace(&mut pipe.queued, true) {
             self.polling.readable.push_back((slot, fence, stream));
@@ -431,8 +525,14 @@ impl Supervisor {
             if self.outgoing.is_full() {
                 return;
             }
-            let Some((slot, fence, stream)) = self.polling.readable.pop_front() else { return };
-            if self.tasks.get_mut(slot).is_none_or(|task| task.fence != fence) {
+            let Some((slot, fence, stream)) = self.polling.readable.pop_front() else {
+                return;
+            };
+            if self
+                .tasks
+                .get_mut(slot)
+                .is_none_or(|task| task.fence != fence)
+            {
                 continue;
             }
             match self.read_pipe(slot, stream, PIPE_READ_BYTES_MAX, now) {
@@ -444,7 +544,11 @@ impl Supervisor {
     }
 
     pub(crate) fn unqueue_pipe(&mut self, slot: u32, stream: Stream) {
-        if let Some(process) = self.tasks.get_mut(slot).and_then(|task| task.process.as_mut()) {
+        if let Some(process) = self
+            .tasks
+            .get_mut(slot)
+            .and_then(|task| task.process.as_mut())
+        {
             process.pipes[stream as usize].queued = false;
         }
     }
@@ -457,7 +561,9 @@ impl Supervisor {
         now: u64,
     ) -> PipeState {
         let flush_by = self.flush_by(now);
-        let Some(task) = self.tasks.get_mut(slot) else { return PipeState::Closed };
+        let Some(task) = self.tasks.get_mut(slot) else {
+            return PipeState::Closed;
+        };
         let Some(Process { pipes, output, .. }) = &mut task.process else {
             return PipeState::Closed;
         };
@@ -472,7 +578,9 @@ impl Supervisor {
 
     fn fire_timers(&mut self, now: u64) {
         while let Some(slot) = self.tasks.pop_expired(now) {
-            let Some(task) = self.tasks.get_mut(slot) else { continue };
+            let Some(task) = self.tasks.get_mut(slot) else {
+                continue;
+            };
             task.on_timer(now);
             let due = task.due();
             self.tasks.set_timer(slot, due);

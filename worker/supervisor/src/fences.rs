@@ -11,11 +11,18 @@ pub struct FenceSet(BTreeMap<u64, u64>);
 impl FenceSet {
     /// Adds a fence; false if it was there already.
     pub fn insert(&mut self, fence: u64) -> bool {
-        let below = self.0.range(..=fence).next_back().map(|(first, last)| (*first, *last));
+        let below = self
+            .0
+            .range(..=fence)
+            .next_back()
+            .map(|(first, last)| (*first, *last));
         if below.is_some_and(|(_, last)| fence <= last) {
             return false;
         }
-        let last = fence.checked_add(1).and_then(|next| self.0.remove(&next)).unwrap_or(fence);
+        let last = fence
+            .checked_add(1)
+            .and_then(|next| self.0.remove(&next))
+            .unwrap_or(fence);
         let first = match below {
             Some((first, end)) if end + 1 == fence => first,
             _ => fence,
@@ -30,7 +37,9 @@ impl FenceSet {
     /// Merges the two lowest ranges: fences only grow, so the lowest are the least likely to be
     /// requested again.
     fn merge_lowest(&mut self) {
-        let Some((lowest, _)) = self.0.pop_first() else { return };
+        let Some((lowest, _)) = self.0.pop_first() else {
+            return;
+        };
         if let Some((_, last)) = self.0.pop_first() {
             self.0.insert(lowest, last);
         }
@@ -48,7 +57,9 @@ mod tests {
         let (mut started, mut model) = (FenceSet::default(), BTreeSet::new());
         let mut seed = 3_u64;
         for _ in 0..5_000 {
-            seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+            seed = seed
+                .wrapping_mul(6364136223846793005)
+                .wrapping_add(1442695040888963407);
             let fence = (seed >> 33) % 3_000;
             assert_eq!(started.insert(fence), model.insert(fence), "{fence}");
         }

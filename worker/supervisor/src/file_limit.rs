@@ -19,15 +19,24 @@ pub struct FileLimit {
 impl FileLimit {
     pub fn current() -> Self {
         let original = rustix::process::getrlimit(Resource::Nofile);
-        FileLimit { original, raised: AtomicBool::new(false) }
+        FileLimit {
+            original,
+            raised: AtomicBool::new(false),
+        }
     }
 
     /// Raises the limit when the number of `newest` comes close to it.
     pub fn ensure_capacity(&self, newest: &OwnedFd) {
         let number = u64::from(newest.as_raw_fd().unsigned_abs());
-        let is_near_limit = self.original.current.is_some_and(|max| number + HEADROOM >= max);
+        let is_near_limit = self
+            .original
+            .current
+            .is_some_and(|max| number + HEADROOM >= max);
         if is_near_limit && !self.raised.swap(true, Ordering::Relaxed) {
-            let raised = Rlimit { current: self.original.maximum, ..self.original };
+            let raised = Rlimit {
+                current: self.original.maximum,
+                ..self.original
+            };
             // Raising the soft limit needs no privilege; if it fails, a start that finds no file
             // reports it.
             let _ = rustix::process::setrlimit(Resource::Nofile, raised);

@@ -147,10 +147,13 @@ impl ForkServers {
         if servers.iter().any(|(other_key, _)| other_key == key) {
             return;
         }
-        let running =
-            servers.iter().filter(|(_, state)| !matches!(state, ServerState::Cold(_))).count();
-        let has_modules_file =
-            key.modules_file().is_some_and(|file| rustix::fs::stat(file).is_ok());
+        let running = servers
+            .iter()
+            .filter(|(_, state)| !matches!(state, ServerState::Cold(_)))
+            .count();
+        let has_modules_file = key
+            .modules_file()
+            .is_some_and(|file| rustix::fs::stat(file).is_ok());
         if running < FORK_SERVERS_MAX && has_modules_file {
             if servers.len() >= FORK_KEYS_MAX {
                 servers.retain(|(_, state)| !matches!(state, ServerState::Cold(_)));
@@ -193,7 +196,9 @@ impl ForkServers {
             ServerState::Importing(server, _) | ServerState::Ready(server) => Some(server.pid),
             ServerState::Cold(_) => None,
         });
-        fork_servers.chain(lock(&self.forks).iter().copied()).collect()
+        fork_servers
+            .chain(lock(&self.forks).iter().copied())
+            .collect()
     }
 
     /// Stops all servers.
@@ -214,20 +219,30 @@ impl ForkServers {
         server: Arc<ForkServer>,
         cgroup: Option<&Cgroup>,
     ) -> Option<Fork> {
-        let forked = server.fork(job, directory, files).and_then(|(pid, channel)| {
-            let inherited_memory =
-                if job.limits.memory.is_some() { unreclaimable_memory(raw_pid(pid)) } else { 0 };
-            let forks = self.forks.clone();
-            let fork = Fork { pid, inherited_memory, server: server.clone(), forks };
-            lock(&self.forks).insert(raw_pid(pid));
-            if server.has_exited() {
-                // The fork is never released, so it exits without running the task.
-                return Err(Errno::CHILD);
-            }
-            // A fork that cannot be moved is left to the watchdog.
-            let _ = cgroup.map(|cgroup| cgroup.add(pid));
-            send(&channel, &[1], SendFlags::NOSIGNAL).map(|_| fork)
-        });
+        let forked = server
+            .fork(job, directory, files)
+            .and_then(|(pid, channel)| {
+                let inherited_memory = if job.limits.memory.is_some() {
+                    unreclaimable_memory(raw_pid(pid))
+                } else {
+                    0
+                };
+                let forks = self.forks.clone();
+                let fork = Fork {
+                    pid,
+                    inherited_memory,
+                    server: server.clone(),
+                    forks,
+                };
+                lock(&self.forks).insert(raw_pid(pid));
+                if server.has_exited() {
+                    // The fork is never released, so it exits without running the task.
+                    return Err(Errno::CHILD);
+                }
+                // A fork that cannot be moved is left to the watchdog.
+                let _ = cgroup.map(|cgroup| cgroup.add(pid));
+                send(&channel, &[1], SendFlags::NOSIGNAL).map(|_| fork)
+            });
         if forked.is_err() {
             // The server exited because packages changed, or it is broken.
             server.kill();
@@ -291,7 +306,9 @@ impl ForkServer {
         self.consume_byte(STARTED);
         let mut line = [0; 512];
         match recv(&self.control, &mut line, RecvFlags::DONTWAIT) {
-            Ok((length @ 1.., _)) => String::from_utf8_lossy(&line[..length]).trim_end().to_owned(),
+            Ok((length @ 1.., _)) => String::from_utf8_lossy(&line[..length])
+                .trim_end()
+                .to_owned(),
             _ => "the fork server died".to_owned(),
         }
     }
@@ -305,13 +322,20 @@ impl ForkServer {
     ) -> Result<(Pid, OwnedFd), Errno> {
         let (channel, child_end) = socket_pair()?;
         set_timeouts(&channel)?;
-        let [_, stdout, stderr, lock @ ..] = files else { return Err(Errno::INVAL) };
+        let [_, stdout, stderr, lock @ ..] = files else {
+            return Err(Errno::INVAL);
+        };
         let mut passed = vec![*stdout, *stderr, child_end.as_fd()];
         passed.extend(lock);
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];
         let mut rights = SendAncillaryBuffer::new(&mut space);
         rights.push(SendAncillaryMessage::ScmRights(&passed));
-        sendmsg(&self.control, &[IoSlice::new(&[0; 4])], &mut rights, SendFlags::NOSIGNAL)?;
+        sendmsg(
+            &self.control,
+            &[IoSlice::new(&[0; 4])],
+            &mut rights,
+            SendFlags::NOSIGNAL,
+        )?;
         // So that the death of the other side is noticed here.
         drop(child_end);
         send_strings(&channel, &self.fork_request(job, directory))?;
@@ -339,7 +363,10 @@ impl ForkServer {
     }
 
     fn has_exited(&self) -> bool {
-        let now = Timespec { tv_sec: 0, tv_nsec: 0 };
+        let now = Timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        };
         poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&now)) != Ok(0)
     }
 
@@ -349,11 +376,20 @@ impl ForkServer {
         let pid = pid.as_raw_nonzero().get();
         send(&self.control, &pid.to_ne_bytes(), SendFlags::NOSIGNAL)?;
         let [exited, status] = receive::<2>(&self.control)?;
-        let exit =
-            if exited == 1 { ProcessExit::Code(status) } else { ProcessExit::Signal(status) };
+        let exit = if exited == 1 {
+            ProcessExit::Code(status)
+        } else {
+            ProcessExit::Signal(status)
+        };
         // After a missing response, later ones would be misread.
         let usage = receive::<16>(&self.control).inspect_err(|_| self.kill());
-        Ok((exit, usage.ok().and_then(|bytes| Usage::from_ne_bytes(&bytes)).unwrap_or_default()))
+        Ok((
+            exit,
+            usage
+                .ok()
+                .and_then(|bytes| Usage::from_ne_bytes(&bytes))
+                .unwrap_or_default(),
+        ))
     }
 
     /// Kills and reaps the process.
@@ -373,7 +409,9 @@ impl Fork {
     /// Waits for the exit, and lets the server reap the process. An error means that the server is
     /// gone and the process now belongs to this supervisor.
     pub fn wait(&self) -> Result<(ProcessExit, Usage), Errno> {
-        self.server.exit_status(self.pid).inspect_err(|_| self.server.kill())
+        self.server
+            .exit_status(self.pid)
+            .inspect_err(|_| self.server.kill())
     }
 }
 
@@ -385,7 +423,8 @@ impl Drop for Fork {
 
 /// Reaps the main process of a task, which has ended. Afterwards its pid may be reused.
 pub fn reap(pidfd: &OwnedFd, fork: Option<&Fork>) -> Option<(ProcessExit, Usage)> {
-    fork.and_then(|fork| fork.wait().ok()).or_else(|| sys::reap(pidfd))
+    fork.and_then(|fork| fork.wait().ok())
+        .or_else(|| sys::reap(pidfd))
 }
 
 fn raw_pid(pid: Pid) -> u32 {
@@ -400,7 +439,12 @@ pub fn environment_of(key: &ForkKey) -> PackedStrings {
 }
 
 pub fn socket_pair() -> Result<(OwnedFd, OwnedFd), Errno> {
-    socketpair(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)
+    socketpair(
+        AddressFamily::UNIX,
+        SocketType::STREAM,
+        SocketFlags::CLOEXEC,
+        None,
+    )
 }
 
 /// A process that does not answer, such as one that was stopped by a signal, must not stop us.

@@ -41,7 +41,13 @@ impl Guard {
         let mut argv = PackedStrings::new();
         let fence = fence.to_string();
         let argument = crate::ARGUMENT.as_bytes();
-        for word in [b"dagmar-guard", argument, ARGUMENT.as_bytes(), mark, fence.as_bytes()] {
+        for word in [
+            b"dagmar-guard",
+            argument,
+            ARGUMENT.as_bytes(),
+            mark,
+            fence.as_bytes(),
+        ] {
             argv.push(word);
         }
         let pid = sys::spawn(
@@ -88,12 +94,20 @@ struct GuardedTrial {
 
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let mark = arguments.next().map(OsString::into_vec);
-    let fence = arguments.next().and_then(|text| text.to_str()?.parse().ok());
-    let (Some(mark), Some(fence)) = (mark, fence) else { return ExitCode::from(2) };
+    let fence = arguments
+        .next()
+        .and_then(|text| text.to_str()?.parse().ok());
+    let (Some(mark), Some(fence)) = (mark, fence) else {
+        return ExitCode::from(2);
+    };
     let mut input = Vec::new();
     // Both the end of the stream and an error mean that the supervisor is gone.
     let _ = std::io::stdin().read_to_end(&mut input);
-    let guarded = GuardedTrial { mark, fence, leader: parse_leader(&input) };
+    let guarded = GuardedTrial {
+        mark,
+        fence,
+        leader: parse_leader(&input),
+    };
     let started_at = clock::boot_us();
     loop {
         let found_any = guarded.kill();

@@ -55,7 +55,10 @@ pub fn main() -> ExitCode {
     sys::close_inherited();
     sys::ignore_signals();
     let mut arguments = std::env::args_os().skip(2);
-    if arguments.next().is_some_and(|argument| argument == guard::ARGUMENT) {
+    if arguments
+        .next()
+        .is_some_and(|argument| argument == guard::ARGUMENT)
+    {
         return guard::main(arguments);
     }
     // Steps of the same user could read the secrets of others in our memory. Where that cannot be

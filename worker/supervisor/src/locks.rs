@@ -25,7 +25,11 @@ pub fn size_file(pool: &Path) -> PathBuf {
 
 /// None if the pool is not defined, which makes it unlimited.
 pub fn pool_size(pool: &Path) -> Option<u32> {
-    std::fs::read_to_string(size_file(pool)).ok()?.trim().parse().ok()
+    std::fs::read_to_string(size_file(pool))
+        .ok()?
+        .trim()
+        .parse()
+        .ok()
 }
 
 /// Slots are numbered from 0 without gaps, and their files are never removed.
@@ -46,7 +50,10 @@ impl Lock {
     pub fn new(list: PackedView<'_>) -> Option<Self> {
         let mut strings = list.iter();
         let path = OsStr::from_bytes(strings.next()?.to_bytes()).into();
-        Some(Lock { path, holder: strings.next()?.to_owned() })
+        Some(Lock {
+            path,
+            holder: strings.next()?.to_owned(),
+        })
     }
 
     /// Takes the lock if it is free.

@@ -52,13 +52,17 @@ impl MaskCache {
     /// None if there is nothing to mask.
     pub fn get(&mut self, secrets: PackedView<'_>) -> Result<Option<Masks>, TooLargeToMask> {
         if let Some(automaton) = self.0.get(secrets.bytes()) {
-            return Ok(Some(Masks { automaton: automaton.clone(), streams: Default::default() }));
+            return Ok(Some(Masks {
+                automaton: automaton.clone(),
+                streams: Default::default(),
+            }));
         }
 
         let masks = Masks::from_secrets(secrets.iter().map(|secret| secret.to_bytes()))?;
         if let Some(masks) = &masks {
             self.0.retain(|_, automaton| is_in_use(automaton));
-            self.0.insert(secrets.bytes().to_vec(), masks.automaton.clone());
+            self.0
+                .insert(secrets.bytes().to_vec(), masks.automaton.clone());
         }
         Ok(masks)
     }
@@ -69,7 +73,10 @@ impl MaskCache {
             return true;
         }
         let in_use = self.0.values().filter(|automaton| is_in_use(automaton));
-        in_use.map(|automaton| automaton.memory_size()).sum::<usize>() < bytes_max
+        in_use
+            .map(|automaton| automaton.memory_size())
+            .sum::<usize>()
+            < bytes_max
     }
 }
 
@@ -87,7 +94,10 @@ impl Masks {
             return Ok(None);
         }
         let automaton = Arc::new(Automaton::new(&forms));
-        Ok(Some(Masks { automaton, streams: Default::default() }))
+        Ok(Some(Masks {
+            automaton,
+            streams: Default::default(),
+        }))
     }
 
     /// Returns the next output of a stream without secrets. What may be the beginning of one is
@@ -131,7 +141,9 @@ impl Masks {
             if length == 0 {
                 break;
             }
-            state = self.automaton.search(state, &chunk[..length], |_, _| is_found = true);
+            state = self
+                .automaton
+                .search(state, &chunk[..length], |_, _| is_found = true);
         }
         Ok(is_found)
     }
@@ -164,7 +176,10 @@ impl Scan {
             let end = offset + end as u64;
             self.add(end - length as u64..end);
         });
-        self.pass_on(self.end() - automaton.open_length(self.state) as u64, masked);
+        self.pass_on(
+            self.end() - automaton.open_length(self.state) as u64,
+            masked,
+        );
     }
 
     fn finish(mut self, masked: &mut Vec<u8>) {
@@ -172,7 +187,11 @@ impl Scan {
     }
 
     fn add(&mut self, mut secret: Range<u64>) {
-        while let Some(earlier) = self.found.back().filter(|earlier| earlier.end > secret.start) {
+        while let Some(earlier) = self
+            .found
+            .back()
+            .filter(|earlier| earlier.end > secret.start)
+        {
             secret.start = secret.start.min(earlier.start);
             self.found.pop_back();
         }
@@ -186,7 +205,12 @@ impl Scan {
 
     /// Passes on everything before `position`, where the next secret can start at the earliest.
     fn pass_on(&mut self, position: u64, masked: &mut Vec<u8>) {
-        while let Some(secret) = self.found.front().filter(|next| next.start <= position).cloned() {
+        while let Some(secret) = self
+            .found
+            .front()
+            .filter(|next| next.start <= position)
+            .cloned()
+        {
             self.found.pop_front();
             self.copy_to(secret.start, masked);
             masked.extend_from_slice(MASK);
@@ -217,7 +241,9 @@ mod tests {
     const SECRET: &str = "pa ss/wörd\"1";
 
     fn masks(secrets: &[&str]) -> Masks {
-        Masks::from_secrets(secrets.iter().map(|secret| secret.as_bytes())).unwrap().unwrap()
+        Masks::from_secrets(secrets.iter().map(|secret| secret.as_bytes()))
+            .unwrap()
+            .unwrap()
     }
 
     #[test]
@@ -241,7 +267,11 @@ mod tests {
                 actual.extend(masks.mask_chunk(1, &bytes[first..second]));
                 actual.extend(masks.mask_chunk(1, &bytes[second..]));
                 actual.extend(masks.finish(1));
-                assert_eq!(String::from_utf8_lossy(&actual), expected, "{first}, {second}");
+                assert_eq!(
+                    String::from_utf8_lossy(&actual),
+                    expected,
+                    "{first}, {second}"
+                );
             }
         }
     }
@@ -259,8 +289,16 @@ mod tests {
 
     #[test]
     fn a_secret_is_masked_wherever_it_is_split() {
-        check(&["hunter22"], "a hunter22b hunter2 hunthunter22", "a ***b hunter2 hunt***");
-        check(&["abcd", "abcdefgh"], "abcdefgh abcdefg abcd", "*** ***efg ***");
+        check(
+            &["hunter22"],
+            "a hunter22b hunter2 hunthunter22",
+            "a ***b hunter2 hunt***",
+        );
+        check(
+            &["abcd", "abcdefgh"],
+            "abcdefgh abcdefg abcd",
+            "*** ***efg ***",
+        );
         check(&["aaab"], "aaaaab", "aa***");
     }
 
@@ -310,7 +348,11 @@ mod tests {
         check(&[SECRET], "x=pa%20ss%2Fw%C3%B6rd%221;", "x=***;");
         check(&[SECRET], "x=pa+ss%2fw%c3%b6rd%221;", "x=***;");
         check(&[SECRET], r#"{"x": "pa ss/wörd\"1"}"#, r#"{"x": "***"}"#);
-        check(&[SECRET], r#"{"x": "pa ss/w\u00f6rd\"1"}"#, r#"{"x": "***"}"#);
+        check(
+            &[SECRET],
+            r#"{"x": "pa ss/w\u00f6rd\"1"}"#,
+            r#"{"x": "***"}"#,
+        );
     }
 
     #[test]
@@ -359,6 +401,10 @@ mod tests {
             "> BEGIN KEY\n> abcdefgh\n> ab",
             "> ***\n> ***\n> ab",
         );
-        assert!(Masks::from_secrets([&b"abc"[..], b""].into_iter()).unwrap().is_none());
+        assert!(
+            Masks::from_secrets([&b"abc"[..], b""].into_iter())
+                .unwrap()
+                .is_none()
+        );
     }
 }

@@ -79,7 +79,11 @@ impl Outgoing {
 
     /// When [`Outgoing::flush`] has something to do.
     pub fn due(&self) -> Option<u64> {
-        if self.blocked || self.batch.is_empty() { None } else { self.due }
+        if self.blocked || self.batch.is_empty() {
+            None
+        } else {
+            self.due
+        }
     }
 
     /// Sends what is due. An error means that the daemon is gone.
@@ -110,9 +114,15 @@ impl Outgoing {
         let sent = std::mem::take(&mut self.batch);
         self.recent_bytes += sent.bytes().len();
         self.recent.push_back(sent);
-        let max = if self.outlives_daemon { UNSTORED_BYTES_MAX } else { UNREAD_BYTES_MAX };
+        let max = if self.outlives_daemon {
+            UNSTORED_BYTES_MAX
+        } else {
+            UNREAD_BYTES_MAX
+        };
         while self.recent_bytes > max {
-            let Some(mut oldest) = self.recent.pop_front() else { return };
+            let Some(mut oldest) = self.recent.pop_front() else {
+                return;
+            };
             self.recent_bytes -= oldest.bytes().len();
             oldest.clear();
             self.batch = oldest;

@@ -30,7 +30,10 @@ pub enum PipeState {
 
 impl Pipe {
     pub fn new(file: OwnedFd) -> Self {
-        Pipe { file: Some(file), queued: false }
+        Pipe {
+            file: Some(file),
+            queued: false,
+        }
     }
 
     pub fn file(&self) -> Option<&OwnedFd> {
@@ -49,7 +52,9 @@ impl Pipe {
         mut consume: impl FnMut(&[u8]),
     ) -> PipeState {
         while budget > 0 {
-            let Some(file) = &self.file else { return PipeState::Closed };
+            let Some(file) = &self.file else {
+                return PipeState::Closed;
+            };
             buffer.clear();
             buffer.reserve(READ_BYTES);
             match rustix::io::read(file, spare_capacity(buffer)) {
@@ -97,7 +102,10 @@ impl Chunk {
     }
 
     fn event(&self) -> Event<'_> {
-        Event::Output { header: self.header, bytes: &self.bytes }
+        Event::Output {
+            header: self.header,
+            bytes: &self.bytes,
+        }
     }
 }
 
@@ -105,7 +113,16 @@ impl TaskOutput {
     pub fn new(fence: u64, limit: u64, masks: Option<Masks>) -> Self {
         let (sent, omitted, position) = ([0; 2], [0; 2], 0);
         let (tail, tail_bytes) = (VecDeque::new(), 0);
-        TaskOutput { fence, limit, sent, omitted, position, tail, tail_bytes, masks }
+        TaskOutput {
+            fence,
+            limit,
+            sent,
+            omitted,
+            position,
+            tail,
+            tail_bytes,
+            masks,
+        }
     }
 
     /// Bytes of both streams that were read and left out.
@@ -128,13 +145,22 @@ impl TaskOutput {
 
     fn push_masked(&mut self, stream: Stream, bytes: &[u8], mut send: impl FnMut(&Event<'_>)) {
         let (fence, at_us) = (self.fence, clock::wall_us());
-        let mut header = OutputHeader { fence, stream, at_us, omitted: 0, position: 0 };
+        let mut header = OutputHeader {
+            fence,
+            stream,
+            at_us,
+            omitted: 0,
+            position: 0,
+        };
         if self.tail.is_empty() && self.fits(stream, bytes) {
             self.sent[stream as usize] += bytes.len() as u64;
             self.assign_position(&mut header, bytes);
             return send(&Event::Output { header, bytes });
         }
-        let chunk = Chunk { header, bytes: bytes.to_vec() };
+        let chunk = Chunk {
+            header,
+            bytes: bytes.to_vec(),
+        };
         self.tail_bytes += chunk.memory_size();
         self.tail.push_back(chunk);
         while let Some(oldest) = self.tail.front().map(Chunk::memory_size)
@@ -196,7 +222,13 @@ mod tests {
     fn sent(chunks: impl Iterator<Item = (Stream, Vec<u8>)>) -> (Vec<Sent>, u64) {
         let (mut output, mut sent) = (TaskOutput::new(7, 1_000, None), Vec::new());
         let mut send = |event: &Event<'_>| {
-            let Event::Output { header: head, bytes } = event else { panic!("{event:?}") };
+            let Event::Output {
+                header: head,
+                bytes,
+            } = event
+            else {
+                panic!("{event:?}")
+            };
             sent.push((head.stream, head.omitted, bytes.to_vec()));
         };
         chunks.for_each(|(stream, bytes)| output.push(stream, &bytes, &mut send));
@@ -220,8 +252,11 @@ mod tests {
     fn a_noisy_stream_keeps_head_and_tail_and_the_other_stream_is_complete() {
         let count = 3 * TAIL_BYTES as u32 / 1_000;
         let (sent, omitted) = sent((0..count).map(|number| {
-            let (stream, length) =
-                if number % 50 == 1 { (Stream::Stderr, 4) } else { (Stream::Stdout, 1_000) };
+            let (stream, length) = if number % 50 == 1 {
+                (Stream::Stderr, 4)
+            } else {
+                (Stream::Stdout, 1_000)
+            };
             let mut bytes = number.to_le_bytes().to_vec();
             bytes.resize(length, 0);
             (stream, bytes)
@@ -231,9 +266,16 @@ mod tests {
         assert_eq!((numbers[0], numbers.last().copied()), (0, Some(count - 1)));
         let errors = numbers.iter().filter(|number| **number % 50 == 1);
         assert!(errors.copied().eq((1..count).step_by(50)));
-        let gaps: Vec<u64> = sent.iter().map(|(_, gap, _)| *gap).filter(|gap| *gap > 0).collect();
+        let gaps: Vec<u64> = sent
+            .iter()
+            .map(|(_, gap, _)| *gap)
+            .filter(|gap| *gap > 0)
+            .collect();
         assert_eq!(gaps, [omitted]);
         assert_eq!(numbers.len() as u64 + omitted / 1_000, u64::from(count));
-        assert!(omitted < 2_200 * 1_000, "the end is about {TAIL_BYTES} bytes long: {omitted}");
+        assert!(
+            omitted < 2_200 * 1_000,
+            "the end is about {TAIL_BYTES} bytes long: {omitted}"
+        );
     }
 }

@@ -104,7 +104,11 @@ mod tests {
             assert!(packed.push(text.as_bytes()));
         }
         assert!(!packed.push(b"a\0b"));
-        let strings: Vec<_> = packed.view().iter().map(|text| text.to_str().unwrap()).collect();
+        let strings: Vec<_> = packed
+            .view()
+            .iter()
+            .map(|text| text.to_str().unwrap())
+            .collect();
         assert_eq!(strings, ["", "one", "", "två\n"]);
         assert!(PackedView::from_bytes(b"open").is_none());
     }

@@ -31,7 +31,10 @@ pub struct ProcessStat {
 /// Makes the OOM killer prefer a process and its future children to all that are not marked.
 pub fn mark_best_effort(pid: u32) {
     // This fails if the process is gone, or not dumpable.
-    let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), BEST_EFFORT_OOM_SCORE.to_string());
+    let _ = fs::write(
+        format!("/proc/{pid}/oom_score_adj"),
+        BEST_EFFORT_OOM_SCORE.to_string(),
+    );
 }
 
 /// Reads one process; None if it does not exist.
@@ -46,10 +49,22 @@ pub fn stat(pid: u32) -> Option<ProcessStat> {
     let group = fields.next()?.parse().ok()?;
     let session = fields.next()?.parse().ok()?;
     let times = fields.by_ref().skip(7).take(4);
-    let cpu_us = times.filter_map(|ticks| ticks.parse::<u64>().ok()).sum::<u64>() * TICK_US;
+    let cpu_us = times
+        .filter_map(|ticks| ticks.parse::<u64>().ok())
+        .sum::<u64>()
+        * TICK_US;
     let threads = fields.nth(2)?.parse().ok()?;
     let start_ticks = fields.nth(1)?.parse().ok()?;
-    Some(ProcessStat { pid, parent, group, session, start_ticks, zombie, threads, cpu_us })
+    Some(ProcessStat {
+        pid,
+        parent,
+        group,
+        session,
+        start_ticks,
+        zombie,
+        threads,
+        cpu_us,
+    })
 }
 
 /// Whether a blocked signal is pending for a process.
@@ -76,10 +91,19 @@ pub struct Marks {
 }
 
 pub fn marks_of(pid: u32) -> Marks {
-    let Ok(bytes) = fs::read(format!("/proc/{pid}/environ")) else { return Marks::default() };
-    let end = bytes.iter().rposition(|byte| *byte == 0).map_or(0, |last| last + 1);
-    let Some(view) = PackedView::from_bytes(&bytes[..end]) else { return Marks::default() };
-    let fence = view.value_of(RESIDENT_VARIABLE).or_else(|| view.value_of(FENCE_VARIABLE));
+    let Ok(bytes) = fs::read(format!("/proc/{pid}/environ")) else {
+        return Marks::default();
+    };
+    let end = bytes
+        .iter()
+        .rposition(|byte| *byte == 0)
+        .map_or(0, |last| last + 1);
+    let Some(view) = PackedView::from_bytes(&bytes[..end]) else {
+        return Marks::default();
+    };
+    let fence = view
+        .value_of(RESIDENT_VARIABLE)
+        .or_else(|| view.value_of(FENCE_VARIABLE));
     let fence = fence.and_then(|text| std::str::from_utf8(text).ok());
     Marks {
         supervisor: view.value_of(MARK_VARIABLE).map(<[u8]>::to_vec),
@@ -104,7 +128,10 @@ impl Orphans {
     pub fn new(main_pid: u32) -> Self {
         // Without CONFIG_PROC_CHILDREN the file does not exist, and all of /proc is searched.
         let children_file = File::open(format!("/proc/{main_pid}/task/{main_pid}/children")).ok();
-        Orphans { main_pid, children_file }
+        Orphans {
+            main_pid,
+            children_file,
+        }
     }
 
     /// Whether there are certainly no orphans; those that have ended and are not reaped count too.
@@ -132,7 +159,11 @@ pub fn tree(root: u32) -> Vec<u32> {
     let mut next = 0;
     while let Some(pid) = pids.get(next).copied() {
         next += 1;
-        pids.extend(children(pid).into_iter().filter(|child| seen.insert(*child)));
+        pids.extend(
+            children(pid)
+                .into_iter()
+                .filter(|child| seen.insert(*child)),
+        );
     }
     pids
 }
@@ -160,7 +191,8 @@ fn is_reaper(pid: u32) -> bool {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let executable = |pid: &str| fs::read_link(format!("/proc/{pid}/exe"));
     // Any process can take the name, but only ours is this program.
-    line.strip_prefix(REAPER_NAME.as_bytes()).is_some_and(|rest| rest.starts_with(b"\0"))
+    line.strip_prefix(REAPER_NAME.as_bytes())
+        .is_some_and(|rest| rest.starts_with(b"\0"))
         && executable(&pid.to_string())
             .is_ok_and(|theirs| executable("self").is_ok_and(|ours| theirs == ours))
 }
@@ -186,7 +218,9 @@ fn reap(pid: u32) -> bool {
 }
 
 pub(crate) fn children(pid: u32) -> Vec<u32> {
-    let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return Vec::new() };
+    let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else {
+        return Vec::new();
+    };
     let mut pids = Vec::new();
     for thread in threads.flatten() {
         match File::open(thread.path().join("children")) {
@@ -199,7 +233,9 @@ pub(crate) fn children(pid: u32) -> Vec<u32> {
 
 fn scan_for_children(parent: u32) -> Vec<u32> {
     let info = all_pids().filter_map(stat);
-    info.filter(|info| info.parent == parent).map(|info| info.pid).collect()
+    info.filter(|info| info.parent == parent)
+        .map(|info| info.pid)
+        .collect()
 }
 
 fn read_pids(list: &File) -> Vec<u32> {
@@ -211,7 +247,9 @@ fn read_pids(list: &File) -> Vec<u32> {
             break;
         }
     }
-    let words = text.split(|byte| *byte == b' ').filter_map(|word| std::str::from_utf8(word).ok());
+    let words = text
+        .split(|byte| *byte == b' ')
+        .filter_map(|word| std::str::from_utf8(word).ok());
     words.filter_map(|word| word.parse().ok()).collect()
 }
 
@@ -239,7 +277,10 @@ mod tests {
         assert_eq!(start, Some(info.start_ticks), "its start does not change");
         assert!(descendants().contains(&child.id()));
         assert!(tree(std::process::id()).contains(&child.id()));
-        let marks = Marks { supervisor: Some(b"here".to_vec()), fence: Some(42) };
+        let marks = Marks {
+            supervisor: Some(b"here".to_vec()),
+            fence: Some(42),
+        };
         // The kernel shows the new environment a moment after the exec.
         let info = (0..1_000).any(|_| {
             std::thread::sleep(Duration::from_millis(1));

@@ -177,9 +177,17 @@ pub struct Usage {
 impl Usage {
     /// Reads the form in which Python processes send it: both fields, in the host's byte order.
     pub(crate) fn from_ne_bytes(bytes: &[u8]) -> Option<Usage> {
-        let ([cpu_us, peak_memory], []) = bytes.as_chunks() else { return None };
-        let (cpu_us, peak_memory) = (u64::from_ne_bytes(*cpu_us), u64::from_ne_bytes(*peak_memory));
-        Some(Usage { cpu_us, peak_memory })
+        let ([cpu_us, peak_memory], []) = bytes.as_chunks() else {
+            return None;
+        };
+        let (cpu_us, peak_memory) = (
+            u64::from_ne_bytes(*cpu_us),
+            u64::from_ne_bytes(*peak_memory),
+        );
+        Some(Usage {
+            cpu_us,
+            peak_memory,
+        })
     }
 }
 
@@ -334,7 +342,10 @@ impl std::fmt::Display for MalformedFrame {
         match self {
             MalformedFrame::TooLong { bytes } => write!(f, "an oversized frame of {bytes} bytes"),
             MalformedFrame::Version { found } => {
-                write!(f, "protocol version {found}, expected {VERSION_MIN} to {VERSION}")
+                write!(
+                    f,
+                    "protocol version {found}, expected {VERSION_MIN} to {VERSION}"
+                )
             }
             MalformedFrame::Kind { found } => write!(f, "an unknown message of kind {found}"),
             MalformedFrame::Fields { kind } => {

@@ -20,7 +20,9 @@ impl Supervisor {
     /// does not speak this protocol.
     pub(crate) fn read_requests(&mut self, now: u64) -> Result<(), ()> {
         loop {
-            let Some(control) = &self.control else { return Ok(()) };
+            let Some(control) = &self.control else {
+                return Ok(());
+            };
             match self.frames.read_from(control) {
                 Ok(0) => return Err(()),
                 Ok(_) => {}
@@ -54,7 +56,11 @@ impl Supervisor {
             return Err(());
         }
         match request {
-            Request::Hello { on_close, cpu_millis, mark } => {
+            Request::Hello {
+                on_close,
+                cpu_millis,
+                mark,
+            } => {
                 self.hello_received = true;
                 self.on_close = on_close;
                 self.cgroups = None;
@@ -72,7 +78,11 @@ impl Supervisor {
                     let _ = self.flush(now);
                 }
             }
-            Request::DefineEnvironment { id, base_id, entries } => {
+            Request::DefineEnvironment {
+                id,
+                base_id,
+                entries,
+            } => {
                 self.environments.define(id, base_id, entries);
             }
             Request::UseCgroups { version, parents } => {
@@ -89,11 +99,24 @@ impl Supervisor {
                 };
                 self.masks.extend(masks.map(|masks| (fence, masks)));
             }
-            Request::Fork { fence, environment, changes, argv } => {
-                self.fork_keys.extend(self.environments.get(environment).map(|environment| {
-                    let (changes, argv) = (changes.to_packed(), argv.to_packed());
-                    (fence, ForkKey { environment: Arc::clone(environment), changes, argv })
-                }));
+            Request::Fork {
+                fence,
+                environment,
+                changes,
+                argv,
+            } => {
+                self.fork_keys
+                    .extend(self.environments.get(environment).map(|environment| {
+                        let (changes, argv) = (changes.to_packed(), argv.to_packed());
+                        (
+                            fence,
+                            ForkKey {
+                                environment: Arc::clone(environment),
+                                changes,
+                                argv,
+                            },
+                        )
+                    }));
             }
             Request::Resident { fence, pool } => _ = self.pools.insert(fence, pool),
             Request::AwaitReleased { fence } => _ = self.awaiting_released.insert(fence),
@@ -136,12 +159,18 @@ impl Supervisor {
         let awaits_released = self.awaiting_released.remove(&spawn.fence);
         let environment = self.environments.get(spawn.environment);
         let Some(environment) = environment.filter(|_| !self.shutting_down) else {
-            self.outgoing.push(&Event::Rejected { fence: spawn.fence, started: false });
+            self.outgoing.push(&Event::Rejected {
+                fence: spawn.fence,
+                started: false,
+            });
             return;
         };
         let environment = Arc::clone(environment);
         if !self.started_fences.insert(spawn.fence) {
-            self.outgoing.push(&Event::Rejected { fence: spawn.fence, started: true });
+            self.outgoing.push(&Event::Rejected {
+                fence: spawn.fence,
+                started: true,
+            });
             return;
         }
         let slot = self.tasks.insert(Task::new(spawn, masks, pool));
@@ -152,8 +181,12 @@ impl Supervisor {
         let job = Job {
             slot,
             cpu_millis: spawn.cpu_millis,
-            exit_wait_us: spawn.time_limit_us.map_or(exit_wait_us, |limit| limit.min(exit_wait_us)),
-            guarded: spawn.exclusive.then(|| (self.environments.mark().to_vec(), spawn.fence)),
+            exit_wait_us: spawn
+                .time_limit_us
+                .map_or(exit_wait_us, |limit| limit.min(exit_wait_us)),
+            guarded: spawn
+                .exclusive
+                .then(|| (self.environments.mark().to_vec(), spawn.fence)),
             token: token(slot, TaskFd::Process),
             environment,
             additions: spawn.additions.to_packed(),
@@ -161,12 +194,17 @@ impl Supervisor {
             argv: spawn.argv.to_packed(),
             fork_key,
             limits,
-            resident: pool.map(|pool| ResidentJob { pool, fence: spawn.fence }),
+            resident: pool.map(|pool| ResidentJob {
+                pool,
+                fence: spawn.fence,
+            }),
             awaits_released,
             cgroup: parents.map(|parents| CgroupJob { parents, fence }),
             lock: None,
         };
-        let Some(lock) = lock else { return self.spawners.push(job) };
+        let Some(lock) = lock else {
+            return self.spawners.push(job);
+        };
         if let Err(error) = self.spawners.push_locked(job, lock) {
             let errno = Errno::from_io_error(&error).unwrap_or(Errno::AGAIN);
             self.report_spawn_failure(slot, SpawnError::lock_failed(errno));
@@ -194,7 +232,9 @@ impl Supervisor {
     }
 
     pub(crate) fn request_stop(&mut self, slot: u32, stop_request: StopRequest, now: u64) {
-        let Some(task) = self.tasks.get_mut(slot) else { return };
+        let Some(task) = self.tasks.get_mut(slot) else {
+            return;
+        };
         let Some(process) = &mut task.process else {
             if self.spawners.dequeue(slot) {
                 self.report_dequeued(slot);

@@ -47,8 +47,12 @@ impl Messages {
         let (mut bytes, mut messages) = ([0; 2 * MESSAGE_BYTES], Messages::default());
         let received = rustix::net::recv(socket, &mut bytes, RecvFlags::DONTWAIT);
         for message in bytes[..received.map_or(0, |(length, _)| length)].chunks(MESSAGE_BYTES) {
-            let [kind, code, usage @ ..] = message else { continue };
-            let Some(usage) = Usage::from_ne_bytes(usage) else { continue };
+            let [kind, code, usage @ ..] = message else {
+                continue;
+            };
+            let Some(usage) = Usage::from_ne_bytes(usage) else {
+                continue;
+            };
             messages.usage = usage;
             match *kind {
                 FINISHED => messages.exit_code = Some(*code),
@@ -140,10 +144,18 @@ impl Resident {
     }
 
     fn enqueue(&mut self, job: Job) {
-        let argv = if job.argv == self.argv { PackedView::default() } else { job.argv.view() };
+        let argv = if job.argv == self.argv {
+            PackedView::default()
+        } else {
+            job.argv.view()
+        };
         let shared = |environment| -> PackedView<'_> {
             let is_same = Arc::ptr_eq(&self.environment, &job.environment);
-            if is_same { PackedView::default() } else { Environment::entries(environment) }
+            if is_same {
+                PackedView::default()
+            } else {
+                Environment::entries(environment)
+            }
         };
         let changes = changes(
             [shared(&self.environment), self.additions.view()],
@@ -153,7 +165,9 @@ impl Resident {
         let parts = [count.as_bytes(), argv.bytes(), changes.view().bytes()];
         let length: usize = parts.iter().map(|part| part.len()).sum();
         self.unsent.extend((length as u32).to_ne_bytes());
-        parts.iter().for_each(|part| self.unsent.extend_from_slice(part));
+        parts
+            .iter()
+            .for_each(|part| self.unsent.extend_from_slice(part));
         (self.environment, self.additions, self.argv) = (job.environment, job.additions, job.argv);
     }
 
@@ -172,10 +186,17 @@ impl Resident {
 
 /// What turns one environment into another: `name=value` sets a variable, and `name` removes one.
 fn changes(old: [PackedView<'_>; 2], new: [PackedView<'_>; 2]) -> PackedStrings {
-    let old = old.into_iter().flat_map(PackedView::iter).map(|entry| entry.to_bytes());
+    let old = old
+        .into_iter()
+        .flat_map(PackedView::iter)
+        .map(|entry| entry.to_bytes());
     let mut old: HashMap<&[u8], &[u8]> = old.map(|entry| (name_of(entry), entry)).collect();
     let mut changes = PackedStrings::new();
-    for entry in new.into_iter().flat_map(PackedView::iter).map(|entry| entry.to_bytes()) {
+    for entry in new
+        .into_iter()
+        .flat_map(PackedView::iter)
+        .map(|entry| entry.to_bytes())
+    {
         if old.remove(name_of(entry)) != Some(entry) {
             changes.push(entry);
         }
@@ -193,7 +214,9 @@ impl Supervisor {
                 self.spawners.start_process(job);
                 continue;
             };
-            let Some(task) = self.tasks.get_mut(slot) else { continue };
+            let Some(task) = self.tasks.get_mut(slot) else {
+                continue;
+            };
             let due = task.due();
             if let Some(process) = &mut task.process {
                 process.lock.clone_from(&job.lock);
@@ -217,10 +240,20 @@ impl Supervisor {
 
     /// Starts the time of a task whose process has loaded, and ends a task that has finished.
     pub(crate) fn receive_from_resident(&mut self, slot: u32, now: u64) {
-        let Some(task) = self.tasks.get_mut(slot) else { return };
-        let Some(process) = &mut task.process else { return };
-        let Some(resident) = &process.resident else { return };
-        let Messages { has_loaded, exit_code, usage } = Messages::receive(resident.socket());
+        let Some(task) = self.tasks.get_mut(slot) else {
+            return;
+        };
+        let Some(process) = &mut task.process else {
+            return;
+        };
+        let Some(resident) = &process.resident else {
+            return;
+        };
+        let Messages {
+            has_loaded,
+            exit_code,
+            usage,
+        } = Messages::receive(resident.socket());
         process.meter.observe(usage);
         if has_loaded {
             process.time_limit.end_loading(now);
@@ -245,11 +278,17 @@ impl Supervisor {
             self.unqueue_pipe(slot, stream);
         }
         let flush_by = self.flush_by(now);
-        let Some(task) = self.tasks.make_idle(slot) else { return };
+        let Some(task) = self.tasks.make_idle(slot) else {
+            return;
+        };
         let (fence, cpu_millis) = (task.fence, std::mem::take(&mut task.cpu_millis));
-        let Some(process) = &mut task.process else { return };
+        let Some(process) = &mut task.process else {
+            return;
+        };
         process.lock = None;
-        process.output.finish(|event| self.outgoing.push_lazily(event, flush_by));
+        process
+            .output
+            .finish(|event| self.outgoing.push_lazily(event, flush_by));
         let exited = process.exited(fence, ProcessExit::Code(code), now);
         self.report_end_by(TaskEnd::Exited(exited), flush_by);
         // Before the CPUs are free, so that no task starts that has to wait for this process.
@@ -259,7 +298,8 @@ impl Supervisor {
 
     /// A new daemon knows no pool of its predecessor.
     pub(crate) fn release_all_pools(&mut self, now: u64) {
-        self.released_pools.extend(self.tasks.iter().filter_map(|task| task.pool));
+        self.released_pools
+            .extend(self.tasks.iter().filter_map(|task| task.pool));
         self.dismiss_released(now);
     }
 
@@ -282,7 +322,9 @@ impl Supervisor {
             }
             for slot in self.tasks.idle_slots(pool) {
                 is_any_exiting = true;
-                let Some(task) = self.tasks.get_mut(slot) else { continue };
+                let Some(task) = self.tasks.get_mut(slot) else {
+                    continue;
+                };
                 if task.dismiss(now + RESIDENT_EXIT_GRACE_US) {
                     let due = task.due();
                     self.tasks.set_timer(slot, due);
@@ -299,7 +341,9 @@ mod tests {
 
     fn packed(strings: &[&str]) -> PackedStrings {
         let mut packed = PackedStrings::new();
-        strings.iter().for_each(|text| assert!(packed.push(text.as_bytes())));
+        strings
+            .iter()
+            .for_each(|text| assert!(packed.push(text.as_bytes())));
         packed
     }
 
@@ -311,8 +355,18 @@ mod tests {
             for message in bytes.chunks(2) {
                 rustix::io::write(&peer, &[message, &usage].concat()).unwrap();
             }
-            let Messages { has_loaded, exit_code, usage } = Messages::receive(socket.as_fd());
-            assert_eq!(usage, Usage { cpu_us: 7, peak_memory: 8 });
+            let Messages {
+                has_loaded,
+                exit_code,
+                usage,
+            } = Messages::receive(socket.as_fd());
+            assert_eq!(
+                usage,
+                Usage {
+                    cpu_us: 7,
+                    peak_memory: 8
+                }
+            );
             (has_loaded, exit_code)
         };
         assert_eq!(receive(&[LOADED, 0]), (true, None));
@@ -323,9 +377,15 @@ mod tests {
 
     #[test]
     fn only_changed_variables_are_sent() {
-        let old = [packed(&["SAME=1", "MOVED=1", "GONE=1"]), packed(&["STEP=a"])];
+        let old = [
+            packed(&["SAME=1", "MOVED=1", "GONE=1"]),
+            packed(&["STEP=a"]),
+        ];
         let new = [packed(&["SAME=1", "NEW="]), packed(&["STEP=b", "MOVED=1"])];
-        let found = changes([old[0].view(), old[1].view()], [new[0].view(), new[1].view()]);
+        let found = changes(
+            [old[0].view(), old[1].view()],
+            [new[0].view(), new[1].view()],
+        );
         assert_eq!(found, packed(&["NEW=", "STEP=b", "GONE"]));
     }
 }

@@ -112,7 +112,10 @@ impl SpawnContext {
 
     pub fn spawn(&self, job: &Job, server: Option<Arc<ForkServer>>) -> Result<Spawned, SpawnError> {
         let Some(directory) = job.directory.view().iter().next() else {
-            return Err(SpawnError { stage: SpawnStage::Directory, errno: libc::ENOENT });
+            return Err(SpawnError {
+                stage: SpawnStage::Directory,
+                errno: libc::ENOENT,
+            });
         };
         let (stdout, stdout_end) = pipe().map_err(pipe_error)?;
         let (stderr, stderr_end) = pipe().map_err(pipe_error)?;
@@ -122,14 +125,20 @@ impl SpawnContext {
         let resident = resident.transpose().map_err(pipe_error)?;
         files.extend(resident.as_ref().map(|resident| resident.peer()));
         // A resident process outlives its task, so only the supervisor holds the lock.
-        files.extend(job.lock.as_ref().filter(|_| resident.is_none()).map(|lock| lock.as_fd()));
+        files.extend(
+            job.lock
+                .as_ref()
+                .filter(|_| resident.is_none())
+                .map(|lock| lock.as_fd()),
+        );
         let guard = self.start_guard(job)?;
         // Without it the watchdog alone enforces the limits, as while systemd restarts the daemon.
         let cgroup = job.cgroup.as_ref();
         let cgroup = cgroup.and_then(|it| Cgroup::create(&it.parents, it.fence, job.limits).ok());
         let (wall_us, boot_us) = (clock::wall_us(), clock::boot_us());
         let fork = server.and_then(|server| {
-            self.fork_servers.fork(job, directory, &files, server, cgroup.as_ref())
+            self.fork_servers
+                .fork(job, directory, &files, server, cgroup.as_ref())
         });
         let started = match &fork {
             Some(fork) => Ok(fork.pid),
@@ -175,15 +184,22 @@ impl SpawnContext {
 
     /// Starts the guard first, so that the task is never without one.
     fn start_guard(&self, job: &Job) -> Result<Option<Guard>, SpawnError> {
-        let Some((mark, fence)) = &job.guarded else { return Ok(None) };
+        let Some((mark, fence)) = &job.guarded else {
+            return Ok(None);
+        };
         let guard = Guard::start(&self.attributes, mark, *fence, self.null.as_fd());
-        guard.map(Some).map_err(|errno| SpawnError { stage: SpawnStage::Guard, errno })
+        guard.map(Some).map_err(|errno| SpawnError {
+            stage: SpawnStage::Guard,
+            errno,
+        })
     }
 
     /// The server from which the task can be forked. Waits briefly for one that is starting.
     pub fn fork_server_for(&self, job: &Job) -> Option<Arc<ForkServer>> {
         let (fork_key, directory) = (job.fork_key.as_ref()?, job.directory.view().iter().next()?);
-        self.fork_servers.find(fork_key, || self.start_fork_server(job, fork_key, directory))
+        self.fork_servers.find(fork_key, || {
+            self.start_fork_server(job, fork_key, directory)
+        })
     }
 
     fn start_fork_server(
@@ -192,7 +208,9 @@ impl SpawnContext {
         fork_key: &ForkKey,
         directory: &CStr,
     ) -> Result<ForkServer, i32> {
-        let Some(argv0) = fork_key.argv.view().iter().next() else { return Err(libc::ENOENT) };
+        let Some(argv0) = fork_key.argv.view().iter().next() else {
+            return Err(libc::ENOENT);
+        };
         let program = find_executable(argv0, job.environment.path(), directory)?;
         let (control, child_end) = fork_servers::socket_pair().map_err(Errno::raw_os_error)?;
         let environment = fork_servers::environment_of(fork_key);
@@ -207,7 +225,10 @@ impl SpawnContext {
         let pid = sys::spawn(&self.attributes, &spawn)?;
         self.file_limit.restore_for(pid);
         let server = ForkServer::new(pid, control, &environment).map_err(Errno::raw_os_error)?;
-        let (data, once) = (EventData::new_u64(FORK_SERVER), EventFlags::IN | EventFlags::ONESHOT);
+        let (data, once) = (
+            EventData::new_u64(FORK_SERVER),
+            EventFlags::IN | EventFlags::ONESHOT,
+        );
         epoll::add(&*self.epoll, server.pidfd(), data, once).map_err(Errno::raw_os_error)?;
         Ok(server)
     }
@@ -219,14 +240,22 @@ impl SpawnContext {
         files: &[BorrowedFd<'_>],
         cgroup: Option<&Cgroup>,
     ) -> Result<Pid, i32> {
-        let Some(argv0) = job.argv.view().iter().next() else { return Err(libc::ENOENT) };
+        let Some(argv0) = job.argv.view().iter().next() else {
+            return Err(libc::ENOENT);
+        };
         let program = find_executable(argv0, job.environment.path(), directory)?;
         let marked = job.resident.map(|resident| resident.marked(&job.additions));
         let additions = marked.as_ref().unwrap_or(&job.additions);
         let cgroup = cgroup.and_then(|cgroup| cgroup.entry().ok());
         let start = |program: &CStr, argv: PackedView<'_>| {
             let environment = [job.environment.entries(), additions.view()];
-            let spawn = sys::SpawnArgs { program, argv, environment, directory, files };
+            let spawn = sys::SpawnArgs {
+                program,
+                argv,
+                environment,
+                directory,
+                files,
+            };
             match &cgroup {
                 Some(cgroup) => sys::spawn_in_cgroup(cgroup, &spawn),
                 None => sys::spawn(&self.attributes, &spawn),
@@ -259,12 +288,18 @@ fn spawn_error(directory: &CStr, errno: i32) -> SpawnError {
 
 impl SpawnError {
     pub fn lock_failed(errno: Errno) -> Self {
-        SpawnError { stage: SpawnStage::Lock, errno: errno.raw_os_error() }
+        SpawnError {
+            stage: SpawnStage::Lock,
+            errno: errno.raw_os_error(),
+        }
     }
 }
 
 fn pipe_error(errno: Errno) -> SpawnError {
-    SpawnError { stage: SpawnStage::Pipes, errno: errno.raw_os_error() }
+    SpawnError {
+        stage: SpawnStage::Pipes,
+        errno: errno.raw_os_error(),
+    }
 }
 
 /// Opens a pidfd, retrying while descriptors are exhausted: the task has already started, other
@@ -309,7 +344,9 @@ fn find_executable(argv0: &CStr, path: &[u8], directory: &CStr) -> Result<CStrin
         candidate.extend_from_slice(entry);
         candidate.push(b'/');
         candidate.extend_from_slice(name);
-        let Ok(candidate) = CString::new(candidate) else { continue };
+        let Ok(candidate) = CString::new(candidate) else {
+            continue;
+        };
         match rustix::fs::access(&candidate, Access::EXEC_OK) {
             Ok(()) if Path::new(OsStr::from_bytes(candidate.to_bytes())).is_file() => {
                 return Ok(candidate);
@@ -342,8 +379,15 @@ mod tests {
         assert_eq!(resolve("sh", "/nowhere:/bin"), Ok("/bin/sh".into()));
         assert_eq!(resolve("env", "bin"), Ok("/usr/bin/env".into()));
         assert_eq!(resolve("./x", "/bin"), Ok("./x".into()));
-        assert_eq!(resolve("no-such-program", "/bin:/usr/bin"), Err(libc::ENOENT));
-        assert_eq!(resolve("bin", "/usr"), Err(libc::EACCES), "a directory is no program");
+        assert_eq!(
+            resolve("no-such-program", "/bin:/usr/bin"),
+            Err(libc::ENOENT)
+        );
+        assert_eq!(
+            resolve("bin", "/usr"),
+            Err(libc::EACCES),
+            "a directory is no program"
+        );
         assert_eq!(resolve("", "/bin"), Err(libc::ENOENT));
     }
 }

@@ -80,14 +80,19 @@ impl Queue {
 
     fn has_job_for_thread(&self) -> bool {
         !self.new_residents.is_empty()
-            || self.cpu_queue.peek().is_some_and(|job| job.resident.is_none())
+            || self
+                .cpu_queue
+                .peek()
+                .is_some_and(|job| job.resident.is_none())
     }
 
     fn pop_for_thread(&mut self) -> Option<Job> {
         if !self.has_job_for_thread() {
             return None;
         }
-        self.new_residents.pop_front().or_else(|| self.cpu_queue.pop())
+        self.new_residents
+            .pop_front()
+            .or_else(|| self.cpu_queue.pop())
     }
 }
 
@@ -245,7 +250,10 @@ impl Shared {
             }
             let Some(job) = job else {
                 queue.idle += 1;
-                queue = self.ready.wait(queue).unwrap_or_else(PoisonError::into_inner);
+                queue = self
+                    .ready
+                    .wait(queue)
+                    .unwrap_or_else(PoisonError::into_inner);
                 queue.idle -= 1;
                 continue;
             };
@@ -263,10 +271,20 @@ impl Shared {
     /// Blocks until the lock is free. If its job was taken back meanwhile, the lock is released at
     /// once. An error, such as a lack of memory for locks, is reported by the start that fails.
     fn wait_for_lock(&self, waiter_id: u64, wanted: &Lock) {
-        let is_wanted = || lock(&self.queue).lock_waiters.iter().any(|(id, _)| *id == waiter_id);
-        let Some(acquired) = wanted.acquire(is_wanted).transpose() else { return };
+        let is_wanted = || {
+            lock(&self.queue)
+                .lock_waiters
+                .iter()
+                .any(|(id, _)| *id == waiter_id)
+        };
+        let Some(acquired) = wanted.acquire(is_wanted).transpose() else {
+            return;
+        };
         let mut queue = lock(&self.queue);
-        let Some(index) = queue.lock_waiters.iter().position(|(waiting, _)| *waiting == waiter_id)
+        let Some(index) = queue
+            .lock_waiters
+            .iter()
+            .position(|(waiting, _)| *waiting == waiter_id)
         else {
             return;
         };
@@ -280,7 +298,10 @@ impl Shared {
             Err(errno) => {
                 queue.in_flight += 1;
                 let outcome = JobOutcome::SpawnFailed(SpawnError::lock_failed(errno));
-                queue.finished.push(FinishedJob { slot: job.slot, outcome });
+                queue.finished.push(FinishedJob {
+                    slot: job.slot,
+                    outcome,
+                });
             }
         }
         // The loop may sleep without a timeout, since nothing else has woken it.
@@ -331,9 +352,17 @@ impl Shared {
         }
         // Processes that it left behind were reparented, so they are in the list of orphans.
         let is_complete = closed && self.orphans.is_empty();
-        let exit = if is_complete { reap(&spawned.pidfd, spawned.fork.as_ref()) } else { None };
+        let exit = if is_complete {
+            reap(&spawned.pidfd, spawned.fork.as_ref())
+        } else {
+            None
+        };
         match exit {
-            Some(exit) => JobOutcome::Exited { spawned, exit, at_us },
+            Some(exit) => JobOutcome::Exited {
+                spawned,
+                exit,
+                at_us,
+            },
             None => JobOutcome::Running(spawned),
         }
     }
@@ -348,7 +377,10 @@ impl Shared {
         if !is_running {
             queue.cpu_queue.release(job.cpu_millis);
         }
-        queue.finished.push(FinishedJob { slot: job.slot, outcome });
+        queue.finished.push(FinishedJob {
+            slot: job.slot,
+            outcome,
+        });
         // Otherwise the loop's timer fires before a CPU becomes idle.
         if job.resident.is_some() || !is_running && !queue.cpu_queue.is_saturated() {
             self.wake_loop();

@@ -112,7 +112,10 @@ pub fn spawn_in_cgroup(cgroup: &CgroupEntry, spawn: &SpawnArgs<'_>) -> Result<Pi
     let (argv, environment) = (pointers(&[spawn.argv]), pointers(&spawn.environment));
     let pipe = rustix::pipe::pipe_with(PipeFlags::CLOEXEC).and_then(|(read, write)| {
         // Above the files of the new process, which would replace it.
-        Ok((read, rustix::io::fcntl_dupfd_cloexec(write, spawn.files.len() as c_int)?))
+        Ok((
+            read,
+            rustix::io::fcntl_dupfd_cloexec(write, spawn.files.len() as c_int)?,
+        ))
     });
     let (errors, errors_end) = pipe.map_err(Errno::raw_os_error)?;
     let last_signal = libc::SIGRTMAX();
@@ -131,13 +134,19 @@ pub fn spawn_in_cgroup(cgroup: &CgroupEntry, spawn: &SpawnArgs<'_>) -> Result<Pi
     };
     // SAFETY: the child only makes system calls: it neither allocates nor takes a lock.
     let pid = unsafe {
-        match cgroup.directory.as_ref().and_then(|directory| fork_into(directory)) {
+        match cgroup
+            .directory
+            .as_ref()
+            .and_then(|directory| fork_into(directory))
+        {
             Some(0) => run_child(&[]),
             Some(pid) => pid,
             None => vfork(&|| run_child(&cgroup.member_files)),
         }
     };
-    let Some(pid) = Pid::from_raw(pid.max(0)) else { return Err(last_errno()) };
+    let Some(pid) = Pid::from_raw(pid.max(0)) else {
+        return Err(last_errno());
+    };
     drop(errors_end);
     let mut errno = [0; 4];
     if rustix::io::retry_on_intr(|| rustix::io::read(&errors, &mut errno)) != Ok(errno.len()) {
@@ -161,7 +170,10 @@ unsafe fn vfork<F: Fn() -> c_int>(child: &F) -> pid_t {
     }
     let mut stack = Box::<[u128]>::new_uninit_slice(STACK_BYTES / size_of::<u128>());
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
-    let (top, child) = (stack.as_mut_ptr_range().end, std::ptr::from_ref(child).cast_mut());
+    let (top, child) = (
+        stack.as_mut_ptr_range().end,
+        std::ptr::from_ref(child).cast_mut(),
+    );
     // SAFETY: the stack grows down from `top`, and outlives its use.
     unsafe { libc::clone(enter::<F>, top.cast(), flags, child.cast()) }
 }
@@ -179,8 +191,13 @@ unsafe fn fork_into(cgroup: &OwnedFd) -> Option<pid_t> {
     arguments[4] = libc::SIGCHLD as u64;
     arguments[10] = cgroup.as_raw_fd() as u64;
     // SAFETY: the kernel reads no more than the given size.
-    let pid =
-        unsafe { libc::syscall(libc::SYS_clone3, &raw const arguments, size_of_val(&arguments)) };
+    let pid = unsafe {
+        libc::syscall(
+            libc::SYS_clone3,
+            &raw const arguments,
+            size_of_val(&arguments),
+        )
+    };
     (pid >= 0).then_some(pid as pid_t)
 }
 
@@ -209,7 +226,9 @@ unsafe fn prepare_child(spawn: &SpawnArgs<'_>, last_signal: c_int) -> bool {
 }
 
 fn last_errno() -> i32 {
-    std::io::Error::last_os_error().raw_os_error().unwrap_or(libc::EINVAL)
+    std::io::Error::last_os_error()
+        .raw_os_error()
+        .unwrap_or(libc::EINVAL)
 }
 
 /// Reaps a child of this process that has ended. The usage includes the processes that it has
@@ -220,7 +239,14 @@ pub fn reap(pidfd: &OwnedFd) -> Option<(ProcessExit, Usage)> {
     let (code, status, usage) = unsafe {
         let (mut info, mut usage): (libc::siginfo_t, libc::rusage) = std::mem::zeroed();
         let (id, options) = (pidfd.as_raw_fd(), libc::WEXITED | libc::WNOHANG);
-        libc::syscall(libc::SYS_waitid, libc::P_PIDFD, id, &raw mut info, options, &raw mut usage);
+        libc::syscall(
+            libc::SYS_waitid,
+            libc::P_PIDFD,
+            id,
+            &raw mut info,
+            options,
+            &raw mut usage,
+        );
         (info.si_code, info.si_status() as u8, usage)
     };
     let exit = match code {
@@ -230,7 +256,13 @@ pub fn reap(pidfd: &OwnedFd) -> Option<(ProcessExit, Usage)> {
     };
     let micros = |time: libc::timeval| time.tv_sec as u64 * 1_000_000 + time.tv_usec as u64;
     let cpu_us = micros(usage.ru_utime) + micros(usage.ru_stime);
-    Some((exit, Usage { cpu_us, peak_memory: (usage.ru_maxrss as u64) << 10 }))
+    Some((
+        exit,
+        Usage {
+            cpu_us,
+            peak_memory: (usage.ru_maxrss as u64) << 10,
+        },
+    ))
 }
 
 /// Pointers to all strings, followed by a null pointer.

@@ -156,8 +156,12 @@ impl Task {
 
     /// Whether its resident process is alive, and was not told to exit.
     pub fn is_available(&self) -> bool {
-        self.process.as_ref().is_some_and(|process| process.leader_exit.is_none())
-            && self.resident().is_some_and(|resident| !resident.is_dismissed())
+        self.process
+            .as_ref()
+            .is_some_and(|process| process.leader_exit.is_none())
+            && self
+                .resident()
+                .is_some_and(|resident| !resident.is_dismissed())
     }
 
     /// Tells an idle process to exit, and kills it at `kill_at`. False if it is exiting already.
@@ -166,7 +170,9 @@ impl Task {
             return false;
         }
         self.resident_mut().into_iter().for_each(Resident::dismiss);
-        self.process.iter_mut().for_each(|process| process.kill_at = Some(kill_at));
+        self.process
+            .iter_mut()
+            .for_each(|process| process.kill_at = Some(kill_at));
         true
     }
 
@@ -178,7 +184,9 @@ impl Task {
     /// Handles the expired timer: the time limit, or the end of the grace.
     pub fn on_timer(&mut self, now: u64) {
         let grace_us = self.grace_us;
-        let Some(process) = &mut self.process else { return };
+        let Some(process) = &mut self.process else {
+            return;
+        };
         if process.leader_exit.is_some() {
             return;
         }
@@ -198,7 +206,9 @@ impl Task {
         if process.leader_exit.is_some() {
             None
         } else {
-            process.kill_at.or(process.time_limit.expires_at().filter(|_| !self.is_idle))
+            process
+                .kill_at
+                .or(process.time_limit.expires_at().filter(|_| !self.is_idle))
         }
     }
 }
@@ -245,7 +255,10 @@ impl Process {
     }
 
     pub fn cgroup_members(&self) -> Vec<u32> {
-        self.cgroup.as_ref().map(Cgroup::members).unwrap_or_default()
+        self.cgroup
+            .as_ref()
+            .map(Cgroup::members)
+            .unwrap_or_default()
     }
 
     /// Signals the whole process group. The main process is reaped after the last signal, so its
@@ -273,7 +286,9 @@ impl Process {
     /// True the first time, if the group was sent TERM: then survivors outside the group need it
     /// too.
     pub fn mark_survivors_terminated(&mut self) -> bool {
-        let Some(leader_exit) = &mut self.leader_exit else { return false };
+        let Some(leader_exit) = &mut self.leader_exit else {
+            return false;
+        };
         !std::mem::replace(&mut leader_exit.survivors_terminated, true) && self.is_stopping()
     }
 
@@ -320,12 +335,24 @@ impl Process {
 
     pub fn started(&self, fence: u64) -> Started {
         let pid = self.pid.as_raw_nonzero().get().unsigned_abs();
-        Started { fence, pid, wall_us: self.started_wall_us, boot_us: self.started_at }
+        Started {
+            fence,
+            pid,
+            wall_us: self.started_wall_us,
+            boot_us: self.started_at,
+        }
     }
 
     pub fn exited(&mut self, fence: u64, exit: ProcessExit, at_us: u64) -> Exited {
         let duration_us = at_us.saturating_sub(self.started_at);
         let (omitted, usage) = (self.output.omitted(), self.meter.end_task());
-        Exited { fence, exit, cause: self.cause, duration_us, omitted, usage }
+        Exited {
+            fence,
+            exit,
+            cause: self.cause,
+            duration_us,
+            omitted,
+            usage,
+        }
     }
 }

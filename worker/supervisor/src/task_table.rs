@@ -59,7 +59,10 @@ impl TaskTable {
     /// such process.
     pub fn move_to_idle(&mut self, slot: u32, pool: u64, now: u64) -> Option<u32> {
         let fits = |task: &Task| task.pool == Some(pool) && task.is_available();
-        let index = self.idle.iter().rposition(|idle| self.get(*idle).is_some_and(fits))?;
+        let index = self
+            .idle
+            .iter()
+            .rposition(|idle| self.get(*idle).is_some_and(fits))?;
         let mut task = self.remove(slot)?;
         let slot = self.idle.remove(index);
         task.take_over(self.slots[slot as usize].take()?, now);
@@ -111,7 +114,9 @@ impl TaskTable {
     }
 
     pub fn set_timer(&mut self, slot: u32, at: Option<u64>) {
-        let Some(Some(task)) = self.slots.get_mut(slot as usize) else { return };
+        let Some(Some(task)) = self.slots.get_mut(slot as usize) else {
+            return;
+        };
         if task.timer == at {
             return;
         }

@@ -19,7 +19,11 @@ pub fn load_limit_us(time_limit_us: u64) -> u64 {
 
 impl TimeLimit {
     pub(crate) fn start(limit_us: Option<u64>, is_loading: bool, now: u64) -> Self {
-        TimeLimit { limit_us, since: now, is_loading }
+        TimeLimit {
+            limit_us,
+            since: now,
+            is_loading,
+        }
     }
 
     /// The clock of the next task in the same process, which loads again if that has failed.
@@ -36,7 +40,11 @@ impl TimeLimit {
 
     pub(crate) fn expires_at(&self) -> Option<u64> {
         let limit_us = self.limit_us?;
-        let limit_us = if self.is_loading { load_limit_us(limit_us) } else { limit_us };
+        let limit_us = if self.is_loading {
+            load_limit_us(limit_us)
+        } else {
+            limit_us
+        };
         Some(self.since.saturating_add(limit_us))
     }
 
@@ -44,7 +52,11 @@ impl TimeLimit {
     pub(crate) fn take_expired(&mut self, now: u64) -> Option<ExitCause> {
         self.expires_at().filter(|at| *at <= now)?;
         self.limit_us = None;
-        Some(if self.is_loading { ExitCause::LoadTimeLimit } else { ExitCause::TimeLimit })
+        Some(if self.is_loading {
+            ExitCause::LoadTimeLimit
+        } else {
+            ExitCause::TimeLimit
+        })
     }
 }
 

@@ -29,11 +29,16 @@ pub struct Meter {
 
 impl Meter {
     pub fn inheriting(inherited_memory: u64) -> Meter {
-        Meter { inherited_memory, ..Meter::default() }
+        Meter {
+            inherited_memory,
+            ..Meter::default()
+        }
     }
 
     fn memory_limit(&self, limits: Limits) -> Option<u64> {
-        limits.memory.map(|limit| limit.saturating_add(self.inherited_memory))
+        limits
+            .memory
+            .map(|limit| limit.saturating_add(self.inherited_memory))
     }
 
     /// Adds a measurement since the start of the process. Each kind misses something, so the
@@ -46,13 +51,19 @@ impl Meter {
     /// The usage of the task that has just ended.
     pub fn end_task(&mut self) -> Usage {
         let earlier_us = std::mem::replace(&mut self.reported_cpu_us, self.total.cpu_us);
-        Usage { cpu_us: self.total.cpu_us - earlier_us, ..self.total }
+        Usage {
+            cpu_us: self.total.cpu_us - earlier_us,
+            ..self.total
+        }
     }
 
     /// Adds a sample, and returns the limit that it exceeds.
     fn judge(&mut self, sample: &Sample, limits: Limits) -> Option<ExitCause> {
         self.observe(sample.usage);
-        if limits.processes.is_some_and(|limit| sample.threads > u64::from(limit)) {
+        if limits
+            .processes
+            .is_some_and(|limit| sample.threads > u64::from(limit))
+        {
             return Some(ExitCause::ProcessLimit);
         }
         let limit = self.memory_limit(limits)?;
@@ -113,8 +124,15 @@ impl Watchdog {
                 let _ = rustix::io::write(&*waker, &1_u64.to_ne_bytes());
             }
         };
-        std::thread::Builder::new().name("watchdog".into()).stack_size(128 << 10).spawn(serve)?;
-        Ok(Watchdog { rounds, findings, next_round: Some(0) })
+        std::thread::Builder::new()
+            .name("watchdog".into())
+            .stack_size(128 << 10)
+            .spawn(serve)?;
+        Ok(Watchdog {
+            rounds,
+            findings,
+            next_round: Some(0),
+        })
     }
 
     pub fn next_round(&self) -> Option<u64> {
@@ -129,13 +147,19 @@ impl Supervisor {
             let interval = cost_us.saturating_mul(SAMPLE_COST_FACTOR);
             let interval = interval.clamp(SAMPLE_INTERVAL_US, SAMPLE_INTERVAL_MAX_US);
             self.watchdog.next_round = Some(now + interval);
-            samples.iter().for_each(|(target, sample)| self.apply_sample(target, sample));
+            samples
+                .iter()
+                .for_each(|(target, sample)| self.apply_sample(target, sample));
         }
         if self.tasks.is_empty() || self.watchdog.next_round.is_none_or(|at| now < at) {
             return;
         }
-        let targets: Vec<Target> =
-            self.tasks.slots().into_iter().filter_map(|slot| self.target(slot)).collect();
+        let targets: Vec<Target> = self
+            .tasks
+            .slots()
+            .into_iter()
+            .filter_map(|slot| self.target(slot))
+            .collect();
         if targets.is_empty() {
             self.watchdog.next_round = Some(now + SAMPLE_INTERVAL_US);
             return;
@@ -143,18 +167,28 @@ impl Supervisor {
         let (orphans, mark) = (self.orphan_roots(), self.environments.mark().to_vec());
         self.watchdog.next_round = None;
         // The thread ends only with this process.
-        let _ = self.watchdog.rounds.send(Round { targets, orphans, mark });
+        let _ = self.watchdog.rounds.send(Round {
+            targets,
+            orphans,
+            mark,
+        });
     }
 
     fn target(&mut self, slot: u32) -> Option<Target> {
         let task = self.tasks.get_mut(slot)?;
-        let process = task.process.as_ref().filter(|it| it.leader_exit().is_none())?;
+        let process = task
+            .process
+            .as_ref()
+            .filter(|it| it.leader_exit().is_none())?;
         Some(Target {
             slot,
             fence: task.fence,
             leader: process.pid.as_raw_nonzero().get().unsigned_abs(),
             marked_fence: task.marked_fence(),
-            limits: Limits { memory: process.meter.memory_limit(task.limits), ..task.limits },
+            limits: Limits {
+                memory: process.meter.memory_limit(task.limits),
+                ..task.limits
+            },
             peak_memory: process.meter.total.peak_memory,
         })
     }
@@ -164,7 +198,9 @@ impl Supervisor {
         let Some(task) = task.filter(|task| task.fence == target.fence && !task.is_idle) else {
             return;
         };
-        let Some(process) = &mut task.process else { return };
+        let Some(process) = &mut task.process else {
+            return;
+        };
         let seen = process.meter.judge(sample, task.limits);
         if let Some(cause) = process.cgroup_breach().or(seen) {
             process.kill_above_limit(cause);
@@ -177,7 +213,9 @@ impl Round {
         let started_us = clock::thread_cpu_us();
         let owner_of = |pid: u32| {
             let marks = procfs::marks_of(pid);
-            let fence = marks.fence.filter(|_| marks.supervisor.as_ref() == Some(&self.mark));
+            let fence = marks
+                .fence
+                .filter(|_| marks.supervisor.as_ref() == Some(&self.mark));
             Some((pid, procfs::stat(pid)?.group, fence))
         };
         let orphans: Vec<_> = self.orphans.iter().copied().filter_map(owner_of).collect();
@@ -190,7 +228,10 @@ impl Round {
             (target, sample)
         });
         let samples = samples.collect();
-        Findings { samples, cost_us: clock::thread_cpu_us().saturating_sub(started_us) }
+        Findings {
+            samples,
+            cost_us: clock::thread_cpu_us().saturating_sub(started_us),
+        }
     }
 }
 
@@ -201,7 +242,9 @@ fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
     let (mut sample, mut sizes, mut next) = (Sample::default(), Vec::new(), 0);
     while let Some(&pid) = pids.get(next) {
         next += 1;
-        let Some(stat) = procfs::stat(pid) else { continue };
+        let Some(stat) = procfs::stat(pid) else {
+            continue;
+        };
         if limits.is_best_effort {
             // It may have been forked before its parent was marked.
             procfs::mark_best_effort(pid);
@@ -214,18 +257,34 @@ fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
         sample.largest_memory = sample.largest_memory.max(size);
         sample.threads += u64::from(stat.threads);
         // A fork bomb grows faster than it can be read.
-        if limits.processes.is_some_and(|limit| sample.threads > u64::from(limit)) {
+        if limits
+            .processes
+            .is_some_and(|limit| sample.threads > u64::from(limit))
+        {
             return sample;
         }
-        pids.extend(procfs::children(pid).into_iter().filter(|child| seen.insert(*child)));
+        pids.extend(
+            procfs::children(pid)
+                .into_iter()
+                .filter(|child| seen.insert(*child)),
+        );
     }
     // The truth lies between the largest process and the sum of all. Finding it means walking
     // their page tables, which is done only if it can change the peak or the verdict.
-    let (largest, sum) = (sample.largest_memory, sizes.iter().map(|(_, size)| size).sum::<u64>());
+    let (largest, sum) = (
+        sample.largest_memory,
+        sizes.iter().map(|(_, size)| size).sum::<u64>(),
+    );
     let affects_peak = sum > known_peak && sum - largest > sum / 16;
-    let affects_verdict = limits.memory.is_some_and(|limit| (largest..sum).contains(&limit));
+    let affects_verdict = limits
+        .memory
+        .is_some_and(|limit| (largest..sum).contains(&limit));
     sample.memory = if affects_peak || affects_verdict {
-        sizes.iter().map(|(pid, size)| proportional_size(*pid, *size)).sum::<u64>().max(largest)
+        sizes
+            .iter()
+            .map(|(pid, size)| proportional_size(*pid, *size))
+            .sum::<u64>()
+            .max(largest)
     } else {
         largest
     };
@@ -260,34 +319,61 @@ fn read(pid: u32, file: &str) -> String {
 
 /// The size in a line such as `VmHWM:  812 kB`; 0 if there is none.
 fn bytes_in(text: &str, label: &str) -> u64 {
-    let kib = text.lines().find_map(|line| line.strip_prefix(label)?.strip_suffix("kB"));
-    kib.and_then(|kib| kib.trim().parse::<u64>().ok()).unwrap_or(0) << 10
+    let kib = text
+        .lines()
+        .find_map(|line| line.strip_prefix(label)?.strip_suffix("kB"));
+    kib.and_then(|kib| kib.trim().parse::<u64>().ok())
+        .unwrap_or(0)
+        << 10
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const LIMITS: Limits = Limits { memory: Some(100), processes: Some(4), is_best_effort: false };
+    const LIMITS: Limits = Limits {
+        memory: Some(100),
+        processes: Some(4),
+        is_best_effort: false,
+    };
 
     fn holding(memory: u64, largest_memory: u64) -> Sample {
-        Sample { memory, largest_memory, threads: 4, ..Sample::default() }
+        Sample {
+            memory,
+            largest_memory,
+            threads: 4,
+            ..Sample::default()
+        }
     }
 
     #[test]
     fn a_sum_above_the_limit_must_be_seen_twice_in_a_row() {
         let mut meter = Meter::default();
-        for sample in [holding(100, 100), holding(120, 60), holding(60, 60), holding(120, 60)] {
+        for sample in [
+            holding(100, 100),
+            holding(120, 60),
+            holding(60, 60),
+            holding(120, 60),
+        ] {
             assert_eq!(meter.judge(&sample, LIMITS), None);
         }
-        assert_eq!(meter.judge(&holding(120, 60), LIMITS), Some(ExitCause::MemoryLimit));
+        assert_eq!(
+            meter.judge(&holding(120, 60), LIMITS),
+            Some(ExitCause::MemoryLimit)
+        );
     }
 
     #[test]
     fn one_large_process_or_one_thread_too_many_is_a_breach_at_once() {
         let judge = |sample, limits| Meter::default().judge(&sample, limits);
-        assert_eq!(judge(holding(101, 101), LIMITS), Some(ExitCause::MemoryLimit));
-        let crowded = Sample { threads: 5, ..holding(101, 101) };
+        assert_eq!(
+            judge(holding(101, 101), LIMITS),
+            Some(ExitCause::MemoryLimit)
+        );
+        let crowded = Sample {
+            threads: 5,
+            ..holding(101, 101)
+        };
         assert_eq!(judge(crowded, LIMITS), Some(ExitCause::ProcessLimit));
         assert_eq!(judge(crowded, Limits::default()), None);
     }
@@ -296,16 +382,40 @@ mod tests {
     fn the_memory_that_a_fork_inherits_does_not_count() {
         let mut meter = Meter::inheriting(200);
         assert_eq!(meter.judge(&holding(300, 300), LIMITS), None);
-        assert_eq!(meter.judge(&holding(301, 301), LIMITS), Some(ExitCause::MemoryLimit));
+        assert_eq!(
+            meter.judge(&holding(301, 301), LIMITS),
+            Some(ExitCause::MemoryLimit)
+        );
     }
 
     #[test]
     fn each_task_of_a_resident_process_gets_its_own_cpu_time() {
         let mut meter = Meter::default();
-        meter.observe(Usage { cpu_us: 30, peak_memory: 7 });
-        meter.observe(Usage { cpu_us: 20, peak_memory: 9 });
-        assert_eq!(meter.end_task(), Usage { cpu_us: 30, peak_memory: 9 });
-        meter.observe(Usage { cpu_us: 35, peak_memory: 8 });
-        assert_eq!(meter.end_task(), Usage { cpu_us: 5, peak_memory: 9 });
+        meter.observe(Usage {
+            cpu_us: 30,
+            peak_memory: 7,
+        });
+        meter.observe(Usage {
+            cpu_us: 20,
+            peak_memory: 9,
+        });
+        assert_eq!(
+            meter.end_task(),
+            Usage {
+                cpu_us: 30,
+                peak_memory: 9
+            }
+        );
+        meter.observe(Usage {
+            cpu_us: 35,
+            peak_memory: 8,
+        });
+        assert_eq!(
+            meter.end_task(),
+            Usage {
+                cpu_us: 5,
+                peak_memory: 9
+            }
+        );
     }
 }

@@ -51,7 +51,11 @@ impl Daemon {
                 describe(message).map(|event| sender.send(event));
             },
         );
-        Daemon { supervisor: supervisor.unwrap(), events, tasks: Vec::new() }
+        Daemon {
+            supervisor: supervisor.unwrap(),
+            events,
+            tasks: Vec::new(),
+        }
     }
 
     fn adopt(fixture: &SupervisorFixture) -> Self {
@@ -64,7 +68,11 @@ impl Daemon {
             describe(message).map(|event| sender.send(event));
         });
         let supervisor = supervisor.unwrap();
-        Daemon { supervisor, events, tasks }
+        Daemon {
+            supervisor,
+            events,
+            tasks,
+        }
     }
 
     fn send(&self, requests: &[Request<'_>]) {
@@ -78,10 +86,16 @@ impl Daemon {
         let (mut additions, mut directory) = (PackedStrings::new(), PackedStrings::new());
         environment.push_entry("PATH", b"/usr/bin:/bin");
         additions.push_entry("DAGMAR_FENCE", fence.to_string().as_bytes());
-        ["/bin/sh", "-c", text].iter().for_each(|argument| assert!(argv.push(argument.as_bytes())));
+        ["/bin/sh", "-c", text]
+            .iter()
+            .for_each(|argument| assert!(argv.push(argument.as_bytes())));
         directory.push(fixture.root.as_os_str().as_encoded_bytes());
         self.send(&[
-            Request::DefineEnvironment { id: 1, base_id: None, entries: environment.view() },
+            Request::DefineEnvironment {
+                id: 1,
+                base_id: None,
+                entries: environment.view(),
+            },
             Request::Spawn(Spawn {
                 fence,
                 environment: 1,
@@ -126,7 +140,11 @@ fn describe(message: SupervisorMessage<'_>) -> Option<String> {
             format!("{} {:?} {:?}", exited.fence, exited.exit, exited.cause)
         }
         SupervisorMessage::Event(Event::Output { header, bytes }) => {
-            format!("{} output {}", header.fence, String::from_utf8_lossy(bytes).trim())
+            format!(
+                "{} output {}",
+                header.fence,
+                String::from_utf8_lossy(bytes).trim()
+            )
         }
         SupervisorMessage::Event(Event::ForkUnavailable { reason }) => {
             format!("starts cold: {reason}")
@@ -168,7 +186,10 @@ impl SupervisorFixture {
     }
 
     fn on_disconnect(&self) -> OnDisconnect {
-        OnDisconnect::Keep { socket: self.root.join("socket"), wait: self.wait }
+        OnDisconnect::Keep {
+            socket: self.root.join("socket"),
+            wait: self.wait,
+        }
     }
 
     /// Starts a daemon in a process of its own, with tasks 1 (exclusive) to 3 running.
@@ -197,7 +218,10 @@ impl SupervisorFixture {
                 && marks.supervisor.as_deref() == Some(self.mark.0.as_bytes())
         };
         let is_alive = |pid: &u32| procfs::stat(*pid).is_some_and(|stat| !stat.zombie);
-        procfs::all_pids().filter(has_marks).filter(is_alive).count()
+        procfs::all_pids()
+            .filter(has_marks)
+            .filter(is_alive)
+            .count()
     }
 }
 
@@ -208,7 +232,9 @@ impl Drop for SupervisorFixture {
 }
 
 pub fn daemon(arguments: &[String]) -> ExitCode {
-    let [root, mark, wait] = arguments else { return ExitCode::FAILURE };
+    let [root, mark, wait] = arguments else {
+        return ExitCode::FAILURE;
+    };
     let wait = Duration::from_millis(wait.parse().unwrap());
     let fixture = SupervisorFixture {
         root: Path::new(root).to_owned(),
@@ -217,14 +243,35 @@ pub fn daemon(arguments: &[String]) -> ExitCode {
         _dir: None,
     };
     let daemon = Daemon::start(&fixture);
-    daemon.send(&[Request::Deadline { at_us: clock::boot_us() + 3_600 * SECOND_US }]);
-    daemon.spawn(&fixture, 1, true, "(setsid sleep 1000 &); sleep 1000 & exec sleep 1000");
-    daemon.spawn(&fixture, 2, false, "while [ ! -e go ]; do sleep 0.01; done; echo went; exit 7");
+    daemon.send(&[Request::Deadline {
+        at_us: clock::boot_us() + 3_600 * SECOND_US,
+    }]);
+    daemon.spawn(
+        &fixture,
+        1,
+        true,
+        "(setsid sleep 1000 &); sleep 1000 & exec sleep 1000",
+    );
+    daemon.spawn(
+        &fixture,
+        2,
+        false,
+        "while [ ! -e go ]; do sleep 0.01; done; echo went; exit 7",
+    );
     daemon.spawn(&fixture, 3, false, "exec sleep 1000");
     for _ in 0..3 {
-        assert!(daemon.events.recv_timeout(TIMEOUT).unwrap().starts_with("started "));
+        assert!(
+            daemon
+                .events
+                .recv_timeout(TIMEOUT)
+                .unwrap()
+                .starts_with("started ")
+        );
     }
-    std::fs::File::create(fixture.file("up")).unwrap().flush().unwrap();
+    std::fs::File::create(fixture.file("up"))
+        .unwrap()
+        .flush()
+        .unwrap();
     std::thread::sleep(Duration::from_secs(1_000));
     std::mem::forget(fixture);
     ExitCode::SUCCESS
@@ -240,7 +287,9 @@ pub fn a_new_daemon_adopts_the_tasks_of_a_killed_one() {
     kill_daemon(fixture.spawn_daemon());
     // Task 2 ends while no daemon is connected.
     std::fs::write(fixture.file("go"), "").unwrap();
-    eventually("the second task has ended", || fixture.process_count(2) == 0);
+    eventually("the second task has ended", || {
+        fixture.process_count(2) == 0
+    });
     let mut first = Daemon::adopt(&fixture);
     first.tasks.retain(|task| task.fence != 2);
     assert_eq!(first.listed_fences(), [1, 3]);
@@ -257,7 +306,10 @@ pub fn a_new_daemon_adopts_the_tasks_of_a_killed_one() {
     let second = Daemon::adopt(&fixture);
     assert_eq!(second.listed_fences(), [1, 3]);
     assert_eq!(second.expect_event("2 Code(7) Natural"), ["2 output went"]);
-    second.send(&[Request::Acknowledge { fence: 2 }, Request::Kill { fence: 1 }]);
+    second.send(&[
+        Request::Acknowledge { fence: 2 },
+        Request::Kill { fence: 1 },
+    ]);
     second.expect_event("1 Signal(9) Killed");
     drop(second);
     let third = Daemon::adopt(&fixture);
@@ -281,7 +333,10 @@ pub fn a_second_daemon_takes_over_from_the_first() {
     let mut batch = RequestBatch::default();
     batch.push(&Request::Kill { fence: 1 });
     let _ = first.supervisor.send(&batch);
-    second.send(&[Request::Stop { fence: 1, grace_us: SECOND_US }]);
+    second.send(&[Request::Stop {
+        fence: 1,
+        grace_us: SECOND_US,
+    }]);
     second.expect_event("1 Signal(15) Stopped");
     second.supervisor.shut_down(Duration::from_secs(1));
 }
@@ -294,7 +349,9 @@ pub fn a_partial_request_is_discarded_on_disconnect() {
     first.expect_event("started 1");
     let mut batch = RequestBatch::default();
     batch.push(&Request::Hello {
-        on_close: OnClose::Keep { for_us: 60 * SECOND_US },
+        on_close: OnClose::Keep {
+            for_us: 60 * SECOND_US,
+        },
         cpu_millis: CPU_MILLIS,
         mark: fixture.mark.0.as_bytes(),
     });
@@ -302,7 +359,9 @@ pub fn a_partial_request_is_discarded_on_disconnect() {
     let complete_length = batch.bytes().len();
     batch.push(&Request::Shutdown { grace_us: 0 });
     let mut second = UnixStream::connect(fixture.file("socket")).unwrap();
-    second.write_all(&batch.bytes()[..complete_length + 5]).unwrap();
+    second
+        .write_all(&batch.bytes()[..complete_length + 5])
+        .unwrap();
     // The response shows that all of it was read.
     assert!(second.read(&mut [0; 1]).unwrap() > 0);
     drop(second);
@@ -315,9 +374,13 @@ pub fn a_partial_request_is_discarded_on_disconnect() {
 pub fn the_supervisor_exits_if_no_daemon_reconnects() {
     let fixture = SupervisorFixture::new(Duration::from_millis(300));
     kill_daemon(fixture.spawn_daemon());
-    eventually("all tasks are killed", || (1..=3).all(|fence| fixture.process_count(fence) == 0));
+    eventually("all tasks are killed", || {
+        (1..=3).all(|fence| fixture.process_count(fence) == 0)
+    });
     let socket = fixture.file("socket");
-    eventually("the supervisor has exited", || UnixStream::connect(&socket).is_err());
+    eventually("the supervisor has exited", || {
+        UnixStream::connect(&socket).is_err()
+    });
 }
 
 pub fn an_exclusive_task_runs_only_before_its_deadline() {
@@ -325,13 +388,22 @@ pub fn an_exclusive_task_runs_only_before_its_deadline() {
     let daemon = Daemon::start(&fixture);
     daemon.spawn(&fixture, 1, true, "touch began");
     daemon.expect_event("1 dequeued");
-    daemon.send(&[Request::Deadline { at_us: clock::boot_us() + SECOND_US - 1 }]);
+    daemon.send(&[Request::Deadline {
+        at_us: clock::boot_us() + SECOND_US - 1,
+    }]);
     daemon.spawn(&fixture, 2, true, "touch began");
     daemon.expect_event("2 dequeued");
-    daemon.send(&[Request::Deadline { at_us: clock::boot_us() + 60 * SECOND_US }]);
+    daemon.send(&[Request::Deadline {
+        at_us: clock::boot_us() + 60 * SECOND_US,
+    }]);
     // An earlier deadline is ignored.
     daemon.send(&[Request::Deadline { at_us: 1 }]);
-    daemon.spawn(&fixture, 3, true, "trap '' TERM; touch up; while true; do sleep 0.1; done");
+    daemon.spawn(
+        &fixture,
+        3,
+        true,
+        "trap '' TERM; touch up; while true; do sleep 0.1; done",
+    );
     daemon.spawn(&fixture, 4, false, "exec sleep 1000");
     daemon.expect_event("started 3");
     drop(daemon);
@@ -351,12 +423,21 @@ pub fn an_exclusive_task_runs_only_before_its_deadline() {
     assert!(shared.process_count(3) > 0, "its deadline lies ahead");
     let short = SupervisorFixture::new(TIMEOUT);
     let daemon = Daemon::start(&short);
-    daemon.send(&[Request::Deadline { at_us: clock::boot_us() + 5 * SECOND_US }]);
-    daemon.spawn(&short, 3, true, "trap '' TERM; touch up; while true; do sleep 0.1; done");
+    daemon.send(&[Request::Deadline {
+        at_us: clock::boot_us() + 5 * SECOND_US,
+    }]);
+    daemon.spawn(
+        &short,
+        3,
+        true,
+        "trap '' TERM; touch up; while true; do sleep 0.1; done",
+    );
     daemon.spawn(&short, 4, false, "exec sleep 1000");
     daemon.expect_event("started 3");
     drop(daemon);
-    eventually("it is killed although it ignores TERM", || short.process_count(3) == 0);
+    eventually("it is killed although it ignores TERM", || {
+        short.process_count(3) == 0
+    });
     let mut next = Daemon::adopt(&short);
     next.tasks.retain(|task| task.fence != 3);
     assert_eq!(next.listed_fences(), [4], "other tasks keep running");
@@ -383,10 +464,21 @@ pub fn queued_tasks_are_listed_too() {
     let second = Daemon::adopt(&fixture);
     assert_eq!(second.listed_fences(), [1, 2, 3, 4, 5, 6]);
     let is_queued = |task: &&ListedTask| task.started.is_none();
-    let waiting: Vec<u64> = second.tasks.iter().filter(is_queued).map(|task| task.fence).collect();
-    assert!(waiting.contains(&5) && waiting.contains(&6) && waiting.len() == 2, "{waiting:?}");
+    let waiting: Vec<u64> = second
+        .tasks
+        .iter()
+        .filter(is_queued)
+        .map(|task| task.fence)
+        .collect();
+    assert!(
+        waiting.contains(&5) && waiting.contains(&6) && waiting.len() == 2,
+        "{waiting:?}"
+    );
     eventually("its deadline has passed", || clock::boot_us() > deadline);
-    second.send(&[Request::Stop { fence: 1, grace_us: SECOND_US }]);
+    second.send(&[Request::Stop {
+        fence: 1,
+        grace_us: SECOND_US,
+    }]);
     second.expect_event("5 dequeued");
     second.expect_event("started 6");
     drop(second);
@@ -404,7 +496,10 @@ pub fn an_exclusive_trial_is_returned_at_its_deadline() {
     assert!(!fixture.returned(1), "there is no deadline yet");
     let until = |seconds| BootTime(clock::boot_us() + seconds * SECOND_US);
     fixture.executor().set_deadline(until(5));
-    fixture.run(&[exclusive(script(2, "exec sleep 1000")), script(3, "exec sleep 1000")]);
+    fixture.run(&[
+        exclusive(script(2, "exec sleep 1000")),
+        script(3, "exec sleep 1000"),
+    ]);
     fixture.wait_until_started(2);
     fixture.wait_until_started(3);
     assert!(fixture.returned(2));
@@ -415,8 +510,14 @@ pub fn an_exclusive_trial_is_returned_at_its_deadline() {
 }
 
 fn exclusive(mut start: StartTrial) -> StartTrial {
-    let care = ExecutionGuarantees { exclusive: true, at_most_once: false };
-    start.task = Arc::new(Task { guarantees: care, ..(*start.task).clone() });
+    let care = ExecutionGuarantees {
+        exclusive: true,
+        at_most_once: false,
+    };
+    start.task = Arc::new(Task {
+        guarantees: care,
+        ..(*start.task).clone()
+    });
     start
 }
 
@@ -430,7 +531,9 @@ pub fn the_guard_kills_an_exclusive_task_if_daemon_and_supervisor_die() {
     signal(supervisor, Signal::STOP);
     kill_daemon(daemon);
     procfs::kill(supervisor);
-    eventually("no process of the exclusive task is left", || fixture.process_count(1) == 0);
+    eventually("no process of the exclusive task is left", || {
+        fixture.process_count(1) == 0
+    });
     assert_eq!(fixture.process_count(3), 1, "the others wait to be swept");
     assert!(kill_marked(&fixture.mark, Duration::from_secs(5)) >= 2);
 }

@@ -9,21 +9,36 @@ use crate::fixture::{Fixture, eventually, exec, scope, script, with_time_limit};
 
 pub fn commands_are_run() {
     let mut fixture = Fixture::new();
-    fixture.run(&[exec(1, &["printf", "%s|", "a b", "", "$HOME"]), exec(2, &["/bin/false"])]);
+    fixture.run(&[
+        exec(1, &["printf", "%s|", "a b", "", "$HOME"]),
+        exec(2, &["/bin/false"]),
+    ]);
     let outcome = fixture.outcome(1);
     assert_eq!(outcome.status, TrialStatus::Succeeded);
     assert_eq!(fixture.log(&outcome), ["a b||$HOME|", ""]);
     assert!(outcome.started_at.0 > 0 && outcome.last_lines.is_empty());
-    assert_eq!(fixture.outcome(2).status, TrialStatus::Failed(ExitReason::Code(1)));
-    let outcome = fixture.script(3, "echo out; echo err >&2; read x || echo no stdin; pwd; exit 7");
+    assert_eq!(
+        fixture.outcome(2).status,
+        TrialStatus::Failed(ExitReason::Code(1))
+    );
+    let outcome = fixture.script(
+        3,
+        "echo out; echo err >&2; read x || echo no stdin; pwd; exit 7",
+    );
     assert_eq!(outcome.status, TrialStatus::Failed(ExitReason::Code(7)));
     let project_dir = fixture.root.join("here").canonicalize().unwrap();
     let project_dir = project_dir.display();
     assert_eq!(
         fixture.log(&outcome),
-        [format!("out\nno stdin\n{project_dir}\n"), "err\n".to_owned()]
+        [
+            format!("out\nno stdin\n{project_dir}\n"),
+            "err\n".to_owned()
+        ]
     );
-    assert_eq!(&*outcome.last_lines, format!("out\nno stdin\n{project_dir}\nerr"));
+    assert_eq!(
+        &*outcome.last_lines,
+        format!("out\nno stdin\n{project_dir}\nerr")
+    );
     let outcome = fixture.script(4, "kill -SEGV $$");
     assert_eq!(outcome.status, TrialStatus::Failed(ExitReason::Signal(11)));
     assert_eq!(outcome.log, None);
@@ -34,7 +49,10 @@ pub fn a_script_stops_at_its_first_failing_line() {
     let outcome = fixture.script(1, "echo one\nfalse\necho two\n# comment");
     assert_eq!(outcome.status, TrialStatus::Failed(ExitReason::Code(1)));
     assert_eq!(fixture.log(&outcome)[0], "one\n");
-    assert_eq!(fixture.script(2, "echo one # comment").status, TrialStatus::Succeeded);
+    assert_eq!(
+        fixture.script(2, "echo one # comment").status,
+        TrialStatus::Succeeded
+    );
 }
 
 pub fn a_task_gets_the_documented_environment() {
@@ -57,8 +75,12 @@ pub fn a_task_gets_the_documented_environment() {
         [ ! -e "$DAGMAR_OUTPUT" ] && [ -d "${DAGMAR_OUTPUT%/*}" ]
     "#;
     let mut start = script(5, text);
-    start.scope =
-        scope(&[("name", "\"Ada L\""), ("flag", "true"), ("list", "[1,2.5]"), ("PATH", "broken")]);
+    start.scope = scope(&[
+        ("name", "\"Ada L\""),
+        ("flag", "true"),
+        ("list", "[1,2.5]"),
+        ("PATH", "broken"),
+    ]);
     fixture.run(&[start]);
     let outcome = fixture.outcome(5);
     let expected = [
@@ -85,25 +107,56 @@ pub fn outputs_come_from_their_file() {
            printf 'lines<<END\na\nb\nEND\nx=2' >> "$DAGMAR_OUTPUT""#,
     );
     assert_eq!(outcome.status, TrialStatus::Succeeded);
-    let outputs: Vec<_> =
-        outcome.outputs.iter().map(|output| (&*output.key, output.value.raw_json())).collect();
-    assert_eq!(outputs, [("lines", r#""a\nb""#), ("text", "\"hello world\""), ("x", "2")]);
+    let outputs: Vec<_> = outcome
+        .outputs
+        .iter()
+        .map(|output| (&*output.key, output.value.raw_json()))
+        .collect();
+    assert_eq!(
+        outputs,
+        [
+            ("lines", r#""a\nb""#),
+            ("text", "\"hello world\""),
+            ("x", "2")
+        ]
+    );
     let failed = fixture.script(2, r#"echo x=1 > "$DAGMAR_OUTPUT"; exit 1"#);
-    assert_eq!((failed.status, failed.outputs), (TrialStatus::Failed(ExitReason::Code(1)), vec![]));
-    let remaining = std::fs::read_dir(fixture.root.join("tasks/1/outputs")).unwrap().count();
+    assert_eq!(
+        (failed.status, failed.outputs),
+        (TrialStatus::Failed(ExitReason::Code(1)), vec![])
+    );
+    let remaining = std::fs::read_dir(fixture.root.join("tasks/1/outputs"))
+        .unwrap()
+        .count();
     assert_eq!(remaining, 0, "outputs are removed once they are read");
 }
 
 pub fn bad_outputs_fail_the_trial() {
     let mut fixture = Fixture::new();
     for (fence, text, message) in [
-        (1, "printf 'a=1\\nnonsense\\n'", "$DAGMAR_OUTPUT line 2: missing `=`"),
+        (
+            1,
+            "printf 'a=1\\nnonsense\\n'",
+            "$DAGMAR_OUTPUT line 2: missing `=`",
+        ),
         (2, "printf '=1\\n'", "$DAGMAR_OUTPUT line 1: missing name"),
-        (3, "printf 'a=\\377\\n'", "$DAGMAR_OUTPUT line 1: invalid UTF-8"),
-        (4, "head -c 70000000 /dev/zero", "$DAGMAR_OUTPUT: the file size exceeds 64 MiB"),
+        (
+            3,
+            "printf 'a=\\377\\n'",
+            "$DAGMAR_OUTPUT line 1: invalid UTF-8",
+        ),
+        (
+            4,
+            "head -c 70000000 /dev/zero",
+            "$DAGMAR_OUTPUT: the file size exceeds 64 MiB",
+        ),
     ] {
         let outcome = fixture.script(fence, &format!("echo working\n{text} > \"$DAGMAR_OUTPUT\""));
-        assert_eq!(outcome.status, TrialStatus::Failed(ExitReason::InvalidOutput), "{text}");
+        assert_eq!(
+            outcome.status,
+            TrialStatus::Failed(ExitReason::InvalidOutput),
+            "{text}"
+        );
         let (first, last) = outcome.last_lines.split_once('\n').unwrap();
         assert_eq!(first, "working");
         assert!(last.starts_with(message), "{last}");
@@ -124,31 +177,54 @@ pub fn a_failed_start_reports_its_reason() {
     ] {
         fixture.run(&[exec(fence, &command)]);
         let outcome = fixture.outcome(fence);
-        assert_eq!(outcome.status, TrialStatus::Failed(ExitReason::NotStarted(errno)), "{reason}");
-        assert!(outcome.last_lines.contains(reason), "{}", outcome.last_lines);
+        assert_eq!(
+            outcome.status,
+            TrialStatus::Failed(ExitReason::NotStarted(errno)),
+            "{reason}"
+        );
+        assert!(
+            outcome.last_lines.contains(reason),
+            "{}",
+            outcome.last_lines
+        );
     }
     use std::os::unix::fs::PermissionsExt;
     let executable = std::fs::Permissions::from_mode(0o755);
     std::fs::set_permissions(fixture.file("plain"), executable).unwrap();
     fixture.run(&[exec(6, &["./plain"])]);
     let outcome = fixture.outcome(6);
-    assert_eq!(fixture.log(&outcome)[0], "hello\n", "sh runs a script without a shebang");
+    assert_eq!(
+        fixture.log(&outcome)[0],
+        "hello\n",
+        "sh runs a script without a shebang"
+    );
     let mut fixture = Fixture::with(|config| config.directory = "/no/such/place".into());
     let outcome = fixture.script(1, "true");
-    assert_eq!(outcome.status, TrialStatus::Failed(ExitReason::NotStarted(2)));
-    assert!(outcome.last_lines.contains("directory"), "{}", outcome.last_lines);
+    assert_eq!(
+        outcome.status,
+        TrialStatus::Failed(ExitReason::NotStarted(2))
+    );
+    assert!(
+        outcome.last_lines.contains("directory"),
+        "{}",
+        outcome.last_lines
+    );
 }
 
 pub fn logs_are_readable_during_and_after_a_trial() {
     let mut fixture = Fixture::new();
     let release_file = fixture.file("gate");
-    fixture
-        .run(&[script(1, "echo first; until [ -e gate ]; do sleep 0.01; done; echo second >&2")]);
+    fixture.run(&[script(
+        1,
+        "echo first; until [ -e gate ]; do sleep 0.01; done; echo second >&2",
+    )]);
     let logs = fixture.executor().logs().clone();
     let mut live = Vec::new();
     eventually("the first line is seen while the task runs", || {
         let more = logs.read_live(Fence(1), live.len() as u64, 4096);
-        let Some(more) = more.unwrap() else { return false };
+        let Some(more) = more.unwrap() else {
+            return false;
+        };
         live.extend(more.texts.into_iter().flat_map(|text| text.bytes));
         live == b"first\n"
     });
@@ -166,7 +242,10 @@ pub fn a_fence_is_started_once() {
     assert_eq!(fixture.outcome(1).status, TrialStatus::Succeeded);
     fixture.run(&[script(1, "echo thrice >> count")]);
     assert!(fixture.returned(1), "it is reported as started");
-    assert_eq!(std::fs::read_to_string(fixture.file("count")).unwrap(), "once\n");
+    assert_eq!(
+        std::fs::read_to_string(fixture.file("count")).unwrap(),
+        "once\n"
+    );
 }
 
 pub fn every_concurrent_trial_is_reported() {
@@ -182,7 +261,12 @@ pub fn every_concurrent_trial_is_reported() {
     for fence in 1..=200 {
         fixture.wait_until_started(fence);
         let outcome = fixture.outcome(fence);
-        assert_eq!(outcome.status, TrialStatus::Succeeded, "{}", outcome.last_lines);
+        assert_eq!(
+            outcome.status,
+            TrialStatus::Succeeded,
+            "{}",
+            outcome.last_lines
+        );
         assert_eq!(outcome.outputs[0].value.raw_json(), fence.to_string());
         assert_eq!(fixture.log(&outcome)[0], format!("{fence}\n"));
     }
@@ -230,9 +314,10 @@ pub fn a_cancel_dequeues_waiting_trials() {
                 assert_eq!(outcome.status, TrialStatus::Cancelled);
                 Some(())
             }
-            TrialReport::Returned { fence: returned, started: false } if returned.0 == fence => {
-                Some(())
-            }
+            TrialReport::Returned {
+                fence: returned,
+                started: false,
+            } if returned.0 == fence => Some(()),
             _ => None,
         });
     }
@@ -243,7 +328,14 @@ pub fn a_cancel_dequeues_waiting_trials() {
 pub fn the_file_limit_is_raised_only_for_the_supervisor() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let original = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: Some(64), ..original }).unwrap();
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: Some(64),
+            ..original
+        },
+    )
+    .unwrap();
     let mut fixture = Fixture::new();
     let text = "until [ -e gate ]; do sleep 0.05; done; ulimit -Sn";
     let starts: Vec<_> = (1..=40).map(|fence| script(fence, text)).collect();
@@ -253,7 +345,12 @@ pub fn the_file_limit_is_raised_only_for_the_supervisor() {
     std::fs::write(fixture.file("gate"), "").unwrap();
     for fence in 1..=40 {
         let outcome = fixture.outcome(fence);
-        assert_eq!(outcome.status, TrialStatus::Succeeded, "{}", outcome.last_lines);
+        assert_eq!(
+            outcome.status,
+            TrialStatus::Succeeded,
+            "{}",
+            outcome.last_lines
+        );
         assert_eq!(fixture.log(&outcome)[0], "64\n");
     }
 }

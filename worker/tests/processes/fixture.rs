@@ -110,7 +110,10 @@ impl Fixture {
     /// Waits until a trial is returned; true if it had started.
     pub fn returned(&mut self, fence: u64) -> bool {
         self.wait(|report| match report {
-            TrialReport::Returned { fence: found, started } if found.0 == fence => Some(*started),
+            TrialReport::Returned {
+                fence: found,
+                started,
+            } if found.0 == fence => Some(*started),
             _ => None,
         })
     }
@@ -164,10 +167,13 @@ pub fn live_pids(marker: &str) -> Vec<u32> {
     let entry = format!("WORLD={marker}");
     let carries = |pid: &u32| {
         let environ = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        environ.split(|byte| *byte == 0).any(|found| found == entry.as_bytes())
+        environ
+            .split(|byte| *byte == 0)
+            .any(|found| found == entry.as_bytes())
     };
     let all = procfs::all_pids().filter(carries);
-    all.filter(|pid| procfs::stat(*pid).is_some_and(|stat| !stat.zombie)).collect()
+    all.filter(|pid| procfs::stat(*pid).is_some_and(|stat| !stat.zombie))
+        .collect()
 }
 
 /// A sleep without marks, known by a time that no other test and no other checkout sleeps for.
@@ -204,7 +210,9 @@ pub fn signal(pid: u32, signal: Signal) {
 }
 
 pub fn wait_for_no_processes(marker: &str) {
-    eventually(&format!("no process of {marker} is left"), || live_pids(marker).is_empty());
+    eventually(&format!("no process of {marker} is left"), || {
+        live_pids(marker).is_empty()
+    });
 }
 
 pub fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
@@ -216,15 +224,27 @@ pub fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
 }
 
 pub fn script(fence: u64, text: &str) -> StartTrial {
-    start(fence, TaskCommand::Script { text: text.to_owned(), shell: Shell::Sh })
+    start(
+        fence,
+        TaskCommand::Script {
+            text: text.to_owned(),
+            shell: Shell::Sh,
+        },
+    )
 }
 
 pub fn exec(fence: u64, argv: &[&str]) -> StartTrial {
-    start(fence, TaskCommand::Argv(argv.iter().map(|word| word.to_string()).collect()))
+    start(
+        fence,
+        TaskCommand::Argv(argv.iter().map(|word| word.to_string()).collect()),
+    )
 }
 
 pub fn with_time_limit(mut start: StartTrial, limit: Span) -> StartTrial {
-    let task = Task { time_limit: Some(limit), ..(*start.task).clone() };
+    let task = Task {
+        time_limit: Some(limit),
+        ..(*start.task).clone()
+    };
     start.task = Arc::new(task);
     start
 }
@@ -269,8 +289,13 @@ fn start(fence: u64, command: TaskCommand) -> StartTrial {
 
 pub fn scope(values: &[(&str, &str)]) -> Scope {
     let values: BTreeMap<_, _> = values.iter().copied().collect();
-    let overlay = values.into_iter().fold(ValueView::default(), |view, (name, value)| {
-        view.with(&Arc::from(name), 0, Value::infer(value))
-    });
-    Scope { overlay, base: None }
+    let overlay = values
+        .into_iter()
+        .fold(ValueView::default(), |view, (name, value)| {
+            view.with(&Arc::from(name), 0, Value::infer(value))
+        });
+    Scope {
+        overlay,
+        base: None,
+    }
 }

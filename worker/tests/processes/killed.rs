@@ -30,7 +30,9 @@ const ESCAPING_TREE: &str = "(setsid sh -c '(setsid sleep 1000 &); trap \"\" TER
                       sleep 1000 & exec sleep 1000";
 
 pub fn victim(arguments: &[String]) -> ExitCode {
-    let [root, marker] = arguments else { return ExitCode::FAILURE };
+    let [root, marker] = arguments else {
+        return ExitCode::FAILURE;
+    };
     let config = config(Path::new(root), marker);
     let (sender, reports) = std::sync::mpsc::channel();
     let Ok(processes) = TrialRunner::start(&config, CPU_MILLIS, move |reports| {
@@ -75,7 +77,11 @@ impl Victim {
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        Victim { child, root, sign: marker }
+        Victim {
+            child,
+            root,
+            sign: marker,
+        }
     }
 
     fn wait_for_trees(&self) {
@@ -122,14 +128,23 @@ pub fn a_killed_supervisor_leaves_no_process() {
         script(4, &format!("(env -i setsid {daemon} &); sleep 1000")),
     ]);
     (1..=4).for_each(|fence| fixture.wait_until_started(fence));
-    eventually("the unmarked processes run", || leader.is_running() && daemon.is_running());
+    eventually("the unmarked processes run", || {
+        leader.is_running() && daemon.is_running()
+    });
     eventually("the trees have grown", || fixture.live_pids().len() >= 12);
     procfs::kill(fixture.supervisor());
     assert!((1..=4).all(|fence| fixture.returned(fence)));
     assert!(!leader.is_running(), "known by its pid and start");
-    assert!(!daemon.is_running(), "known because this process inherited it");
+    assert!(
+        !daemon.is_running(),
+        "known because this process inherited it"
+    );
     fixture.wait(|report| matches!(report, TrialReport::SupervisorLost { .. }).then_some(()));
-    assert_eq!(fixture.live_pids(), [0_u32; 0], "all are gone before the report");
+    assert_eq!(
+        fixture.live_pids(),
+        [0_u32; 0],
+        "all are gone before the report"
+    );
     fixture.run(&[script(5, "true")]);
     assert!(!fixture.returned(5));
 }
@@ -157,9 +172,12 @@ pub fn a_supervisor_survives_every_signal_but_kill() {
     fixture.wait_until_started(1);
     let supervisor = fixture.supervisor();
     let harmless = |signal: &Signal| ![Signal::KILL, Signal::STOP].contains(signal);
-    (1..=31).filter_map(Signal::from_named_raw).filter(harmless).for_each(|number| {
-        signal(supervisor, number);
-    });
+    (1..=31)
+        .filter_map(Signal::from_named_raw)
+        .filter(harmless)
+        .for_each(|number| {
+            signal(supervisor, number);
+        });
     std::fs::write(fixture.file("go"), "").unwrap();
     assert_eq!(fixture.outcome(1).status, TrialStatus::Succeeded);
     assert_eq!(fixture.script(2, "true").status, TrialStatus::Succeeded);
@@ -175,7 +193,11 @@ pub fn a_sweep_kills_the_orphans_of_a_dead_worker_and_supervisor() {
     victim.child.wait().unwrap();
     procfs::kill(supervisor);
     assert!(!live_pids(&victim.sign).is_empty());
-    let sweep = || Leftovers::read(&victim.root.path().join(trial_records::FILE)).unwrap().sweep();
+    let sweep = || {
+        Leftovers::read(&victim.root.path().join(trial_records::FILE))
+            .unwrap()
+            .sweep()
+    };
     assert!(sweep() >= 15);
     assert!(live_pids(&victim.sign).is_empty());
     assert_eq!(sweep(), 0);
@@ -183,14 +205,20 @@ pub fn a_sweep_kills_the_orphans_of_a_dead_worker_and_supervisor() {
 
 pub fn a_shutdown_returns_running_trials() {
     let mut fixture = Fixture::new();
-    fixture.run(&[script(1, "trap 'echo bye > bye; exit' TERM; touch up; sleep 1000 & wait")]);
+    fixture.run(&[script(
+        1,
+        "trap 'echo bye > bye; exit' TERM; touch up; sleep 1000 & wait",
+    )]);
     fixture.run(&[script(2, "exit 5")]);
     assert!(matches!(fixture.outcome(2).status, TrialStatus::Failed(_)));
     let up = fixture.file("up");
     eventually("it is up", || up.exists());
     fixture.executor().shut_down();
     assert!(fixture.returned(1));
-    assert_eq!(std::fs::read_to_string(fixture.file("bye")).unwrap(), "bye\n");
+    assert_eq!(
+        std::fs::read_to_string(fixture.file("bye")).unwrap(),
+        "bye\n"
+    );
     assert_eq!(fixture.live_pids(), [0_u32; 0]);
     fixture.executor().cancel(&[Fence(1)]);
     fixture.run(&[script(3, "true")]);

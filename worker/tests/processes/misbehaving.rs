@@ -23,7 +23,10 @@ pub fn a_task_that_ignores_term_is_killed() {
     eventually("it is up", || up.exists());
     fixture.executor().cancel(&[Fence(1)]);
     assert_eq!(fixture.outcome(1).status, TrialStatus::Cancelled);
-    assert_eq!(fixture.outcome(2).status, TrialStatus::Failed(ExitReason::TimeLimit));
+    assert_eq!(
+        fixture.outcome(2).status,
+        TrialStatus::Failed(ExitReason::TimeLimit)
+    );
     // A stopped process handles TERM only after CONT; a killed trial has no outcome.
     fixture.run(&[script(3, "kill -STOP $$"), script(4, "sleep 1000")]);
     fixture.wait_until_started(3);
@@ -49,12 +52,22 @@ pub fn no_process_outlives_its_trial() {
     for (fence, text) in [
         (2, "sleep 1000 >/dev/null 2>&1 & echo done"),
         (3, "setsid sleep 1000 >/dev/null 2>&1 & sleep 0.05"),
-        (4, "setsid sh -c 'trap \"\" TERM HUP; (sleep 1000; true) & wait' & sleep 0.05; exit 3"),
-        (5, "(setsid sh -c '(setsid sleep 1000 &); sleep 1000' &) ; sleep 0.05"),
+        (
+            4,
+            "setsid sh -c 'trap \"\" TERM HUP; (sleep 1000; true) & wait' & sleep 0.05; exit 3",
+        ),
+        (
+            5,
+            "(setsid sh -c '(setsid sleep 1000 &); sleep 1000' &) ; sleep 0.05",
+        ),
     ] {
         let outcome = fixture.script(fence, text);
         assert!(!matches!(outcome.status, TrialStatus::Cancelled));
-        assert_eq!(fixture.live_pids().len(), neighbour, "{text}: the neighbour is unaffected");
+        assert_eq!(
+            fixture.live_pids().len(),
+            neighbour,
+            "{text}: the neighbour is unaffected"
+        );
     }
     fixture.executor().kill(&[Fence(1)]);
     assert!(fixture.returned(1));
@@ -73,8 +86,16 @@ pub fn an_exit_is_reported_after_the_last_process_is_gone() {
                  until [ -e full ]; do sleep 0.01; done";
     let outcome = fixture.script(1, large);
     assert_eq!(outcome.status, TrialStatus::Succeeded);
-    let pid = std::fs::read_to_string(fixture.file("large")).unwrap().trim().parse().unwrap();
-    assert!(procfs::stat(pid).is_none_or(|stat| stat.zombie), "{:?}", procfs::stat(pid));
+    let pid = std::fs::read_to_string(fixture.file("large"))
+        .unwrap()
+        .trim()
+        .parse()
+        .unwrap();
+    assert!(
+        procfs::stat(pid).is_none_or(|stat| stat.zombie),
+        "{:?}",
+        procfs::stat(pid)
+    );
 }
 
 pub fn an_inherited_pipe_does_not_delay_the_outcome() {
@@ -104,12 +125,19 @@ pub fn long_output_keeps_its_head_and_tail() {
         format!("echo err >&2; echo first; head -c {zeros} /dev/zero; echo; echo last; exit 1");
     fixture.run(&[
         script(1, &text),
-        script(2, "i=0; while [ $i -lt 100000 ]; do echo $i; i=$((i+1)); done"),
+        script(
+            2,
+            "i=0; while [ $i -lt 100000 ]; do echo $i; i=$((i+1)); done",
+        ),
     ]);
     let outcome = fixture.outcome(1);
     let dropped = outcome.log.unwrap().dropped_bytes;
     let [stdout, stderr] = fixture.log(&outcome);
-    assert_eq!(stdout.len() as u64 + dropped, zeros + 12, "omitted bytes are counted");
+    assert_eq!(
+        stdout.len() as u64 + dropped,
+        zeros + 12,
+        "omitted bytes are counted"
+    );
     assert!(((14 << 20)..(16 << 20)).contains(&dropped), "{dropped}");
     assert!(stdout.starts_with("first\n\0") && stdout.ends_with("\0\nlast\n"));
     assert_eq!((&*stderr, &*outcome.last_lines), ("err\n", "last"));
@@ -123,7 +151,10 @@ pub fn a_task_may_close_its_streams() {
     let mut fixture = Fixture::new();
     let outcome = fixture.script(1, "exec >&- 2>&-; sleep 0.1; exit 3");
     assert_eq!(outcome.status, TrialStatus::Failed(ExitReason::Code(3)));
-    assert!(outcome.duration >= Span::from_millis(100), "its end counts, not that of its streams");
+    assert!(
+        outcome.duration >= Span::from_millis(100),
+        "its end counts, not that of its streams"
+    );
     // Control characters, NUL and invalid UTF-8.
     fixture.run(&[exec(2, &["printf", "\\0\\377\\r\\033[31m\\n\\0"])]);
     let outcome = fixture.outcome(2);
@@ -134,9 +165,15 @@ pub fn a_working_directory_may_vanish() {
     let mut fixture = Fixture::new();
     let outcome = fixture.script(1, "rm -rf ../here; mkfifo $DAGMAR_OUTPUT; echo still here");
     assert_eq!(fixture.log(&outcome)[0], "still here\n");
-    assert_eq!(outcome.status, TrialStatus::Failed(ExitReason::InvalidOutput));
+    assert_eq!(
+        outcome.status,
+        TrialStatus::Failed(ExitReason::InvalidOutput)
+    );
     let outcome = fixture.script(2, "true");
-    assert_eq!(outcome.status, TrialStatus::Failed(ExitReason::NotStarted(2)));
+    assert_eq!(
+        outcome.status,
+        TrialStatus::Failed(ExitReason::NotStarted(2))
+    );
 }
 
 /// Bounded, because the machine is shared; each process leads its own group, because a single group

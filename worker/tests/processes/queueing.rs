@@ -25,13 +25,21 @@ pub fn concurrency_is_limited_by_cpus() {
 pub fn queued_trials_start_in_order() {
     let mut fixture = Fixture::with_cpus(1_000, |_| ());
     // The first fifteen as one batch, the others later.
-    let starts: Vec<_> = (1..=20).map(|fence| script(fence, "echo $DAGMAR_FENCE >> ran")).collect();
+    let starts: Vec<_> = (1..=20)
+        .map(|fence| script(fence, "echo $DAGMAR_FENCE >> ran"))
+        .collect();
     fixture.run(&starts[..15]);
     fixture.run(&starts[15..]);
     let outcomes: Vec<_> = (1..=20).map(|fence| fixture.outcome(fence)).collect();
-    assert!(outcomes.is_sorted_by_key(|outcome| outcome.started_at), "{outcomes:?}");
+    assert!(
+        outcomes.is_sorted_by_key(|outcome| outcome.started_at),
+        "{outcomes:?}"
+    );
     let expected: String = (1..=20).map(|fence| format!("{fence}\n")).collect();
-    assert_eq!(std::fs::read_to_string(fixture.file("ran")).unwrap(), expected);
+    assert_eq!(
+        std::fs::read_to_string(fixture.file("ran")).unwrap(),
+        expected
+    );
 }
 
 pub fn a_queued_trial_can_be_cancelled_and_uses_no_time_limit() {
@@ -57,7 +65,11 @@ pub fn a_queued_trial_can_be_cancelled_and_uses_no_time_limit() {
 
 pub fn a_shutdown_starts_no_queued_trial() {
     let mut fixture = Fixture::with_cpus(1_000, |_| ());
-    fixture.run(&[script(1, "sleep 1000"), script(2, "touch ran"), script(3, "touch ran")]);
+    fixture.run(&[
+        script(1, "sleep 1000"),
+        script(2, "touch ran"),
+        script(3, "touch ran"),
+    ]);
     fixture.wait_until_started(1);
     fixture.executor().shut_down();
     assert!(fixture.returned(1));

@@ -71,9 +71,17 @@ impl TenantSource for Source {
         let root = self.directory(tenant);
         fs::create_dir_all(root.join("here")).unwrap();
         let mut config = fixture::config(&root, &self.marker(tenant));
-        config.on_disconnect = OnDisconnect::Keep { socket: root.join("socket"), wait: TIMEOUT };
+        config.on_disconnect = OnDisconnect::Keep {
+            socket: root.join("socket"),
+            wait: TIMEOUT,
+        };
         let stages = Stages::in_place(&root, &root.join("workspaces"), &root.join("blobs"));
-        Ok(TenantParts { rights, config, stages, broker: None })
+        Ok(TenantParts {
+            rights,
+            config,
+            stages,
+            broker: None,
+        })
     }
 
     fn directory(&self, tenant: &TenantId) -> PathBuf {
@@ -112,13 +120,26 @@ impl Worker {
             unconfined: source.prepare(&TenantId::Unconfined).unwrap(),
             source: source.clone(),
             existing: existing.iter().map(|name| name.parse().unwrap()).collect(),
-            adoption_timeout: if existing.is_empty() { TIMEOUT } else { Duration::ZERO },
+            adoption_timeout: if existing.is_empty() {
+                TIMEOUT
+            } else {
+                Duration::ZERO
+            },
             eviction: None,
         };
-        let identity = WorkerIdentity { cpu_millis: CPU_MILLIS, ..WorkerIdentity::default() };
+        let identity = WorkerIdentity {
+            cpu_millis: CPU_MILLIS,
+            ..WorkerIdentity::default()
+        };
         let driver = WorkerDriver::start_daemon(identity, tenants, wake).unwrap();
         let last_fence = driver.held_fences().len() as u64;
-        Worker { driver, source: source.clone(), woken, now: clock::now(), last_fence }
+        Worker {
+            driver,
+            source: source.clone(),
+            woken,
+            now: clock::now(),
+            last_fence,
+        }
     }
 
     /// Each message has a stream of its own, so that no heartbeat needs an answer.
@@ -129,8 +150,13 @@ impl Worker {
         start.name.path = format!("step{}", self.last_fence).into();
         let stream = StreamNo(self.last_fence);
         self.driver.connected(stream, Some(Session(1)));
-        self.driver
-            .received(stream, Sequenced { sequence: 1, message: ToWorker::Start(vec![start]) });
+        self.driver.received(
+            stream,
+            Sequenced {
+                sequence: 1,
+                message: ToWorker::Start(vec![start]),
+            },
+        );
         self.tick();
         Fence(self.last_fence)
     }
@@ -140,7 +166,12 @@ impl Worker {
     }
 
     fn state(&self, fence: Fence) -> LeaseState {
-        self.driver.held_fences().iter().find(|held| held.fence == fence).unwrap().state
+        self.driver
+            .held_fences()
+            .iter()
+            .find(|held| held.fence == fence)
+            .unwrap()
+            .state
     }
 
     fn await_end(&mut self, fence: Fence) -> LeaseState {
@@ -178,7 +209,9 @@ impl Worker {
     fn get_stuck(&mut self) {
         self.source.is_armed.store(true, Ordering::SeqCst);
         self.grant(STUCK, "true");
-        eventually("the tenant is stuck", || self.source.is_blocking.load(Ordering::SeqCst));
+        eventually("the tenant is stuck", || {
+            self.source.is_blocking.load(Ordering::SeqCst)
+        });
     }
 }
 

@@ -70,14 +70,26 @@ pub enum Call {
 }
 
 const fn path(path: usize, follow: Follow) -> PathArgument {
-    PathArgument { directory: None, path: Some(path), follow }
+    PathArgument {
+        directory: None,
+        path: Some(path),
+        follow,
+    }
 }
 
 const fn at(directory: usize, follow: Follow) -> PathArgument {
-    PathArgument { directory: Some(directory), path: Some(directory + 1), follow }
+    PathArgument {
+        directory: Some(directory),
+        path: Some(directory + 1),
+        follow,
+    }
 }
 
-const DESCRIPTOR: PathArgument = PathArgument { directory: Some(0), path: None, follow: Never };
+const DESCRIPTOR: PathArgument = PathArgument {
+    directory: Some(0),
+    path: None,
+    follow: Never,
+};
 
 /// The same on all architectures, and missing from `libc` for some.
 const SYS_FCHMODAT2: c_long = 452;
@@ -85,8 +97,14 @@ const SYS_FCHMODAT2: c_long = 452;
 use Follow::{Always, ByDefault, Never, OnRequest};
 
 const COMMON: &[(c_long, Call)] = &[
-    (libc::SYS_openat, Call::Open(at(0, Always), OpenFlags::Argument(2))),
-    (libc::SYS_openat2, Call::Open(at(0, Always), OpenFlags::Struct(2))),
+    (
+        libc::SYS_openat,
+        Call::Open(at(0, Always), OpenFlags::Argument(2)),
+    ),
+    (
+        libc::SYS_openat2,
+        Call::Open(at(0, Always), OpenFlags::Struct(2)),
+    ),
     (libc::SYS_newfstatat, Call::LookUp(at(0, ByDefault(3)))),
     (libc::SYS_statx, Call::LookUp(at(0, ByDefault(2)))),
     (libc::SYS_faccessat, Call::LookUp(at(0, Always))),
@@ -107,14 +125,46 @@ const COMMON: &[(c_long, Call)] = &[
     (libc::SYS_mknodat, Call::Create(at(0, Never))),
     (libc::SYS_symlinkat, Call::Create(at(1, Never))),
     (libc::SYS_unlinkat, Call::Remove(at(0, Never))),
-    (libc::SYS_renameat2, Call::Rename { from: at(0, Never), to: at(2, Never), flags: Some(4) }),
-    (SYS_RENAMEAT, Call::Rename { from: at(0, Never), to: at(2, Never), flags: None }),
-    (libc::SYS_linkat, Call::HardLink { from: at(0, OnRequest(4)), to: at(2, Never) }),
+    (
+        libc::SYS_renameat2,
+        Call::Rename {
+            from: at(0, Never),
+            to: at(2, Never),
+            flags: Some(4),
+        },
+    ),
+    (
+        SYS_RENAMEAT,
+        Call::Rename {
+            from: at(0, Never),
+            to: at(2, Never),
+            flags: None,
+        },
+    ),
+    (
+        libc::SYS_linkat,
+        Call::HardLink {
+            from: at(0, OnRequest(4)),
+            to: at(2, Never),
+        },
+    ),
     (libc::SYS_bind, Call::Bind),
     (libc::SYS_accept, Call::Accept),
     (libc::SYS_accept4, Call::Accept),
-    (libc::SYS_connect, Call::Connect { address: 1, length: 2 }),
-    (libc::SYS_sendto, Call::Connect { address: 4, length: 5 }),
+    (
+        libc::SYS_connect,
+        Call::Connect {
+            address: 1,
+            length: 2,
+        },
+    ),
+    (
+        libc::SYS_sendto,
+        Call::Connect {
+            address: 4,
+            length: 5,
+        },
+    ),
     (libc::SYS_sendmsg, Call::SendMessage),
     (libc::SYS_sendmmsg, Call::SendMessage),
     (libc::SYS_chroot, Call::Escape("chroot")),
@@ -122,7 +172,10 @@ const COMMON: &[(c_long, Call)] = &[
     (libc::SYS_mount, Call::Escape("mount")),
     (libc::SYS_move_mount, Call::Escape("move_mount")),
     (libc::SYS_setns, Call::Escape("setns")),
-    (libc::SYS_open_by_handle_at, Call::Escape("open_by_handle_at")),
+    (
+        libc::SYS_open_by_handle_at,
+        Call::Escape("open_by_handle_at"),
+    ),
 ];
 
 #[cfg(target_arch = "x86_64")]
@@ -132,8 +185,14 @@ const SYS_RENAMEAT: c_long = 38;
 
 #[cfg(target_arch = "x86_64")]
 const LEGACY: &[(c_long, Call)] = &[
-    (libc::SYS_open, Call::Open(path(0, Always), OpenFlags::Argument(1))),
-    (libc::SYS_creat, Call::Open(path(0, Always), OpenFlags::Create)),
+    (
+        libc::SYS_open,
+        Call::Open(path(0, Always), OpenFlags::Argument(1)),
+    ),
+    (
+        libc::SYS_creat,
+        Call::Open(path(0, Always), OpenFlags::Create),
+    ),
     (libc::SYS_stat, Call::LookUp(path(0, Always))),
     (libc::SYS_lstat, Call::LookUp(path(0, Never))),
     (libc::SYS_access, Call::LookUp(path(0, Always))),
@@ -149,8 +208,21 @@ const LEGACY: &[(c_long, Call)] = &[
     (libc::SYS_symlink, Call::Create(path(1, Never))),
     (libc::SYS_unlink, Call::Remove(path(0, Never))),
     (libc::SYS_rmdir, Call::Remove(path(0, Never))),
-    (libc::SYS_rename, Call::Rename { from: path(0, Never), to: path(1, Never), flags: None }),
-    (libc::SYS_link, Call::HardLink { from: path(0, Never), to: path(1, Never) }),
+    (
+        libc::SYS_rename,
+        Call::Rename {
+            from: path(0, Never),
+            to: path(1, Never),
+            flags: None,
+        },
+    ),
+    (
+        libc::SYS_link,
+        Call::HardLink {
+            from: path(0, Never),
+            to: path(1, Never),
+        },
+    ),
 ];
 #[cfg(not(target_arch = "x86_64"))]
 const LEGACY: &[(c_long, Call)] = &[];
@@ -160,7 +232,9 @@ pub fn all() -> impl Iterator<Item = (c_long, Call)> {
 }
 
 pub fn by_number(number: u64) -> Option<Call> {
-    all().find(|(other, _)| *other as u64 == number).map(|(_, call)| call)
+    all()
+        .find(|(other, _)| *other as u64 == number)
+        .map(|(_, call)| call)
 }
 
 impl Follow {

@@ -23,13 +23,22 @@ const X32_CALLS: u32 = 0x4000_0000;
 /// traced calls then fail.
 pub fn install() -> io::Result<()> {
     let mut instructions = program();
-    let program =
-        libc::sock_fprog { len: instructions.len() as u16, filter: instructions.as_mut_ptr() };
+    let program = libc::sock_fprog {
+        len: instructions.len() as u16,
+        filter: instructions.as_mut_ptr(),
+    };
     // Kernels before 5.16 would otherwise slow the process with speculation mitigations.
     let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
     let install = || {
         // SAFETY: `program` points to `instructions`, which outlives the call.
-        unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &program) }
+        unsafe {
+            libc::syscall(
+                libc::SYS_seccomp,
+                libc::SECCOMP_SET_MODE_FILTER,
+                flags,
+                &program,
+            )
+        }
     };
     // Only a privileged process can keep setuid programs working.
     if install() != 0 {
@@ -71,14 +80,29 @@ fn program() -> Vec<sock_filter> {
 }
 
 fn load(offset: usize) -> sock_filter {
-    sock_filter { code: (BPF_LD | BPF_W | BPF_ABS) as u16, jt: 0, jf: 0, k: offset as u32 }
+    sock_filter {
+        code: (BPF_LD | BPF_W | BPF_ABS) as u16,
+        jt: 0,
+        jf: 0,
+        k: offset as u32,
+    }
 }
 
 /// Skips `jt` instructions if the comparison holds, and `jf` if not.
 fn jump(comparison: u32, value: u32, [jt, jf]: [u8; 2]) -> sock_filter {
-    sock_filter { code: (BPF_JMP | comparison | BPF_K) as u16, jt, jf, k: value }
+    sock_filter {
+        code: (BPF_JMP | comparison | BPF_K) as u16,
+        jt,
+        jf,
+        k: value,
+    }
 }
 
 fn finish(action: u32) -> sock_filter {
-    sock_filter { code: (BPF_RET | BPF_K) as u16, jt: 0, jf: 0, k: action }
+    sock_filter {
+        code: (BPF_RET | BPF_K) as u16,
+        jt: 0,
+        jf: 0,
+        k: action,
+    }
 }

@@ -10,8 +10,12 @@ use std::path::PathBuf;
 use crate::tracee::Tracee;
 
 /// Sockets of the C library: caches of users and hosts, and the system log.
-const SYSTEM_SOCKETS: [&str; 4] =
-    ["/run/nscd", "/var/run/nscd", "/run/systemd/userdb", "/run/systemd/journal"];
+const SYSTEM_SOCKETS: [&str; 4] = [
+    "/run/nscd",
+    "/var/run/nscd",
+    "/run/systemd/userdb",
+    "/run/systemd/journal",
+];
 /// More addresses add nothing to the reason why a step is not cached.
 const CONNECTIONS_MAX: usize = 100;
 
@@ -116,7 +120,9 @@ impl Network {
             || address.ip().is_loopback() || UdpSocket::bind((address.ip(), 0)).is_ok();
         !self.bound.is_empty()
             && is_this_host()
-            && ["net/tcp", "net/tcp6", "net/udp", "net/udp6"].into_iter().any(has_own_socket)
+            && ["net/tcp", "net/tcp6", "net/udp", "net/udp6"]
+                .into_iter()
+                .any(has_own_socket)
     }
 
     pub fn connections(&self) -> BTreeSet<String> {

@@ -64,7 +64,10 @@ pub fn observe(report: &Path, layout: &Layout, hashes: &FileHashes) -> Observed 
         gap: Some(format!("cannot read the tracer's report: {error}")),
         ..Report::default()
     });
-    let sockets = report.sockets.iter().filter(|path| !layout.is_private(path.as_path()));
+    let sockets = report
+        .sockets
+        .iter()
+        .filter(|path| !layout.is_private(path.as_path()));
     let mut observed = Observed {
         connections: report
             .connections
@@ -85,7 +88,11 @@ pub fn observe(report: &Path, layout: &Layout, hashes: &FileHashes) -> Observed 
         if !path.as_path().starts_with(&layout.project) && access.module.take().is_some() {
             access.seen = Seen::Content;
         }
-        if layout.homes.as_ref().is_some_and(|homes| path.as_path().starts_with(homes)) {
+        if layout
+            .homes
+            .as_ref()
+            .is_some_and(|homes| path.as_path().starts_with(homes))
+        {
             if access.seen == Seen::Content && matches!(access.before, Found::File { .. }) {
                 let reason = format!("it read {path}, which another step left in HOME or TMPDIR");
                 observed.doubts.push(Doubt::NotTraced(reason));
@@ -98,8 +105,16 @@ pub fn observe(report: &Path, layout: &Layout, hashes: &FileHashes) -> Observed 
             accesses.insert(path, access);
         }
     }
-    let mut observer = Observer { layout, accesses: &accesses, fresh: BTreeSet::new(), observed };
-    for (path, access) in accesses.iter().filter(|(path, _)| !is_sqlite_index(path, &accesses)) {
+    let mut observer = Observer {
+        layout,
+        accesses: &accesses,
+        fresh: BTreeSet::new(),
+        observed,
+    };
+    for (path, access) in accesses
+        .iter()
+        .filter(|(path, _)| !is_sqlite_index(path, &accesses))
+    {
         match hashes.state(path.as_path()) {
             Ok((state, metadata)) => observer.add(path, access, Current { state, metadata }),
             Err(_) => observer.doubt(Doubt::ChangedWhileRunning, path),
@@ -116,7 +131,9 @@ pub fn observe(report: &Path, layout: &Layout, hashes: &FileHashes) -> Observed 
 fn is_sqlite_index(path: &TracedPath, accesses: &BTreeMap<TracedPath, Access>) -> bool {
     let database = path.as_path().as_os_str().as_bytes().strip_suffix(b"-shm");
     database.is_some_and(|database| {
-        accesses.contains_key(&TracedPath::new(OsStr::from_bytes(&[database, b"-wal"].concat())))
+        accesses.contains_key(&TracedPath::new(OsStr::from_bytes(
+            &[database, b"-wal"].concat(),
+        )))
     })
 }
 
@@ -125,14 +142,18 @@ impl Layout {
         let is_in_project =
             path.starts_with(self.fresh_directory.as_ref().unwrap_or(&self.project));
         let hides = |own: &PathBuf| !(is_in_project && self.project.starts_with(own));
-        self.private.iter().any(|own| path.starts_with(own) && hides(own))
+        self.private
+            .iter()
+            .any(|own| path.starts_with(own) && hides(own))
     }
 
     fn counts(&self, path: &Path, access: &Access) -> bool {
         let inside = path.strip_prefix(&self.project).ok();
         let is_noise = |name: &OsStr| {
             name == BYTECODE_DIR
-                || RUNTIME_FILES.iter().any(|it| name.as_bytes().starts_with(it.as_bytes()))
+                || RUNTIME_FILES
+                    .iter()
+                    .any(|it| name.as_bytes().starts_with(it.as_bytes()))
         };
         let is_state = self.state.as_ref().is_some_and(|state| {
             path.starts_with(state) && !(inside.is_some() && self.project.starts_with(state))
@@ -224,11 +245,18 @@ impl<'a> Observer<'a> {
             && !access.is_updated
             && current.state == FileState::Absent;
         match &access.before {
-            Found::File { stamp, is_executable } if keeps_old_content || was_consumed => {
+            Found::File {
+                stamp,
+                is_executable,
+            } if keeps_old_content || was_consumed => {
                 let (size, is_executable) = (stamp.size, *is_executable);
-                let old =
-                    access.hash_before.map(|hash| FileState::File { hash, size, is_executable });
-                old.iter().for_each(|old| self.input(path, Observation::State(old.clone())));
+                let old = access.hash_before.map(|hash| FileState::File {
+                    hash,
+                    size,
+                    is_executable,
+                });
+                old.iter()
+                    .for_each(|old| self.input(path, Observation::State(old.clone())));
                 if old.as_ref() == Some(&current.state) {
                     return;
                 }
@@ -268,8 +296,14 @@ impl<'a> Observer<'a> {
         {
             self.doubt(Doubt::UnrestorableWrite, path);
         }
-        let mode = current.metadata.map_or(0, |metadata| metadata.mode() & 0o777) as u16;
-        self.observed.writes.push(Write { path: self.relative(path), state: current.state, mode });
+        let mode = current
+            .metadata
+            .map_or(0, |metadata| metadata.mode() & 0o777) as u16;
+        self.observed.writes.push(Write {
+            path: self.relative(path),
+            state: current.state,
+            mode,
+        });
     }
 
     fn add_listing(&mut self, path: &'a TracedPath, access: &Access, current: &Current) {
@@ -280,7 +314,9 @@ impl<'a> Observer<'a> {
             && is_directory
             && (access.seen > Seen::Nothing
                 || access.is_removed
-                || directory.parent().is_some_and(|parent| self.fresh.contains(parent)));
+                || directory
+                    .parent()
+                    .is_some_and(|parent| self.fresh.contains(parent)));
         self.fresh.extend(is_fresh.then_some(directory));
         let (filter, names) = match &access.listing {
             _ if is_new && !is_directory => return,
@@ -291,11 +327,17 @@ impl<'a> Observer<'a> {
         let now = list_directory(directory).unwrap_or_default();
         let is_recreated = self.is_recreated(directory);
         let may_be_absent = access.is_replaced || is_recreated;
-        let mut listing = Listing { filter, may_be_absent, ..Listing::default() };
+        let mut listing = Listing {
+            filter,
+            may_be_absent,
+            ..Listing::default()
+        };
         let (mut kept, mut is_changed) = (Vec::new(), false);
         for name in names.iter().chain(&now).collect::<BTreeSet<&EntryName>>() {
-            let (was_listed, exists) =
-                (names.binary_search(name).is_ok(), now.binary_search(name).is_ok());
+            let (was_listed, exists) = (
+                names.binary_search(name).is_ok(),
+                now.binary_search(name).is_ok(),
+            );
             match self.role_of(&path.join(name), exists) {
                 _ if !listing.records(name) => {}
                 _ if !listing.counts(name) => kept.extend(was_listed.then(|| name.clone())),
@@ -312,12 +354,22 @@ impl<'a> Observer<'a> {
         if is_changed && access.listing.is_some() {
             self.doubt(Doubt::ChangedWhileRunning, path);
         }
-        self.input(path, Observation::Listing(Listing { names: kept, ..listing }));
+        self.input(
+            path,
+            Observation::Listing(Listing {
+                names: kept,
+                ..listing
+            }),
+        );
     }
 
     fn role_of(&self, entry: &TracedPath, exists: bool) -> EntryRole {
         let path = entry.as_path();
-        match self.accesses.get(entry).filter(|access| access.is_mutated()) {
+        match self
+            .accesses
+            .get(entry)
+            .filter(|access| access.is_mutated())
+        {
             _ if self.layout.is_private(path) || self.layout.state.as_deref() == Some(path) => {
                 EntryRole::Own
             }
@@ -331,12 +383,19 @@ impl<'a> Observer<'a> {
 
     /// Whether the step has removed this directory or one above it, and made it again.
     fn is_recreated(&self, directory: &Path) -> bool {
-        let removed = directory.ancestors().map_while(|it| self.accesses.get(&TracedPath::new(it)));
-        removed.take_while(|access| access.is_removed).any(|it| it.after == Some(Found::Directory))
+        let removed = directory
+            .ancestors()
+            .map_while(|it| self.accesses.get(&TracedPath::new(it)));
+        removed
+            .take_while(|access| access.is_removed)
+            .any(|it| it.after == Some(Found::Directory))
     }
 
     fn input(&mut self, path: &TracedPath, observed: Observation) {
-        self.observed.inputs.push(Input { path: self.relative(path), observed });
+        self.observed.inputs.push(Input {
+            path: self.relative(path),
+            observed,
+        });
     }
 
     fn doubt(&mut self, doubt: fn(TracedPath) -> Doubt, path: &TracedPath) {

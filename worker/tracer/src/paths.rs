@@ -77,7 +77,11 @@ impl Paths {
                 };
                 let is_self =
                     resolved == Path::new("/proc") && (name == "self" || name == "thread-self");
-                resolved.push(if is_self { thread.0.to_string().into() } else { name.to_owned() });
+                resolved.push(if is_self {
+                    thread.0.to_string().into()
+                } else {
+                    name.to_owned()
+                });
                 let is_last = components.as_path().as_os_str().is_empty();
                 if is_last && !follow {
                     break;
@@ -114,7 +118,10 @@ impl Paths {
     /// Records a call that fails because `parent` is not a directory. The whole path is recorded as
     /// absent, since other content may appear in `parent` without affecting the step.
     fn fail_below(&mut self, mut parent: PathBuf, rest: &Path) -> Option<PathBuf> {
-        if rest.components().all(|component| matches!(component, Component::Normal(_))) {
+        if rest
+            .components()
+            .all(|component| matches!(component, Component::Normal(_)))
+        {
             parent.extend(rest);
         }
         self.see(&parent, Seen::Metadata);
@@ -134,7 +141,9 @@ impl Paths {
     }
 
     pub fn access(&mut self, path: &Path) -> &mut Access {
-        self.accesses.entry(path.into()).or_insert_with(|| Access::new(Found::at(path)))
+        self.accesses
+            .entry(path.into())
+            .or_insert_with(|| Access::new(Found::at(path)))
     }
 
     pub fn see(&mut self, path: &Path, seen: Seen) {
@@ -161,8 +170,18 @@ impl Paths {
     pub fn look_up(&mut self, thread: Tracee, path: PathBuf) {
         let is_first_sight = self.access(&path).seen == Seen::Nothing;
         self.see(&path, Seen::Metadata);
-        if self.probes.get(&thread).is_none_or(|probe| probe.path != path) {
-            self.probes.insert(thread, Probe { path, is_first_sight });
+        if self
+            .probes
+            .get(&thread)
+            .is_none_or(|probe| probe.path != path)
+        {
+            self.probes.insert(
+                thread,
+                Probe {
+                    path,
+                    is_first_sight,
+                },
+            );
         }
     }
 
@@ -196,9 +215,13 @@ impl Paths {
                 if mode != libc::O_WRONLY {
                     let seen = self.access(path).seen;
                     self.see(path, Seen::Content);
-                    let unread =
-                        thread.bytes_read().map(|it| Unread { thread, bytes_read: it, seen });
-                    self.unread.extend(unread.map(|unread| (path.into(), unread)));
+                    let unread = thread.bytes_read().map(|it| Unread {
+                        thread,
+                        bytes_read: it,
+                        seen,
+                    });
+                    self.unread
+                        .extend(unread.map(|unread| (path.into(), unread)));
                 }
             }
             _ => self.see(path, Seen::Content),
@@ -211,7 +234,12 @@ impl Paths {
         for _ in 0..=INTERPRETERS_MAX {
             self.see(&program, Seen::Content);
             let next = interpreter_of(&program).and_then(|interpreter| {
-                self.resolve(thread, &thread.descriptor(libc::AT_FDCWD).ok()?, &interpreter, true)
+                self.resolve(
+                    thread,
+                    &thread.descriptor(libc::AT_FDCWD).ok()?,
+                    &interpreter,
+                    true,
+                )
             });
             let Some(next) = next else { return };
             program = next;
@@ -265,7 +293,10 @@ impl Paths {
     /// A lookup directly before the removal is a part of it, as in `rm -f`. After any other, the
     /// step may have acted on what it found.
     pub fn remove(&mut self, thread: Tracee, path: &Path) {
-        let probe = self.probes.remove(&thread).filter(|it| it.is_first_sight && it.path == path);
+        let probe = self
+            .probes
+            .remove(&thread)
+            .filter(|it| it.is_first_sight && it.path == path);
         let access = self.access(path);
         if access.seen == Seen::Metadata && !access.is_owned() {
             match probe {
@@ -327,7 +358,13 @@ impl Paths {
         let used = self.accesses.iter().filter(|(_, access)| access.is_used());
         let complete = |(path, access): (&OsString, &Access)| {
             let after = access.is_mutated().then(|| Found::at(path.as_ref()));
-            (TracedPath::new(path), Access { after, ..access.clone() })
+            (
+                TracedPath::new(path),
+                Access {
+                    after,
+                    ..access.clone()
+                },
+            )
         };
         used.map(complete).collect()
     }
@@ -337,14 +374,21 @@ impl Paths {
     pub fn end_item(&mut self, thread: Tracee, own: &[PathBuf]) {
         self.unread.clear();
         self.probes.clear();
-        let own: Vec<PathBuf> =
-            own.iter().filter_map(|path| self.resolve(thread, "/".as_ref(), path, true)).collect();
-        let above: HashSet<&OsStr> =
-            own.iter().flat_map(|path| path.ancestors()).map(Path::as_os_str).collect();
+        let own: Vec<PathBuf> = own
+            .iter()
+            .filter_map(|path| self.resolve(thread, "/".as_ref(), path, true))
+            .collect();
+        let above: HashSet<&OsStr> = own
+            .iter()
+            .flat_map(|path| path.ancestors())
+            .map(Path::as_os_str)
+            .collect();
         let own: HashSet<&OsStr> = own.iter().map(|path| path.as_os_str()).collect();
         let written = LazyCell::new(|| thread.files_open_for_writing());
         self.accesses.retain(|path, access| {
-            let is_own = Path::new(path).ancestors().any(|it| own.contains(it.as_os_str()))
+            let is_own = Path::new(path)
+                .ancestors()
+                .any(|it| own.contains(it.as_os_str()))
                 || above.contains(&**path) && access.listing.is_none();
             if is_own || !access.is_used() {
                 return false;
@@ -360,19 +404,37 @@ impl Paths {
 
 /// What later items inherit from one that may have changed a path, and has left it as `now`.
 fn inherit(access: &Access, now: Found, is_still_open: impl FnOnce() -> bool) -> Access {
-    let (is_file, was_absent) = (matches!(now, Found::File { .. }), access.before == Found::Absent);
+    let (is_file, was_absent) = (
+        matches!(now, Found::File { .. }),
+        access.before == Found::Absent,
+    );
     let was_read = access.seen == Seen::Content || access.module.is_some();
     if was_read && !was_absent || access.listing.is_some() && now == Found::Directory {
         // If the path has changed, the process holds something that no later run will find there.
         let Access { seen, module, .. } = *access;
-        let before = if access.listing.is_some() { now } else { access.before.clone() };
-        Access { seen, module, listing: access.listing.clone(), ..Access::new(before) }
+        let before = if access.listing.is_some() {
+            now
+        } else {
+            access.before.clone()
+        };
+        Access {
+            seen,
+            module,
+            listing: access.listing.clone(),
+            ..Access::new(before)
+        }
     } else if is_file && is_still_open() {
         // The tracer does not see writes to a descriptor.
-        Access { is_updated: true, ..Access::new(now) }
+        Access {
+            is_updated: true,
+            ..Access::new(now)
+        }
     } else if is_file && access.is_read_back && access.seen > Seen::Nothing {
         // Such as a download: the process would have used any file that it had found there.
-        Access { seen: Seen::Content, ..Access::new(now) }
+        Access {
+            seen: Seen::Content,
+            ..Access::new(now)
+        }
     } else {
         Access::new(now)
     }
@@ -401,8 +463,17 @@ fn hash_before(path: &Path, access: &mut Access) {
 
 fn interpreter_of(script: &Path) -> Option<PathBuf> {
     let mut start = Vec::new();
-    regular_file::open(script).ok()?.take(SHEBANG_BYTES_MAX).read_to_end(&mut start).ok()?;
-    let line = start.strip_prefix(b"#!")?.split(|byte| matches!(byte, b'\n' | 0)).next()?;
-    let word = line.split(|byte| matches!(byte, b' ' | b'\t')).find(|word| !word.is_empty())?;
+    regular_file::open(script)
+        .ok()?
+        .take(SHEBANG_BYTES_MAX)
+        .read_to_end(&mut start)
+        .ok()?;
+    let line = start
+        .strip_prefix(b"#!")?
+        .split(|byte| matches!(byte, b'\n' | 0))
+        .next()?;
+    let word = line
+        .split(|byte| matches!(byte, b' ' | b'\t'))
+        .find(|word| !word.is_empty())?;
     Some(OsStr::from_bytes(word).into())
 }

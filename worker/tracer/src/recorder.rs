@@ -49,8 +49,14 @@ struct Stop {
 
 impl Recorder {
     pub fn new(report_path: PathBuf) -> Recorder {
-        let micros = UNIX_EPOCH.elapsed().ok().and_then(|it| it.as_micros().try_into().ok());
-        let report = Report { started_at: micros.map(WallTime), ..Report::default() };
+        let micros = UNIX_EPOCH
+            .elapsed()
+            .ok()
+            .and_then(|it| it.as_micros().try_into().ok());
+        let report = Report {
+            started_at: micros.map(WallTime),
+            ..Report::default()
+        };
         let (own, paths, network, hints) = Default::default();
         Recorder {
             report_path: Some(report_path),
@@ -69,7 +75,13 @@ impl Recorder {
             match calls::by_number(call.number)
                 .filter(|_| call.architecture == filter::ARCHITECTURE)
             {
-                Some(known) => self.record(known, Stop { thread, arguments: call.arguments }),
+                Some(known) => self.record(
+                    known,
+                    Stop {
+                        thread,
+                        arguments: call.arguments,
+                    },
+                ),
                 None => Err(io::Error::other("it was built for another architecture")),
             }
         });
@@ -99,13 +111,21 @@ impl Recorder {
     /// Writes the report of the command, or of its current item. The tracer runs as the step's user,
     /// so a path from the step leads nowhere that the step could not write itself.
     pub fn write_report(&mut self) {
-        let Some(path) = self.report_path.take() else { return };
+        let Some(path) = self.report_path.take() else {
+            return;
+        };
         if !self.has_seen_call {
             self.note_gap("this system does not allow seccomp filters".to_owned());
         }
         let (accesses, connections) = (self.paths.accesses(), self.network.connections());
         // The step's result is still valid. Without a report it is only not cached.
-        if let Err(error) = (Report { accesses, connections, ..self.report.clone() }).write(&path) {
+        if let Err(error) = (Report {
+            accesses,
+            connections,
+            ..self.report.clone()
+        })
+        .write(&path)
+        {
             eprintln!("dagmar: cannot write the step's trace: {error}");
         }
     }
@@ -114,7 +134,10 @@ impl Recorder {
         let Err(error) = result else { return };
         // With these errors the thread is gone, or the kernel refuses the call too.
         let harmless = [libc::ESRCH, libc::ENOENT, libc::EFAULT, libc::ENAMETOOLONG];
-        if !error.raw_os_error().is_some_and(|errno| harmless.contains(&errno)) {
+        if !error
+            .raw_os_error()
+            .is_some_and(|errno| harmless.contains(&errno))
+        {
             self.note_gap(format!("cannot observe one of its programs: {error}"));
         }
     }
@@ -133,19 +156,30 @@ impl Recorder {
                 let flags = open_flags(stop, flags)?;
                 let is_exclusive = flags & libc::O_CREAT != 0 && flags & libc::O_EXCL != 0;
                 let follows = flags & libc::O_NOFOLLOW == 0 && !is_exclusive;
-                let path =
-                    if follows { path } else { PathArgument { follow: Follow::Never, ..path } };
+                let path = if follows {
+                    path
+                } else {
+                    PathArgument {
+                        follow: Follow::Never,
+                        ..path
+                    }
+                };
                 self.on_path(stop, path, |paths, path| paths.open(thread, path, flags))?;
             }
             Call::LookUp(argument) => {
                 let path = stop.path(argument)?;
-                match path.as_os_str().as_bytes().strip_prefix(ANNOUNCEMENT_PREFIX) {
+                match path
+                    .as_os_str()
+                    .as_bytes()
+                    .strip_prefix(ANNOUNCEMENT_PREFIX)
+                {
                     Some(announcement) => self.announce(thread, announcement),
                     // `fstat`, of a file that was recorded when it was opened.
                     None if path.as_os_str().is_empty() => {}
                     None => {
                         let path = self.resolve(stop, argument, &path)?;
-                        path.into_iter().for_each(|path| self.paths.look_up(thread, path));
+                        path.into_iter()
+                            .for_each(|path| self.paths.look_up(thread, path));
                     }
                 }
             }
@@ -228,9 +262,12 @@ impl Recorder {
 
     fn import(&mut self, thread: Tracee, hash_and_path: &[u8]) {
         let (hash, path) = hash_and_path.split_at(hash_and_path.len().min(64));
-        let path = self.paths.resolve(thread, "/".as_ref(), OsStr::from_bytes(path).as_ref(), true);
+        let path = self
+            .paths
+            .resolve(thread, "/".as_ref(), OsStr::from_bytes(path).as_ref(), true);
         if let Some(path) = path {
-            self.paths.import(&path, str::from_utf8(hash).ok().and_then(Digest::from_hex));
+            self.paths
+                .import(&path, str::from_utf8(hash).ok().and_then(Digest::from_hex));
         }
     }
 
@@ -251,22 +288,30 @@ impl Recorder {
         argument: PathArgument,
         path: &Path,
     ) -> io::Result<Option<PathBuf>> {
-        let descriptor =
-            argument.directory.map_or(libc::AT_FDCWD, |it| stop.arguments[it] as c_int);
-        let base =
-            if path.is_absolute() { "/".into() } else { stop.thread.descriptor(descriptor)? };
+        let descriptor = argument
+            .directory
+            .map_or(libc::AT_FDCWD, |it| stop.arguments[it] as c_int);
+        let base = if path.is_absolute() {
+            "/".into()
+        } else {
+            stop.thread.descriptor(descriptor)?
+        };
         let follow = argument.follow.applies(&stop.arguments);
         Ok(real_target(base).and_then(|base| self.paths.resolve(stop.thread, &base, path, follow)))
     }
 
     fn resolve_socket(&mut self, thread: Tracee, path: &Path) -> io::Result<Option<PathBuf>> {
-        Ok(self.paths.resolve(thread, &thread.descriptor(libc::AT_FDCWD)?, path, true))
+        Ok(self
+            .paths
+            .resolve(thread, &thread.descriptor(libc::AT_FDCWD)?, path, true))
     }
 
     /// A listing takes several calls, and only the first one, at offset 0, is announced.
     fn list(&mut self, stop: Stop, argument: PathArgument) -> io::Result<()> {
         let hint = self.hints.remove(&stop.thread);
-        let Some(path) = self.resolve(stop, argument, Path::new(""))? else { return Ok(()) };
+        let Some(path) = self.resolve(stop, argument, Path::new(""))? else {
+            return Ok(());
+        };
         let listing = self.paths.access(&path).listing.as_ref();
         let was_filtered = listing.is_some_and(|(filter, _)| *filter != ListingFilter::All);
         if let Some(Hint::FilterNextListing(filter)) = hint {
@@ -279,11 +324,17 @@ impl Recorder {
 
     fn rename(&mut self, stop: Stop, paths: [PathArgument; 2], flags: u32) -> io::Result<()> {
         let [from, to] = paths.map(|it| self.resolve(stop, it, &stop.path(it)?));
-        let (Some(from), Some(to)) = (from?, to?) else { return Ok(()) };
+        let (Some(from), Some(to)) = (from?, to?) else {
+            return Ok(());
+        };
         if flags & libc::RENAME_NOREPLACE != 0 && self.paths.found(&to) != Found::Absent {
             self.paths.see(&to, Seen::Metadata);
         } else {
-            self.paths.rename(stop.thread, [&from, &to], flags & libc::RENAME_EXCHANGE != 0);
+            self.paths.rename(
+                stop.thread,
+                [&from, &to],
+                flags & libc::RENAME_EXCHANGE != 0,
+            );
         }
         Ok(())
     }
@@ -296,7 +347,9 @@ impl Recorder {
         if address.is_system_socket() {
             return Ok(());
         }
-        let Some(path) = self.resolve_socket(thread, path)? else { return Ok(()) };
+        let Some(path) = self.resolve_socket(thread, path)? else {
+            return Ok(());
+        };
         if self.paths.found(&path) != Found::Special {
             self.paths.see(&path, Seen::Metadata);
         } else if !self.paths.access(&path).is_owned()

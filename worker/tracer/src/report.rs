@@ -71,7 +71,10 @@ pub enum Seen {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Found {
     Absent,
-    File { stamp: FileStamp, is_executable: bool },
+    File {
+        stamp: FileStamp,
+        is_executable: bool,
+    },
     Directory,
     Link(Vec<u8>),
     Special,
@@ -82,7 +85,10 @@ impl Report {
     pub fn write(&self, path: &Path) -> io::Result<()> {
         let mut body = Vec::new();
         encoding::encode_into(self, &mut body);
-        fs::write(path, envelope::seal(EnvelopeKind::TracerReport, VERSION, &body))
+        fs::write(
+            path,
+            envelope::seal(EnvelopeKind::TracerReport, VERSION, &body),
+        )
     }
 
     pub fn read(path: &Path) -> io::Result<Report> {
@@ -131,7 +137,10 @@ impl Found {
         let found = fs::symlink_metadata(path).and_then(|metadata| {
             Ok(if metadata.is_file() {
                 let is_executable = metadata.mode() & 0o100 != 0;
-                Found::File { stamp: FileStamp::of(&metadata), is_executable }
+                Found::File {
+                    stamp: FileStamp::of(&metadata),
+                    is_executable,
+                }
             } else if metadata.is_dir() {
                 Found::Directory
             } else if metadata.is_symlink() {
@@ -156,23 +165,45 @@ mod tests {
     fn a_report_matches_the_golden_file() {
         let mut stamp = FileStamp::default();
         stamp.size = 300;
-        let listing = Some((ListingFilter::All, vec![EntryName::new("data".as_ref(), true)]));
+        let listing = Some((
+            ListingFilter::All,
+            vec![EntryName::new("data".as_ref(), true)],
+        ));
         let accesses = [
-            Access { is_replaced: true, after: Some(Found::Special), ..Access::new(Found::Absent) },
+            Access {
+                is_replaced: true,
+                after: Some(Found::Special),
+                ..Access::new(Found::Absent)
+            },
             Access {
                 hash_before: Some(Digest([1; 32])),
                 seen: Seen::Content,
                 is_updated: true,
                 module: Some(Digest([2; 32])),
-                ..Access::new(Found::File { stamp, is_executable: true })
+                ..Access::new(Found::File {
+                    stamp,
+                    is_executable: true,
+                })
             },
-            Access { seen: Seen::Metadata, listing, ..Access::new(Found::Directory) },
-            Access { is_removed: true, ..Access::new(Found::Link(b"target".to_vec())) },
-            Access { is_read_back: true, ..Access::new(Found::Unreadable) },
+            Access {
+                seen: Seen::Metadata,
+                listing,
+                ..Access::new(Found::Directory)
+            },
+            Access {
+                is_removed: true,
+                ..Access::new(Found::Link(b"target".to_vec()))
+            },
+            Access {
+                is_read_back: true,
+                ..Access::new(Found::Unreadable)
+            },
         ];
         let report = Report {
             started_at: Some(WallTime(3)),
-            accesses: accesses.map(|access| (TracedPath::new("in"), access)).into(),
+            accesses: accesses
+                .map(|access| (TracedPath::new("in"), access))
+                .into(),
             connections: ["192.0.2.1:443".to_owned()].into(),
             sockets: [TracedPath::new("/run/db")].into(),
             values: ["rate".to_owned()].into(),

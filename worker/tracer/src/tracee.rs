@@ -63,7 +63,13 @@ impl Tracee {
     pub fn system_call(self) -> io::Result<SystemCall> {
         let mut call = SystemCall::default();
         // SAFETY: the kernel writes at most the given size, and all bit patterns are valid.
-        unsafe { self.request(GET_SYSCALL_INFO, size_of::<SystemCall>(), &raw mut call as usize) }?;
+        unsafe {
+            self.request(
+                GET_SYSCALL_INFO,
+                size_of::<SystemCall>(),
+                &raw mut call as usize,
+            )
+        }?;
         Ok(call)
     }
 
@@ -75,7 +81,11 @@ impl Tracee {
         // SAFETY: the registers are integers, and both requests take a pointer to this type.
         unsafe {
             let mut registers: libc::user_regs_struct = std::mem::zeroed();
-            let read = self.request(libc::PTRACE_GETREGS as c_long, 0, &raw mut registers as usize);
+            let read = self.request(
+                libc::PTRACE_GETREGS as c_long,
+                0,
+                &raw mut registers as usize,
+            );
             let (call, result) = (registers.orig_rax as i64, registers.rax as i64);
             // An interrupted `close` has released its descriptor.
             if read.is_ok()
@@ -84,8 +94,11 @@ impl Tracee {
                 && result == -i64::from(libc::EINTR)
             {
                 registers.rax = -ERESTARTNOHAND as u64;
-                let _ =
-                    self.request(libc::PTRACE_SETREGS as c_long, 0, &raw const registers as usize);
+                let _ = self.request(
+                    libc::PTRACE_SETREGS as c_long,
+                    0,
+                    &raw const registers as usize,
+                );
             }
         }
     }
@@ -101,12 +114,22 @@ impl Tracee {
         // SAFETY: by the caller's guarantee.
         let result =
             unsafe { libc::syscall(libc::SYS_ptrace, request, self.0 as c_long, address, data) };
-        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+        if result < 0 {
+            Err(io::Error::last_os_error())
+        } else {
+            Ok(())
+        }
     }
 
     pub fn read_memory(self, address: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let local = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
-        let remote = libc::iovec { iov_base: address as *mut _, iov_len: buffer.len() };
+        let local = libc::iovec {
+            iov_base: buffer.as_mut_ptr().cast(),
+            iov_len: buffer.len(),
+        };
+        let remote = libc::iovec {
+            iov_base: address as *mut _,
+            iov_len: buffer.len(),
+        };
         // SAFETY: only `local` is written, which is `buffer`.
         match unsafe { libc::process_vm_readv(self.0, &local, 1, &remote, 1, 0) } {
             ..0 => match io::Error::last_os_error() {
@@ -131,7 +154,8 @@ impl Tracee {
 
     pub fn read_word(self, address: u64) -> io::Result<u64> {
         let mut bytes = [0; 8];
-        self.read_memory(address, &mut bytes).map(|()| u64::from_ne_bytes(bytes))
+        self.read_memory(address, &mut bytes)
+            .map(|()| u64::from_ne_bytes(bytes))
     }
 
     /// Reads a path that ends with NUL.
@@ -139,7 +163,9 @@ impl Tracee {
         let mut bytes = Vec::new();
         while bytes.len() < libc::PATH_MAX as usize {
             let (start, position) = (bytes.len(), address.wrapping_add(bytes.len() as u64));
-            let length = FIRST_READ_BYTES.max(start as u64).min(PAGE_BYTES - position % PAGE_BYTES);
+            let length = FIRST_READ_BYTES
+                .max(start as u64)
+                .min(PAGE_BYTES - position % PAGE_BYTES);
             bytes.resize(start + length as usize, 0);
             self.read_memory(position, &mut bytes[start..])?;
             if let Some(end) = bytes[start..].iter().position(|byte| *byte == 0) {
@@ -157,27 +183,40 @@ impl Tracee {
     /// What a descriptor refers to, such as `/tmp/a` or `socket:[7]`. `AT_FDCWD` stands for the
     /// working directory.
     pub fn descriptor(self, descriptor: c_int) -> io::Result<PathBuf> {
-        let name = if descriptor == libc::AT_FDCWD { "cwd" } else { &format!("fd/{descriptor}") };
+        let name = if descriptor == libc::AT_FDCWD {
+            "cwd"
+        } else {
+            &format!("fd/{descriptor}")
+        };
         fs::read_link(self.proc_path(name))
     }
 
     pub fn files_open_for_writing(self) -> HashSet<PathBuf> {
-        let links = fs::read_dir(self.proc_path("fd")).into_iter().flatten().flatten();
+        let links = fs::read_dir(self.proc_path("fd"))
+            .into_iter()
+            .flatten()
+            .flatten();
         // The permissions of such a link are the mode of its descriptor.
         let writable = links.filter(|it| it.metadata().is_ok_and(|it| it.mode() & 0o200 != 0));
-        writable.filter_map(|link| fs::read_link(link.path()).ok()).collect()
+        writable
+            .filter_map(|link| fs::read_link(link.path()).ok())
+            .collect()
     }
 
     /// Whether nothing has been read from a descriptor yet.
     pub fn is_at_start(self, descriptor: c_int) -> io::Result<bool> {
         let info = fs::read_to_string(self.proc_path(&format!("fdinfo/{descriptor}")))?;
-        Ok(info.lines().any(|line| line.split_whitespace().eq(["pos:", "0"])))
+        Ok(info
+            .lines()
+            .any(|line| line.split_whitespace().eq(["pos:", "0"])))
     }
 
     /// The number of bytes that the process and its ended children have read so far.
     pub fn bytes_read(self) -> Option<u64> {
         let counters = fs::read_to_string(self.proc_path("io")).ok()?;
-        counters.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok())
+        counters
+            .lines()
+            .find_map(|line| line.strip_prefix("rchar: ")?.parse().ok())
     }
 
     /// The files that the kernel has mapped for a new program: no call names the dynamic loader.
@@ -204,7 +243,10 @@ mod tests {
             let mut buffer = [0; 10];
             read(own, bytes.as_ptr() as u64, &mut buffer).unwrap();
             assert_eq!(buffer, bytes);
-            assert_eq!(read(own, 0, &mut buffer).unwrap_err().raw_os_error(), Some(libc::EFAULT));
+            assert_eq!(
+                read(own, 0, &mut buffer).unwrap_err().raw_os_error(),
+                Some(libc::EFAULT)
+            );
         }
     }
 }

@@ -23,8 +23,14 @@ const NOT_FOUND: u8 = 127;
 
 const PTRACE_EVENT_STOP: c_int = 128;
 /// These reach the command too, because they are sent to the process group.
-const GROUP_SIGNALS: [c_int; 6] =
-    [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTERM, libc::SIGUSR1, libc::SIGUSR2];
+const GROUP_SIGNALS: [c_int; 6] = [
+    libc::SIGHUP,
+    libc::SIGINT,
+    libc::SIGQUIT,
+    libc::SIGTERM,
+    libc::SIGUSR1,
+    libc::SIGUSR2,
+];
 /// How often the wait for the last processes is interrupted.
 const TICK_US: u64 = 25_000;
 
@@ -42,7 +48,10 @@ pub fn run(report: PathBuf, program: &OsStr, arguments: &[OsString]) -> io::Resu
         }
         pid => Tracee(pid),
     };
-    GROUP_SIGNALS.into_iter().chain([libc::SIGALRM]).for_each(catch);
+    GROUP_SIGNALS
+        .into_iter()
+        .chain([libc::SIGALRM])
+        .for_each(catch);
     let mut recorder = Recorder::new(report);
     match child.seize() {
         Ok(()) => notify.write_all(&[1])?,
@@ -59,15 +68,20 @@ fn execute(mut attached: PipeReader, program: &OsStr, arguments: &[OsString]) ->
         // The tracer notices a failure, since it sees no call.
         let _ = filter::install();
     }
-    #[allow(clippy::disallowed_methods, reason = "the tracer already runs as the step's user")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the tracer already runs as the step's user"
+    )]
     let error = Command::new(program).args(arguments).exec();
     let (code, reason) = match error.kind() {
-        ErrorKind::NotFound => {
-            (NOT_FOUND, "program not found; check that it is installed and in PATH".to_owned())
-        }
-        ErrorKind::PermissionDenied => {
-            (CANNOT_EXECUTE, "not an executable file; try `chmod +x`".to_owned())
-        }
+        ErrorKind::NotFound => (
+            NOT_FOUND,
+            "program not found; check that it is installed and in PATH".to_owned(),
+        ),
+        ErrorKind::PermissionDenied => (
+            CANNOT_EXECUTE,
+            "not an executable file; try `chmod +x`".to_owned(),
+        ),
         _ => (CANNOT_EXECUTE, error.to_string()),
     };
     eprintln!("cannot start `{}`: {reason}", program.display());
@@ -148,8 +162,14 @@ fn catch(signal: c_int) {
 }
 
 fn start_ticking() {
-    let tick = libc::timeval { tv_sec: 0, tv_usec: TICK_US as _ };
-    let timer = libc::itimerval { it_interval: tick, it_value: tick };
+    let tick = libc::timeval {
+        tv_sec: 0,
+        tv_usec: TICK_US as _,
+    };
+    let timer = libc::itimerval {
+        it_interval: tick,
+        it_value: tick,
+    };
     // SAFETY: `timer` is valid for the call, and the old value is not requested.
     unsafe { libc::syscall(libc::SYS_setitimer, libc::ITIMER_REAL, &timer, 0_usize) };
 }

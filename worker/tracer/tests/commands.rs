@@ -14,53 +14,196 @@ use tempfile::TempDir;
 
 /// A name, a script that prepares the project, the step, and what is observed in the project.
 const CASES: &[(&str, &str, &str, &str)] = &[
-    ("read_and_write", "echo 1 >a", "cat a >b", "a: file, wrote b"),
+    (
+        "read_and_write",
+        "echo 1 >a",
+        "cat a >b",
+        "a: file, wrote b",
+    ),
     ("absent", "", "cat x/y/z || true", "x/y/z: absent"),
-    ("overwritten", "echo 1 >a; echo 2 >b", "cp a b", "a: file, wrote b"),
-    ("looked_up_then_written", "echo 1 >a", "cp a b", "a: file, b: absent or own, wrote b"),
-    ("exclusive", "", "dd of=a conv=excl </dev/null", "a: absent or own, wrote a"),
-    ("truncated_by_descriptor", "echo 1 >a; echo 2 >b", "sort -o b a", "a: file, wrote b"),
+    (
+        "overwritten",
+        "echo 1 >a; echo 2 >b",
+        "cp a b",
+        "a: file, wrote b",
+    ),
+    (
+        "looked_up_then_written",
+        "echo 1 >a",
+        "cp a b",
+        "a: file, b: absent or own, wrote b",
+    ),
+    (
+        "exclusive",
+        "",
+        "dd of=a conv=excl </dev/null",
+        "a: absent or own, wrote a",
+    ),
+    (
+        "truncated_by_descriptor",
+        "echo 1 >a; echo 2 >b",
+        "sort -o b a",
+        "a: file, wrote b",
+    ),
     ("temporary", "", "echo 1 >t; cat t; rm t", ""),
-    ("renamed_into_place", "echo 0 >b", "echo 1 >t; mv t b", "wrote b"),
-    ("renamed_directory", "", "mkdir t; echo 1 >t/a; mv t d", "wrote d, wrote d/a"),
-    ("moved_input", "echo 1 >a", "mv a b", "a: file, deleted a, wrote b, modified a"),
+    (
+        "renamed_into_place",
+        "echo 0 >b",
+        "echo 1 >t; mv t b",
+        "wrote b",
+    ),
+    (
+        "renamed_directory",
+        "",
+        "mkdir t; echo 1 >t/a; mv t d",
+        "wrote d, wrote d/a",
+    ),
+    (
+        "moved_input",
+        "echo 1 >a",
+        "mv a b",
+        "a: file, deleted a, wrote b, modified a",
+    ),
     ("deleted", "echo 1 >a", "rm -f a b", "deleted a, deleted b"),
     ("flag", "echo 1 >a", "test -f a; rm a", "a: file, deleted a"),
-    ("absent_flag", "", "test ! -f a; rm -f a", "a: absent, deleted a"),
-    ("checked_then_rebuilt", "echo 1 >a", "test -f a; rm a; echo 2 >a", "wrote a"),
-    ("sqlite_index", "touch d-wal d-shm", "cat d-wal d-shm; echo 1 >>d-shm", "d-wal: file"),
-    ("appended", "echo 1 >a", "echo 2 >>a", "a: file, wrote a, modified a"),
-    ("appended_to_nothing", "", "echo 2 >>a", "a: absent or empty, wrote a"),
-    ("edited", "echo 1 >a", "x=$(cat a); echo 2 >a", "a: file, wrote a, modified a"),
-    ("rewritten_equally", "echo 1 >a", "x=$(cat a); echo 1 >a", "a: file"),
+    (
+        "absent_flag",
+        "",
+        "test ! -f a; rm -f a",
+        "a: absent, deleted a",
+    ),
+    (
+        "checked_then_rebuilt",
+        "echo 1 >a",
+        "test -f a; rm a; echo 2 >a",
+        "wrote a",
+    ),
+    (
+        "sqlite_index",
+        "touch d-wal d-shm",
+        "cat d-wal d-shm; echo 1 >>d-shm",
+        "d-wal: file",
+    ),
+    (
+        "appended",
+        "echo 1 >a",
+        "echo 2 >>a",
+        "a: file, wrote a, modified a",
+    ),
+    (
+        "appended_to_nothing",
+        "",
+        "echo 2 >>a",
+        "a: absent or empty, wrote a",
+    ),
+    (
+        "edited",
+        "echo 1 >a",
+        "x=$(cat a); echo 2 >a",
+        "a: file, wrote a, modified a",
+    ),
+    (
+        "rewritten_equally",
+        "echo 1 >a",
+        "x=$(cat a); echo 1 >a",
+        "a: file",
+    ),
     ("opened_for_writing", "echo 1 >a", "cat <>a", "a: file"),
-    ("truncated_unread", "echo 1 >a", ": <>a; echo 2 >a", "wrote a"),
-    ("truncated_after_reading", "echo 1 >a", "cat <>a; echo 2 >a", "a: file, wrote a, modified a"),
-    ("made_executable", "echo : >a", "chmod +x a; ./a", "a: file, wrote a"),
-    ("links", "mkdir d; echo 1 >d/a; ln -s d l", "cat l/../l/a", "d/a: file, l: link"),
-    ("proc_aliases", "echo 1 >a", "cat /proc/self/cwd/a /dev/stdin", "a: file"),
-    ("listing", "mkdir d; touch d/a d/b", ": >d/out; echo d/*", "d: [a b], wrote d/out"),
-    ("emptied", "mkdir d; touch d/a", "echo d/*; rm d/a", "d: [a], deleted d/a"),
+    (
+        "truncated_unread",
+        "echo 1 >a",
+        ": <>a; echo 2 >a",
+        "wrote a",
+    ),
+    (
+        "truncated_after_reading",
+        "echo 1 >a",
+        "cat <>a; echo 2 >a",
+        "a: file, wrote a, modified a",
+    ),
+    (
+        "made_executable",
+        "echo : >a",
+        "chmod +x a; ./a",
+        "a: file, wrote a",
+    ),
+    (
+        "links",
+        "mkdir d; echo 1 >d/a; ln -s d l",
+        "cat l/../l/a",
+        "d/a: file, l: link",
+    ),
+    (
+        "proc_aliases",
+        "echo 1 >a",
+        "cat /proc/self/cwd/a /dev/stdin",
+        "a: file",
+    ),
+    (
+        "listing",
+        "mkdir d; touch d/a d/b",
+        ": >d/out; echo d/*",
+        "d: [a b], wrote d/out",
+    ),
+    (
+        "emptied",
+        "mkdir d; touch d/a",
+        "echo d/*; rm d/a",
+        "d: [a], deleted d/a",
+    ),
     (
         "recreated",
         "mkdir d; touch d/a",
         "rm -r d; mkdir d; : >d/b",
         "d: [], wrote d, deleted d/a, wrote d/b",
     ),
-    ("maybe_recreated", "", "test -d d || mkdir d", "d: [], wrote d"),
-    ("shared_directory", "", "mkdir -p d; : >d/a", "wrote d, wrote d/a"),
-    ("interpreter", "cp /bin/sh i; echo '#!./i' >s; chmod +x s", "./s", "i: file, s: file"),
+    (
+        "maybe_recreated",
+        "",
+        "test -d d || mkdir d",
+        "d: [], wrote d",
+    ),
+    (
+        "shared_directory",
+        "",
+        "mkdir -p d; : >d/a",
+        "wrote d, wrote d/a",
+    ),
+    (
+        "interpreter",
+        "cp /bin/sh i; echo '#!./i' >s; chmod +x s",
+        "./s",
+        "i: file, s: file",
+    ),
     ("named_pipe", "mkfifo p", ": <>p", "p: special, special p"),
     ("own_pipe", "", "mkfifo p; echo 1 >p & cat p; rm p", ""),
     ("background", "", "(echo 1 >a) & wait", "wrote a"),
-    ("bytecode", "mkdir __pycache__", ": >__pycache__/a.pyc; echo *", ".: []"),
-    ("private_files", "mkdir own; touch own/a", "cat own/a >own/b; echo *", ".: []"),
+    (
+        "bytecode",
+        "mkdir __pycache__",
+        ": >__pycache__/a.pyc; echo *",
+        ".: []",
+    ),
+    (
+        "private_files",
+        "mkdir own; touch own/a",
+        "cat own/a >own/b; echo *",
+        ".: []",
+    ),
 ];
 
 /// Python programs, and the connections that leave them.
 const CONNECTIONS: &[(&str, &str, &[&str])] = &[
-    ("refused", "socket().connect_ex(('127.0.0.1', 1))", &["127.0.0.1:1"]),
-    ("datagram", "socket(type=SOCK_DGRAM).sendto(b'', ('127.0.0.1', 9))", &["127.0.0.1:9"]),
+    (
+        "refused",
+        "socket().connect_ex(('127.0.0.1', 1))",
+        &["127.0.0.1:1"],
+    ),
+    (
+        "datagram",
+        "socket(type=SOCK_DGRAM).sendto(b'', ('127.0.0.1', 9))",
+        &["127.0.0.1:9"],
+    ),
     (
         "message",
         "socket(type=SOCK_DGRAM).sendmsg([b''], [], 0, ('127.0.0.1', 9))",
@@ -71,7 +214,11 @@ const CONNECTIONS: &[(&str, &str, &[&str])] = &[
         "s = create_server(('127.0.0.1', 0)); create_connection(s.getsockname()); s.accept()",
         &[],
     ),
-    ("own_path", "s = socket(AF_UNIX); s.bind('s'); s.listen(); socket(AF_UNIX).connect('s')", &[]),
+    (
+        "own_path",
+        "s = socket(AF_UNIX); s.bind('s'); s.listen(); socket(AF_UNIX).connect('s')",
+        &[],
+    ),
     ("absent_path", "socket(AF_UNIX).connect_ex('s')", &[]),
 ];
 
@@ -81,16 +228,32 @@ const RESIDENTS: &[(&str, &str, &[&str], &[&str])] = &[
     (
         "items_inherit_reads",
         "touch a b c; mkdir d",
-        &["read('a')", "read('b'); os.listdir('d'); os.access('x', 0)", "read('c')"],
-        &["a: file, b: file, d: [], x: absent", "a: file, b: file, c: file, d: [], x: absent"],
+        &[
+            "read('a')",
+            "read('b'); os.listdir('d'); os.access('x', 0)",
+            "read('c')",
+        ],
+        &[
+            "a: file, b: file, d: [], x: absent",
+            "a: file, b: file, c: file, d: [], x: absent",
+        ],
     ),
     (
         "items_inherit_no_writes",
         "",
-        &["", "os.makedirs('d'); write('d/a'); read('d/a')", "write('d/b')"],
+        &[
+            "",
+            "os.makedirs('d'); write('d/a'); read('d/a')",
+            "write('d/b')",
+        ],
         &["wrote d, wrote d/a", "wrote d/b"],
     ),
-    ("item_reads_an_earlier_write", "", &["", "write('a')", "read('a')"], &["wrote a", "a: file"]),
+    (
+        "item_reads_an_earlier_write",
+        "",
+        &["", "write('a')", "read('a')"],
+        &["wrote a", "a: file"],
+    ),
     (
         "items_inherit_a_download",
         "",
@@ -101,24 +264,39 @@ const RESIDENTS: &[(&str, &str, &[&str], &[&str])] = &[
         "item_replaces_an_earlier_input",
         "touch a",
         &["read('a')", "write('a')", ""],
-        &["a: file, wrote a, modified a", "a changed while the step ran"],
+        &[
+            "a: file, wrote a, modified a",
+            "a changed while the step ran",
+        ],
     ),
     (
         "input_changes_between_items",
         "touch a",
         &["read('a')", "", "announce('ignore'); write('a')", ""],
-        &["a: file", "a changed while the step ran", "a changed while the step ran"],
+        &[
+            "a: file",
+            "a changed while the step ran",
+            "a changed while the step ran",
+        ],
     ),
     (
         "item_writes_to_an_open_file",
         "",
-        &["log = open('a', 'wb', 0)", "log.write(b'1')", "log.write(b'2')"],
+        &[
+            "log = open('a', 'wb', 0)",
+            "log.write(b'1')",
+            "log.write(b'2')",
+        ],
         &["wrote a", "wrote a, modified a"],
     ),
     (
         "items_inherit_no_own_files",
         "mkdir -p in/1; touch in/1/a; ln -s in l",
-        &["", "announce(f'own{os.getcwd()}/l/1'); os.stat('in'); read('in/1/a')", ""],
+        &[
+            "",
+            "announce(f'own{os.getcwd()}/l/1'); os.stat('in'); read('in/1/a')",
+            "",
+        ],
         &["in: directory, in/1/a: file", "l: link"],
     ),
     (
@@ -151,7 +329,10 @@ for index, item in enumerate(sys.argv[2:]):
 
 fn main() -> ExitCode {
     let mut arguments = env::args_os().skip(1);
-    if arguments.next().is_some_and(|first| first == dagmar_tracer::ARGUMENT) {
+    if arguments
+        .next()
+        .is_some_and(|first| first == dagmar_tracer::ARGUMENT)
+    {
         return dagmar_tracer::main(arguments);
     }
     let files = CASES.iter().map(|(name, setup, step, expected)| {
@@ -169,7 +350,10 @@ fn main() -> ExitCode {
     });
     let residents = RESIDENTS.iter().map(|(name, setup, code, expected)| {
         test(name, move || {
-            assert_eq!(Vec::from_iter(serve(setup, code).iter().map(summary)), *expected)
+            assert_eq!(
+                Vec::from_iter(serve(setup, code).iter().map(summary)),
+                *expected
+            )
         })
     });
     let others = [
@@ -177,19 +361,35 @@ fn main() -> ExitCode {
             "items_inherit_announcements_and_connections",
             items_inherit_announcements_and_connections,
         ),
-        test("the_command_gets_descriptors_and_signals", the_command_gets_descriptors_and_signals),
-        test("the_exit_status_is_that_of_the_command", the_exit_status_is_that_of_the_command),
+        test(
+            "the_command_gets_descriptors_and_signals",
+            the_command_gets_descriptors_and_signals,
+        ),
+        test(
+            "the_exit_status_is_that_of_the_command",
+            the_exit_status_is_that_of_the_command,
+        ),
         test("signals_disturb_no_call", signals_disturb_no_call),
         test("announcements_are_recorded", announcements_are_recorded),
-        test("a_process_that_lingers_is_ended", a_process_that_lingers_is_ended),
+        test(
+            "a_process_that_lingers_is_ended",
+            a_process_that_lingers_is_ended,
+        ),
     ];
-    let tests = files.chain(network).chain(residents).chain(others).collect();
+    let tests = files
+        .chain(network)
+        .chain(residents)
+        .chain(others)
+        .collect();
     libtest_mimic::run(&Arguments::from_args(), tests).exit_code()
 }
 
 fn the_exit_status_is_that_of_the_command() {
     assert_eq!(trace("", &["sh", "-c", "exit 3"]).1.status.code(), Some(3));
-    assert_eq!(trace("", &["sh", "-c", "kill -TERM $$"]).1.status.signal(), Some(15));
+    assert_eq!(
+        trace("", &["sh", "-c", "kill -TERM $$"]).1.status.signal(),
+        Some(15)
+    );
     assert_eq!(trace("", &["no-such-program"]).1.status.code(), Some(127));
 }
 
@@ -212,8 +412,14 @@ announce('ignore'); os.access('ignored', os.F_OK); os.access('counted', os.F_OK)
 announce('path-files'); os.listdir('d')
 announce('packages'); os.listdir('d')
 os.stat('d/m.py'); announce('module/' + 64 * '0' + os.path.abspath('d/m.py'))";
-    let (observed, _) = trace("mkdir d d/a.dist-info; touch d/m.py", &["python3", "-Ic", program]);
-    assert_eq!(summary(&observed), "counted: absent, d: [a.dist-info], d/m.py: module");
+    let (observed, _) = trace(
+        "mkdir d d/a.dist-info; touch d/m.py",
+        &["python3", "-Ic", program],
+    );
+    assert_eq!(
+        summary(&observed),
+        "counted: absent, d: [a.dist-info], d/m.py: module"
+    );
     assert_eq!(Vec::from_iter(observed.values), ["n"]);
 }
 
@@ -224,10 +430,20 @@ read('own/parameters')";
     let first = format!("{first}; announce(f'own{{os.getcwd()}}/own')");
     let items = serve("mkdir own; touch own/parameters", &["", &first, ""]);
     assert_eq!(items[0].private_reads.len(), 1);
-    let Observed { connections, values, called, artifacts, private_reads, started_at, .. } =
-        &items[1];
+    let Observed {
+        connections,
+        values,
+        called,
+        artifacts,
+        private_reads,
+        started_at,
+        ..
+    } = &items[1];
     assert_eq!(*connections, ["127.0.0.1:1"]);
-    assert_eq!(Vec::from_iter(values.iter().chain(called).chain(artifacts)), ["n", "fit", "a/*"]);
+    assert_eq!(
+        Vec::from_iter(values.iter().chain(called).chain(artifacts)),
+        ["n", "fit", "a/*"]
+    );
     assert!(private_reads.is_empty());
     assert_eq!(*started_at, Some(items[0].started_at.unwrap()));
 }
@@ -235,15 +451,27 @@ read('own/parameters')";
 fn the_command_gets_descriptors_and_signals() {
     let step = "trap 'echo got >&3; exit 7' TERM; kill -TERM 0";
     let mut shell = Command::new("sh");
-    shell.args(["-c", "exec \"$@\" 3>&1 >/dev/null", "sh"]).arg(env::current_exe().unwrap());
-    shell.args([dagmar_tracer::ARGUMENT, "/dev/null", "sh", "-c", step]).process_group(0);
+    shell
+        .args(["-c", "exec \"$@\" 3>&1 >/dev/null", "sh"])
+        .arg(env::current_exe().unwrap());
+    shell
+        .args([dagmar_tracer::ARGUMENT, "/dev/null", "sh", "-c", step])
+        .process_group(0);
     let output = shell.output().unwrap();
-    assert_eq!((output.status.code(), &output.stdout[..]), (Some(7), &b"got\n"[..]));
+    assert_eq!(
+        (output.status.code(), &output.stdout[..]),
+        (Some(7), &b"got\n"[..])
+    );
 }
 
 /// `output` returns only when no process holds the pipes any more.
 fn a_process_that_lingers_is_ended() {
-    assert!(trace("", &["sh", "-c", "sleep 100000 &"]).1.status.success());
+    assert!(
+        trace("", &["sh", "-c", "sleep 100000 &"])
+            .1
+            .status
+            .success()
+    );
 }
 
 fn test(name: &str, run: impl FnOnce() + Send + 'static) -> Trial {
@@ -268,8 +496,15 @@ fn trace(setup: &str, command: &[&str]) -> (Observed, Output) {
 fn serve(setup: &str, code: &[&str]) -> Vec<Observed> {
     let project = Project::new(setup);
     let mut tracer = project.tracer(&[&["python3", "-Ic", RESIDENT], code].concat());
-    let mut process = tracer.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let (mut stdin, mut stdout) = (process.stdin.take().unwrap(), process.stdout.take().unwrap());
+    let mut process = tracer
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let (mut stdin, mut stdout) = (
+        process.stdin.take().unwrap(),
+        process.stdout.take().unwrap(),
+    );
     let observe = |index: usize| {
         let is_alive = stdout.read(&mut [0]).unwrap() > 0;
         let observed = project.observe(&index.to_string());
@@ -295,24 +530,46 @@ impl Project {
         let temp = tempfile::tempdir().unwrap();
         let project = temp.path().canonicalize().unwrap().join("project");
         std::fs::create_dir(&project).unwrap();
-        let status = Command::new("sh").args(["-ec", setup]).current_dir(&project).status();
+        let status = Command::new("sh")
+            .args(["-ec", setup])
+            .current_dir(&project)
+            .status();
         assert!(status.unwrap().success());
-        let layout = Layout { private: vec![project.join("own")], project, ..Layout::default() };
-        Project { layout, _temp: temp }
+        let layout = Layout {
+            private: vec![project.join("own")],
+            project,
+            ..Layout::default()
+        };
+        Project {
+            layout,
+            _temp: temp,
+        }
     }
 
     fn tracer(&self, command: &[&str]) -> Command {
-        let (project, mut tracer) =
-            (&self.layout.project, Command::new(env::current_exe().unwrap()));
-        tracer.arg(dagmar_tracer::ARGUMENT).arg(project.with_file_name("report")).args(command);
+        let (project, mut tracer) = (
+            &self.layout.project,
+            Command::new(env::current_exe().unwrap()),
+        );
+        tracer
+            .arg(dagmar_tracer::ARGUMENT)
+            .arg(project.with_file_name("report"))
+            .args(command);
         // A shim in PATH would search the project for its settings.
-        tracer.env("PATH", format!("/usr/bin:/bin:{}", env::var("PATH").unwrap()));
+        tracer.env(
+            "PATH",
+            format!("/usr/bin:/bin:{}", env::var("PATH").unwrap()),
+        );
         tracer.current_dir(project);
         tracer
     }
 
     fn observe(&self, report: &str) -> Observed {
-        observe(&self.layout.project.with_file_name(report), &self.layout, &FileHashes::default())
+        observe(
+            &self.layout.project.with_file_name(report),
+            &self.layout,
+            &FileHashes::default(),
+        )
     }
 }
 
@@ -327,13 +584,20 @@ fn summary(observed: &Observed) -> String {
             Observation::AbsentOrOwn(_) => "absent or own".to_owned(),
             Observation::Module(_) => "module".to_owned(),
             Observation::Listing(listing) => {
-                let names = listing.names.iter().map(|it| it.as_os_str().to_str().unwrap());
+                let names = listing
+                    .names
+                    .iter()
+                    .map(|it| it.as_os_str().to_str().unwrap());
                 format!("[{}]", names.collect::<Vec<_>>().join(" "))
             }
         };
         format!("{path}: {kind}")
     };
-    let inputs = observed.inputs.iter().filter(|input| input.path.is_in_project()).map(input);
+    let inputs = observed
+        .inputs
+        .iter()
+        .filter(|input| input.path.is_in_project())
+        .map(input);
     let writes = observed.writes.iter().map(|write| match write.state {
         FileState::Absent => format!("deleted {}", write.path),
         _ => format!("wrote {}", write.path),
@@ -343,5 +607,9 @@ fn summary(observed: &Observed) -> String {
         Doubt::ReadSpecialFile(path) => format!("special {path}"),
         other => other.to_string(),
     });
-    inputs.chain(writes).chain(doubts).collect::<Vec<_>>().join(", ")
+    inputs
+        .chain(writes)
+        .chain(doubts)
+        .collect::<Vec<_>>()
+        .join(", ")
 }

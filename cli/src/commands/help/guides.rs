@@ -36,7 +36,10 @@ pub enum Relevance {
 impl Guides {
     pub fn load() -> Result<Guides, Error> {
         let pages = serde_json::from_reader(ZlibDecoder::new(PACKED)).map_err(|error| {
-            Error::new(Code::Internal, format!("cannot read the embedded guides: {error}"))
+            Error::new(
+                Code::Internal,
+                format!("cannot read the embedded guides: {error}"),
+            )
         })?;
         Ok(Guides::new(pages))
     }
@@ -45,7 +48,11 @@ impl Guides {
     fn new(pages: BTreeMap<String, String>) -> Guides {
         let guides = pages.iter().map(|(path, text)| {
             let (chapter, name) = path.split_once('/').unwrap_or(("", path));
-            Guide { chapter: chapter.into(), name: name.into(), text: strip_comments(text) }
+            Guide {
+                chapter: chapter.into(),
+                name: name.into(),
+                text: strip_comments(text),
+            }
         });
         Guides(guides.collect())
     }
@@ -56,10 +63,15 @@ impl Guides {
 
     /// All guides by chapter, with their titles.
     pub fn index(&self) -> String {
-        let chapters = self.0.chunk_by(|a, b| a.chapter == b.chapter).map(|guides| {
-            let rows = guides.iter().map(|guide| format!("  {:24}{}\n", guide.name, guide.title()));
-            format!("{}:\n{}", guides[0].chapter, rows.collect::<String>())
-        });
+        let chapters = self
+            .0
+            .chunk_by(|a, b| a.chapter == b.chapter)
+            .map(|guides| {
+                let rows = guides
+                    .iter()
+                    .map(|guide| format!("  {:24}{}\n", guide.name, guide.title()));
+                format!("{}:\n{}", guides[0].chapter, rows.collect::<String>())
+            });
         chapters.collect::<Vec<_>>().join("\n")
     }
 
@@ -69,7 +81,11 @@ impl Guides {
         if query.is_empty() {
             return Vec::new();
         }
-        let mut matches: Vec<_> = self.0.iter().filter_map(|guide| guide.find(&query)).collect();
+        let mut matches: Vec<_> = self
+            .0
+            .iter()
+            .filter_map(|guide| guide.find(&query))
+            .collect();
         matches.sort_by_cached_key(|found| {
             Reverse((found.relevance, occurrences(&query, &found.guide.text)))
         });
@@ -94,7 +110,11 @@ impl Guide {
             };
             Some((relevance, count, Reverse(number), heading))
         });
-        ranked.max().map(|(relevance, _, _, heading)| Match { guide: self, heading, relevance })
+        ranked.max().map(|(relevance, _, _, heading)| Match {
+            guide: self,
+            heading,
+            relevance,
+        })
     }
 
     /// Each heading with the text below it, starting with the title.
@@ -115,16 +135,24 @@ impl Guide {
 }
 
 fn occurrences(query: &[String], text: &str) -> usize {
-    stems(text).windows(query.len()).filter(|words| *words == query).count()
+    stems(text)
+        .windows(query.len())
+        .filter(|words| *words == query)
+        .count()
 }
 
 /// The words of a text without their English endings, so that `cache` finds "Caching".
 fn stems(text: &str) -> Vec<String> {
-    let words = text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
+    let words = text
+        .split(|c: char| !c.is_alphanumeric())
+        .filter(|word| !word.is_empty());
     let stem = |word: String| {
         let endings = ["ing", "ies", "es", "s", "e", "y"].into_iter();
         let mut stems = endings.filter_map(|ending| word.strip_suffix(ending));
-        stems.find(|stem| stem.len() >= 3).unwrap_or(&word).to_owned()
+        stems
+            .find(|stem| stem.len() >= 3)
+            .unwrap_or(&word)
+            .to_owned()
     };
     words.map(str::to_lowercase).map(stem).collect()
 }
@@ -143,21 +171,41 @@ mod tests {
 
     fn guides() -> Guides {
         let pages = [
-            ("guides/caching", "# Caching\n\n<!-- setup\nhidden\n-->\n## Retries\nNone.\n"),
-            ("guides/maps", "# Maps and fan-out\n## Limits\nA retry.\n```sh\n## cache\n```\n"),
+            (
+                "guides/caching",
+                "# Caching\n\n<!-- setup\nhidden\n-->\n## Retries\nNone.\n",
+            ),
+            (
+                "guides/maps",
+                "# Maps and fan-out\n## Limits\nA retry.\n```sh\n## cache\n```\n",
+            ),
         ];
-        Guides::new(pages.map(|(path, text)| (path.to_owned(), text.to_owned())).into())
+        Guides::new(
+            pages
+                .map(|(path, text)| (path.to_owned(), text.to_owned()))
+                .into(),
+        )
     }
 
     #[test]
     fn titles_rank_before_headings_and_text() {
         let guides = guides();
         let search = |query| -> Vec<_> {
-            guides.search(query).iter().map(|found| (found.heading, found.relevance)).collect()
+            guides
+                .search(query)
+                .iter()
+                .map(|found| (found.heading, found.relevance))
+                .collect()
         };
-        assert_eq!(search("cache"), [("Caching", Relevance::Title), ("Limits", Relevance::Text)]);
+        assert_eq!(
+            search("cache"),
+            [("Caching", Relevance::Title), ("Limits", Relevance::Text)]
+        );
         assert_eq!(search("Fan out"), [("Maps and fan-out", Relevance::Title)]);
-        assert_eq!(search("retry"), [("Retries", Relevance::Heading), ("Limits", Relevance::Text)]);
+        assert_eq!(
+            search("retry"),
+            [("Retries", Relevance::Heading), ("Limits", Relevance::Text)]
+        );
         assert_eq!(search("hidden"), []);
         assert_eq!(search("?"), []);
     }

@@ -10,7 +10,9 @@ pub fn show(text: &str) -> Result<(), std::io::Error> {
     if !terminal::is_stdout_terminal() {
         return print(text);
     }
-    let pager = std::env::var("PAGER").ok().filter(|pager| !pager.is_empty());
+    let pager = std::env::var("PAGER")
+        .ok()
+        .filter(|pager| !pager.is_empty());
     let pager = pager.unwrap_or_else(|| "less".to_owned());
     let mut command = Command::new("/bin/sh");
     command.args(["-c", &pager]).stdin(Stdio::piped());
@@ -19,7 +21,10 @@ pub fn show(text: &str) -> Result<(), std::io::Error> {
         command.env("LESS", "FRX");
     }
     let mut child = command.spawn()?;
-    let written = child.stdin.take().map_or(Ok(()), |mut pipe| pipe.write_all(text.as_bytes()));
+    let written = child
+        .stdin
+        .take()
+        .map_or(Ok(()), |mut pipe| pipe.write_all(text.as_bytes()));
     let status = child.wait()?;
     match written {
         // The user quit the pager before the end.

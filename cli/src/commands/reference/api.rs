@@ -32,10 +32,15 @@ pub fn page() -> Page {
     let mut page = Page::new("API reference", "the files in proto/dagmar/v1");
     page.paragraph(INTRODUCTION);
     let mut types = Types::default();
-    types.add(Kind::Message(pool.get_message_by_name("dagmar.v1.Error").expect("Error exists")));
+    types.add(Kind::Message(
+        pool.get_message_by_name("dagmar.v1.Error")
+            .expect("Error exists"),
+    ));
     for service in pool.services() {
-        let methods: Vec<_> =
-            service.methods().filter(|it| access(it).allows(Role::Admin)).collect();
+        let methods: Vec<_> = service
+            .methods()
+            .filter(|it| access(it).allows(Role::Admin))
+            .collect();
         if methods.is_empty() {
             continue;
         }
@@ -48,9 +53,15 @@ pub fn page() -> Page {
         }
     }
     page.heading(2, "Messages");
-    types.messages.values().for_each(|message| message_section(&mut page, message));
+    types
+        .messages
+        .values()
+        .for_each(|message| message_section(&mut page, message));
     page.heading(2, "Enums");
-    types.enums.values().for_each(|enumeration| enum_section(&mut page, enumeration));
+    types
+        .enums
+        .values()
+        .for_each(|enumeration| enum_section(&mut page, enumeration));
     page
 }
 
@@ -68,8 +79,14 @@ impl Types {
                 self.add(message.map_entry_value_field().kind());
             }
             Kind::Message(message) if message.package_name() == PACKAGE => {
-                let is_new = self.messages.insert(message.name().into(), message.clone()).is_none();
-                message.fields().filter(|_| is_new).for_each(|field| self.add(field.kind()));
+                let is_new = self
+                    .messages
+                    .insert(message.name().into(), message.clone())
+                    .is_none();
+                message
+                    .fields()
+                    .filter(|_| is_new)
+                    .for_each(|field| self.add(field.kind()));
             }
             Kind::Enum(enumeration) => {
                 self.enums.insert(enumeration.name().into(), enumeration);
@@ -91,7 +108,11 @@ fn method_section(page: &mut Page, method: &MethodDescriptor) {
     page.heading(3, method.name());
     page.paragraph(&sentence(&comment(&method.parent_file(), method.path())));
     let message = |message: MessageDescriptor, is_stream: bool| {
-        format!("{}{}", if is_stream { "stream of " } else { "" }, link(message.name()))
+        format!(
+            "{}{}",
+            if is_stream { "stream of " } else { "" },
+            link(message.name())
+        )
     };
     let request = message(method.input(), method.is_client_streaming());
     let response = message(method.output(), method.is_server_streaming());
@@ -101,7 +122,9 @@ fn method_section(page: &mut Page, method: &MethodDescriptor) {
         Scope::Cluster => " in the whole cluster",
         Scope::Namespace | Scope::Public | Scope::Unspecified => "",
     };
-    let role = access(method).role.map_or("none".to_owned(), |role| format!("`{role}`{scope}"));
+    let role = access(method)
+        .role
+        .map_or("none".to_owned(), |role| format!("`{role}`{scope}"));
     let json = if method.is_client_streaming() {
         "not available".to_owned()
     } else {
@@ -122,7 +145,11 @@ fn message_section(page: &mut Page, message: &MessageDescriptor) {
     let rows = message.fields().map(|field| {
         let oneof = field.containing_oneof().filter(|_| !is_optional(&field));
         let oneof = oneof.map(|oneof| format!("Part of the oneof `{}`.", oneof.name()));
-        let description = join([sentence(&comment(&file, field.path()))].into_iter().chain(oneof));
+        let description = join(
+            [sentence(&comment(&file, field.path()))]
+                .into_iter()
+                .chain(oneof),
+        );
         [code_list([field.name()]), field_type(&field), description]
     });
     page.table(["Field", "Type", "Description"], rows);
@@ -134,7 +161,11 @@ fn enum_section(page: &mut Page, enumeration: &EnumDescriptor) {
     page.paragraph(&sentence(&comment(&file, enumeration.path())));
     let rows = enumeration.values().map(|value| {
         let description = sentence(&comment(&file, value.path()));
-        [code_list([value.name()]), value.number().to_string(), description]
+        [
+            code_list([value.name()]),
+            value.number().to_string(),
+            description,
+        ]
     });
     page.table(["Value", "Number", "Description"], rows);
 }

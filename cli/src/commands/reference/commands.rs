@@ -45,10 +45,16 @@ fn cli_section(page: &mut Page, dagmar: &Command, path: &[&str]) {
     let command = find(dagmar, path);
     let level = path.len() + 2;
     if DAEMONS.contains(&path) {
-        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+        let about = command
+            .get_about()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         let target = anchor(&title(path));
         page.heading(level, &title(path));
-        page.paragraph(&format!("{} See [Daemons](daemons.md#{target}).", sentence(&about)));
+        page.paragraph(&format!(
+            "{} See [Daemons](daemons.md#{target}).",
+            sentence(&about)
+        ));
     } else {
         section(page, dagmar, path, level);
     }
@@ -73,17 +79,24 @@ pub fn daemons() -> Page {
 }
 
 fn dagmar() -> Command {
-    let mut command = Arguments::command().disable_help_flag(true).disable_version_flag(true);
+    let mut command = Arguments::command()
+        .disable_help_flag(true)
+        .disable_version_flag(true);
     command.build();
     command
 }
 
 fn find<'c>(dagmar: &'c Command, path: &[&str]) -> &'c Command {
-    path.iter().fold(dagmar, |command, name| command.find_subcommand(name).expect(name))
+    path.iter().fold(dagmar, |command, name| {
+        command.find_subcommand(name).expect(name)
+    })
 }
 
 fn subcommands(command: &Command) -> impl Iterator<Item = &str> {
-    command.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name)
+    command
+        .get_subcommands()
+        .filter(|it| !it.is_hide_set())
+        .map(Command::get_name)
 }
 
 fn title(path: &[&str]) -> String {
@@ -96,9 +109,18 @@ fn section(page: &mut Page, dagmar: &Command, path: &[&str], level: usize) {
     let about = command.get_long_about().or(command.get_about());
     let aliases = code_list(command.get_visible_aliases());
     let aliases = (!aliases.is_empty()).then(|| format!("Alias: {aliases}."));
-    page.paragraph(&join(about.map(|it| sentence(&it.to_string())).into_iter().chain(aliases)));
+    page.paragraph(&join(
+        about
+            .map(|it| sentence(&it.to_string()))
+            .into_iter()
+            .chain(aliases),
+    ));
     let usage = command.clone().render_usage().to_string();
-    let usage: Vec<_> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
+    let usage: Vec<_> = usage
+        .trim_start_matches("Usage:")
+        .lines()
+        .map(str::trim)
+        .collect();
     page.usage(&usage.join("\n"));
     let parent = find(dagmar, &path[..path.len() - 1]);
     let inherited = parent.get_arguments().filter(|it| it.is_global_set());
@@ -107,14 +129,22 @@ fn section(page: &mut Page, dagmar: &Command, path: &[&str], level: usize) {
 
 /// Lists the arguments of a command, except the global ones that its parent has.
 fn options(page: &mut Page, command: &Command, inherited: &[&Arg]) {
-    let has_file = command.get_arguments().any(|it| it.get_id() == config::ARGUMENT);
+    let has_file = command
+        .get_arguments()
+        .any(|it| it.get_id() == config::ARGUMENT);
     let arguments = command
         .get_arguments()
         .filter(|it| !it.is_hide_set() && !it.is_hide_long_help_set())
         .filter(|it| !inherited.iter().any(|global| is_same(global, it)));
     let rows = arguments.map(|argument| {
-        let key = argument.get_long().filter(|_| has_file && argument.get_id() != config::ARGUMENT);
-        [names(argument), code_list(key.map(|key| key.replace('-', "_"))), description(argument)]
+        let key = argument
+            .get_long()
+            .filter(|_| has_file && argument.get_id() != config::ARGUMENT);
+        [
+            names(argument),
+            code_list(key.map(|key| key.replace('-', "_"))),
+            description(argument),
+        ]
     });
     page.table(["Option", "Key in the file", "Description"], rows);
 }
@@ -125,8 +155,14 @@ fn is_same(a: &Arg, b: &Arg) -> bool {
 }
 
 fn names(argument: &Arg) -> String {
-    let values = argument.get_value_names().filter(|_| argument.get_action().takes_values());
-    let values: String = values.unwrap_or_default().iter().map(|it| format!(" {it}")).collect();
+    let values = argument
+        .get_value_names()
+        .filter(|_| argument.get_action().takes_values());
+    let values: String = values
+        .unwrap_or_default()
+        .iter()
+        .map(|it| format!(" {it}"))
+        .collect();
     match (argument.get_short(), argument.get_long()) {
         (Some(short), Some(long)) => format!("`-{short}`, `--{long}{values}`"),
         (Some(short), None) => format!("`-{short}{values}`"),
@@ -136,7 +172,10 @@ fn names(argument: &Arg) -> String {
 }
 
 fn description(argument: &Arg) -> String {
-    let help = argument.get_long_help().or(argument.get_help()).map(ToString::to_string);
+    let help = argument
+        .get_long_help()
+        .or(argument.get_help())
+        .map(ToString::to_string);
     let help = help.unwrap_or_default();
     let mut parts: Vec<_> = help.split("\n\n").map(sentence).collect();
     let mut add = |label: &str, values: String| {
@@ -146,13 +185,27 @@ fn description(argument: &Arg) -> String {
         let choices = argument.get_possible_values();
         add(
             "Values",
-            code_list(choices.iter().filter(|it| !it.is_hide_set()).map(|it| it.get_name())),
+            code_list(
+                choices
+                    .iter()
+                    .filter(|it| !it.is_hide_set())
+                    .map(|it| it.get_name()),
+            ),
         );
         if !argument.is_hide_default_value_set() {
-            let defaults = argument.get_default_values().iter().map(|it| it.to_string_lossy());
-            add("Default", code_list(defaults.filter(|default| !default.is_empty())));
+            let defaults = argument
+                .get_default_values()
+                .iter()
+                .map(|it| it.to_string_lossy());
+            add(
+                "Default",
+                code_list(defaults.filter(|default| !default.is_empty())),
+            );
         }
     }
-    add("Environment variable", code_list(argument.get_env().map(|it| it.to_string_lossy())));
+    add(
+        "Environment variable",
+        code_list(argument.get_env().map(|it| it.to_string_lossy())),
+    );
     join(parts)
 }

@@ -18,12 +18,22 @@ pub fn page() -> Page {
     let rows = Code::ALL.map(|code| {
         let exit = Exit::from_error(&Error::new(code, "")) as u8;
         let (explanation, fix) = (escape(code.explanation()), escape(code.fix()));
-        [code.to_string(), code_list([code.reason()]), exit.to_string(), explanation, fix]
+        [
+            code.to_string(),
+            code_list([code.reason()]),
+            exit.to_string(),
+            explanation,
+            fix,
+        ]
     });
     page.table(["Code", "Reason", "Exit code", "Meaning", "Fix"], rows);
 
     for (is_warning, heading, introduction) in [
-        (false, "Pipeline errors", "`dagmar lint` reports all of them at once. No run starts."),
+        (
+            false,
+            "Pipeline errors",
+            "`dagmar lint` reports all of them at once. No run starts.",
+        ),
         (
             true,
             "Pipeline warnings",
@@ -32,7 +42,9 @@ pub fn page() -> Page {
     ] {
         page.heading(2, heading);
         page.paragraph(introduction);
-        let codes = DiagnosticCode::ALL.iter().filter(|code| code.is_warning() == is_warning);
+        let codes = DiagnosticCode::ALL
+            .iter()
+            .filter(|code| code.is_warning() == is_warning);
         let rows = codes.map(|it| [it.to_string(), escape(it.explanation()), escape(it.fix())]);
         page.table(["Code", "Meaning", "Fix"], rows);
     }

@@ -43,7 +43,9 @@ pub fn pipeline() -> Page {
         "What to write instead of the keys of Airflow, Argo, Dagu, DVC, GitHub Actions, GitLab CI \
          and Prefect. `dagmar lint` gives the same advice.",
     );
-    let rows = FOREIGN_KEYS.iter().map(|it| [code_list(it.words()), escape(&it.located_advice())]);
+    let rows = FOREIGN_KEYS
+        .iter()
+        .map(|it| [code_list(it.words()), escape(&it.located_advice())]);
     page.table(["Key", "In Dagmar"], rows);
     page
 }
@@ -51,31 +53,53 @@ pub fn pipeline() -> Page {
 pub fn configuration() -> Page {
     let mut page = Page::new("Configuration reference", SOURCE);
     page.paragraph(CONFIGURATION_INTRODUCTION);
-    CONFIGURATION_TABLES.iter().for_each(|table| section(&mut page, table));
+    CONFIGURATION_TABLES
+        .iter()
+        .for_each(|table| section(&mut page, table));
     page.heading(2, "Environment variables");
     page.paragraph(
         "The `dagmar` command reads these variables. For those that a step receives, see \
          [Step environment](step-environment.md).",
     );
-    let rows = VARIABLES.iter().map(|(name, text)| [code_list([name]), escape(text)]);
+    let rows = VARIABLES
+        .iter()
+        .map(|(name, text)| [code_list([name]), escape(text)]);
     page.table(["Variable", "Description"], rows);
     page
 }
 
 fn section(page: &mut Page, table: &Keys) {
     page.heading(2, table.title);
-    let types: Vec<_> = table.types.iter().map(|kind| format!("type: {kind}")).collect();
+    let types: Vec<_> = table
+        .types
+        .iter()
+        .map(|kind| format!("type: {kind}"))
+        .collect();
     let types = (!types.is_empty()).then(|| format!("{}.", code_list(types)));
-    let base =
-        table.base.map(|it| format!("It also has the [common keys](#{}).", anchor(it.title)));
+    let base = table
+        .base
+        .map(|it| format!("It also has the [common keys](#{}).", anchor(it.title)));
     let description = Some(escape(table.description));
-    page.paragraph(&join([types, description, base, table.guide.map(see)].into_iter().flatten()));
+    page.paragraph(&join(
+        [types, description, base, table.guide.map(see)]
+            .into_iter()
+            .flatten(),
+    ));
     // The introduction of the section gives the value of `type`.
-    let keys = table.own.iter().filter(|key| key.name != "type" || table.types.is_empty());
-    page.table(["Key", "Type", "Default", "Description"], keys.map(|key| row(table, key)));
+    let keys = table
+        .own
+        .iter()
+        .filter(|key| key.name != "type" || table.types.is_empty());
+    page.table(
+        ["Key", "Type", "Default", "Description"],
+        keys.map(|key| row(table, key)),
+    );
     // All step types reserve the same keys.
     if !table.planned.is_empty() && (table.base.is_none() || table.id == "task") {
-        page.paragraph(&format!("Reserved, and not supported yet: {}.", code_list(table.planned)));
+        page.paragraph(&format!(
+            "Reserved, and not supported yet: {}.",
+            code_list(table.planned)
+        ));
     }
 }
 
@@ -96,9 +120,22 @@ fn row(table: &Keys, key: &Key) -> [String; 4] {
     };
     let aliases =
         (!key.aliases.is_empty()).then(|| format!("Also written {}.", code_list(key.aliases)));
-    let guide = key.guide.filter(|guide| Some(*guide) != table.guide).map(see);
-    let description = join([escape(key.description)].into_iter().chain(aliases).chain(guide));
-    [code_list([key.name]), key.value.describe(&nested), escape(default), description]
+    let guide = key
+        .guide
+        .filter(|guide| Some(*guide) != table.guide)
+        .map(see);
+    let description = join(
+        [escape(key.description)]
+            .into_iter()
+            .chain(aliases)
+            .chain(guide),
+    );
+    [
+        code_list([key.name]),
+        key.value.describe(&nested),
+        escape(default),
+        description,
+    ]
 }
 
 /// A sentence that links to a page such as `guides/retries`.

@@ -37,8 +37,9 @@ impl Page {
         rows: impl IntoIterator<Item = [String; N]>,
     ) {
         let rows: Vec<_> = rows.into_iter().collect();
-        let columns: Vec<_> =
-            (0..N).filter(|column| rows.iter().any(|row| !row[*column].is_empty())).collect();
+        let columns: Vec<_> = (0..N)
+            .filter(|column| rows.iter().any(|row| !row[*column].is_empty()))
+            .collect();
         if columns.is_empty() {
             return;
         }
@@ -53,27 +54,42 @@ impl Page {
 
 /// Converts text whose only markup is code spans, such as a help text, to Markdown.
 pub fn escape(text: &str) -> String {
-    let parts = text
-        .split('`')
-        .enumerate()
-        .map(|(index, part)| if index % 2 == 0 { entities(part) } else { part.to_owned() });
+    let parts = text.split('`').enumerate().map(|(index, part)| {
+        if index % 2 == 0 {
+            entities(part)
+        } else {
+            part.to_owned()
+        }
+    });
     parts.collect::<Vec<_>>().join("`")
 }
 
 /// Like [`escape`], and ends the text with a full stop.
 pub fn sentence(text: &str) -> String {
     let text = escape(text.trim());
-    if text.is_empty() || text.ends_with(['.', '?', '…']) { text } else { text + "." }
+    if text.is_empty() || text.ends_with(['.', '?', '…']) {
+        text
+    } else {
+        text + "."
+    }
 }
 
 /// Joins the parts that are not empty with spaces.
 pub fn join(parts: impl IntoIterator<Item = String>) -> String {
-    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
+    parts
+        .into_iter()
+        .filter(|part| !part.is_empty())
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Formats words as code, separated by commas.
 pub fn code_list(words: impl IntoIterator<Item = impl AsRef<str>>) -> String {
-    words.into_iter().map(|word| format!("`{}`", word.as_ref())).collect::<Vec<_>>().join(", ")
+    words
+        .into_iter()
+        .map(|word| format!("`{}`", word.as_ref()))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// A link to a heading of the same page.
@@ -87,18 +103,28 @@ pub fn anchor(heading: &str) -> String {
 }
 
 fn entities(text: &str) -> String {
-    let replacements = [("&", "&amp;"), ("<", "&lt;"), ("*", "&#42;"), ("[", "&#91;")];
-    replacements.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
+    let replacements = [
+        ("&", "&amp;"),
+        ("<", "&lt;"),
+        ("*", "&#42;"),
+        ("[", "&#91;"),
+    ];
+    replacements
+        .iter()
+        .fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
 }
 
 /// Escapes `|` as an entity, because renderers disagree about a backslash in a code span.
 fn cell(markdown: &str) -> String {
     let line = markdown.split_whitespace().collect::<Vec<_>>().join(" ");
-    let parts = line.split('`').enumerate().map(|(index, part)| match index % 2 {
-        0 => part.to_owned(),
-        _ if part.contains('|') => format!("<code>{}</code>", entities(part)),
-        _ => format!("`{part}`"),
-    });
+    let parts = line
+        .split('`')
+        .enumerate()
+        .map(|(index, part)| match index % 2 {
+            0 => part.to_owned(),
+            _ if part.contains('|') => format!("<code>{}</code>", entities(part)),
+            _ => format!("`{part}`"),
+        });
     parts.collect::<String>().replace('|', "&#124;")
 }
 

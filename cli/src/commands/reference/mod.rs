@@ -45,16 +45,25 @@ fn the_pages_are_up_to_date() {
             stale.push(name);
         }
     }
-    assert!(stale.is_empty(), "out of date in docs/reference: {stale:?}; run `just generate`");
+    assert!(
+        stale.is_empty(),
+        "out of date in docs/reference: {stale:?}; run `just generate`"
+    );
 }
 
 #[test]
 fn links_within_a_page_have_exactly_one_target() {
     for (name, page) in pages() {
         let headings = page.text().lines().filter(|line| line.starts_with('#'));
-        let anchors: Vec<_> =
-            headings.map(|line| markdown::anchor(line.trim_start_matches(['#', ' ']))).collect();
-        for (target, _) in page.text().split("](#").skip(1).filter_map(|it| it.split_once(')')) {
+        let anchors: Vec<_> = headings
+            .map(|line| markdown::anchor(line.trim_start_matches(['#', ' '])))
+            .collect();
+        for (target, _) in page
+            .text()
+            .split("](#")
+            .skip(1)
+            .filter_map(|it| it.split_once(')'))
+        {
             let count = anchors.iter().filter(|anchor| *anchor == target).count();
             assert_eq!(count, 1, "{name}.md#{target}");
         }

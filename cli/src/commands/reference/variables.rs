@@ -18,9 +18,18 @@ pub const VARIABLES: &[(&str, &str)] = &[
         "DAGMAR_TOKEN",
         "The token for the cluster. It overrides `DAGMAR_TOKEN_FILE` and saved credentials.",
     ),
-    ("DAGMAR_TOKEN_FILE", "The file with the token for the cluster, like `--token-file`."),
-    ("DAGMAR_ID_TOKEN", "The OIDC token with which `dagmar login` signs in as a CI job."),
-    ("DAGMAR_DIR", "The directory that holds local runs and artifacts, instead of `.dagmar`."),
+    (
+        "DAGMAR_TOKEN_FILE",
+        "The file with the token for the cluster, like `--token-file`.",
+    ),
+    (
+        "DAGMAR_ID_TOKEN",
+        "The OIDC token with which `dagmar login` signs in as a CI job.",
+    ),
+    (
+        "DAGMAR_DIR",
+        "The directory that holds local runs and artifacts, instead of `.dagmar`.",
+    ),
     (
         "DAGMAR_SNAPSHOT_MAX_FILES",
         "The number of project files that a run in place records. Default: 20000. `0` turns \
@@ -67,10 +76,19 @@ pub const VARIABLES: &[(&str, &str)] = &[
         "With `1`, `run --logs` and `logs -f` update the progress bars of steps with carriage returns, \
          although the output is not a terminal. It is meant for Jupyter.",
     ),
-    ("DAGMAR_BIN", "The `dagmar` binary that the Python and Rust SDKs run."),
+    (
+        "DAGMAR_BIN",
+        "The `dagmar` binary that the Python and Rust SDKs run.",
+    ),
     ("RUNNABLE_RUN_ID", "The id of a new run, like `--run-id`."),
-    ("NO_COLOR", "Turns off coloured output, unless `--color always` is given."),
-    ("PAGER", "The pager of `dagmar help`. The default is `less`."),
+    (
+        "NO_COLOR",
+        "Turns off coloured output, unless `--color always` is given.",
+    ),
+    (
+        "PAGER",
+        "The pager of `dagmar help`. The default is `less`.",
+    ),
     (
         "OTEL_EXPORTER_OTLP_ENDPOINT",
         "An OpenTelemetry collector (OTLP over HTTP) that receives each finished run as a trace.",
@@ -78,12 +96,19 @@ pub const VARIABLES: &[(&str, &str)] = &[
 ];
 
 /// Variables that Dagmar sets for itself.
-const INTERNAL: [&str; 4] =
-    ["DAGMAR_COMPLETE", "DAGMAR_PARAMETERS", "DAGMAR_RUN", super::WRITE_VARIABLE];
+const INTERNAL: [&str; 4] = [
+    "DAGMAR_COMPLETE",
+    "DAGMAR_PARAMETERS",
+    "DAGMAR_RUN",
+    super::WRITE_VARIABLE,
+];
 
 fn sources(path: &Path) -> String {
     match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().map(|entry| sources(&entry.path())).collect(),
+        Ok(entries) => entries
+            .flatten()
+            .map(|entry| sources(&entry.path()))
+            .collect(),
         Err(_) => fs::read_to_string(path).expect("read the source file"),
     }
 }
@@ -91,13 +116,18 @@ fn sources(path: &Path) -> String {
 #[test]
 fn every_variable_that_the_cli_names_is_documented() {
     let directories = ["cli/src", "common/client/src", "common/submission/src"];
-    let code = directories.map(|directory| sources(&super::repository().join(directory))).concat();
+    let code = directories
+        .map(|directory| sources(&super::repository().join(directory)))
+        .concat();
     let is_variable = |literal: &&str| {
         let name = literal.strip_prefix("DAGMAR_").unwrap_or_default();
         name.ends_with(char::is_uppercase) && name.chars().all(|c| c.is_uppercase() || c == '_')
     };
     for variable in code.split('"').filter(is_variable) {
         let is_documented = VARIABLES.iter().any(|(name, _)| *name == variable);
-        assert!(is_documented || INTERNAL.contains(&variable), "{variable} is not documented");
+        assert!(
+            is_documented || INTERNAL.contains(&variable),
+            "{variable} is not documented"
+        );
     }
 }

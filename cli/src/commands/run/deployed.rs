@@ -23,7 +23,9 @@ const FILE_EXTENSIONS: [&str; 5] = ["yaml", "yml", "json", "py", "ipynb"];
 /// The argument, if it can only be the name of a deployed pipeline.
 pub fn name(arguments: &RunArguments) -> Option<&str> {
     let argument = arguments.file.as_deref()?;
-    argument.to_str().filter(|text| is_name(text) && !source::is_file(argument))
+    argument
+        .to_str()
+        .filter(|text| is_name(text) && !source::is_file(argument))
 }
 
 fn is_name(text: &str) -> bool {
@@ -43,15 +45,23 @@ pub fn of_earlier_run(
 ) -> Result<Option<(String, Arguments)>, Error> {
     let has_source = arguments.file.is_some() || !arguments.command.is_empty();
     let is_local = session.service.shares_working_tree();
-    let Some(from) =
-        arguments.from.as_ref().filter(|_| !has_source && !is_local && arguments.step.is_none())
+    let Some(from) = arguments
+        .from
+        .as_ref()
+        .filter(|_| !has_source && !is_local && arguments.step.is_none())
     else {
         return Ok(None);
     };
-    let run_log = session.service.run_log(&session.resolve_run("run --from", from)?)?;
-    let Some(deployment) = &run_log.record.context.deployment else { return Ok(None) };
+    let run_log = session
+        .service
+        .run_log(&session.resolve_run("run --from", from)?)?;
+    let Some(deployment) = &run_log.record.context.deployment else {
+        return Ok(None);
+    };
     let own = run_log.record.own_parameters(&run_log.decode_graph()?);
-    let texts = own.iter().map(|(name, value)| (name.to_string(), value.unquoted()));
+    let texts = own
+        .iter()
+        .map(|(name, value)| (name.to_string(), value.unquoted()));
     Ok(Some((deployment.pipeline.clone(), texts.collect())))
 }
 
@@ -78,15 +88,38 @@ pub fn execute(
         run_id: arguments.run_id.clone().unwrap_or_default(),
         tag: arguments.tag.clone(),
     })?;
-    let v1::StartPipelineResponse { run_id, version, partition, is_duplicate, warnings } = response;
-    let started = StartedRun { warnings, ..StartedRun::detached(check_run_id(&run_id)?) };
-    let period = if partition.is_empty() { String::new() } else { format!(" for {partition}") };
-    let repeated = if is_duplicate { ", already started with this idempotency key" } else { "" };
-    session.notices().info(format!("{run_id}  version {version} of {name}{period}{repeated}"));
+    let v1::StartPipelineResponse {
+        run_id,
+        version,
+        partition,
+        is_duplicate,
+        warnings,
+    } = response;
+    let started = StartedRun {
+        warnings,
+        ..StartedRun::detached(check_run_id(&run_id)?)
+    };
+    let period = if partition.is_empty() {
+        String::new()
+    } else {
+        format!(" for {partition}")
+    };
+    let repeated = if is_duplicate {
+        ", already started with this idempotency key"
+    } else {
+        ""
+    };
+    session.notices().info(format!(
+        "{run_id}  version {version} of {name}{period}{repeated}"
+    ));
     follow::report_start(session, &started);
     if !arguments.detach {
         let options = FollowOptions::from_flags(arguments.verbosity, arguments.output);
-        let options = FollowOptions { has_output: arguments.logs, has_result: true, ..options };
+        let options = FollowOptions {
+            has_output: arguments.logs,
+            has_result: true,
+            ..options
+        };
         return follow::to_end(session, started, options);
     }
     if arguments.output == OutputFormat::Table {
@@ -106,7 +139,10 @@ fn check_options(name: &str, arguments: &RunArguments) -> Result<(), Error> {
     let options = [
         ("--config", arguments.parameters.config.is_some()),
         ("--step", arguments.step.is_some()),
-        ("--from", arguments.from.is_some() && arguments.file.is_some()),
+        (
+            "--from",
+            arguments.from.is_some() && arguments.file.is_some(),
+        ),
         ("--debug", arguments.debug),
         ("--dry-run", arguments.dry_run),
         ("--use-cached", arguments.use_cached.is_some()),
@@ -115,10 +151,17 @@ fn check_options(name: &str, arguments: &RunArguments) -> Result<(), Error> {
         ("--trace", arguments.trace),
         ("--stdin-parameters", arguments.stdin_parameters),
     ];
-    let Some((option, _)) = options.into_iter().find(|(_, is_set)| *is_set) else { return Ok(()) };
-    let error = Error::new(Code::Usage, format!("{option} does not apply to a deployed pipeline"))
-        .with_detail(format!("there is no file {name}, so it is taken as a pipeline's name"))
-        .with_help(format!("dagmar run FILE {option} …"));
+    let Some((option, _)) = options.into_iter().find(|(_, is_set)| *is_set) else {
+        return Ok(());
+    };
+    let error = Error::new(
+        Code::Usage,
+        format!("{option} does not apply to a deployed pipeline"),
+    )
+    .with_detail(format!(
+        "there is no file {name}, so it is taken as a pipeline's name"
+    ))
+    .with_help(format!("dagmar run FILE {option} …"));
     Err(match option {
         "--step" => error.with_help("dagmar retry RUN --step NAME    reruns a step of a run"),
         _ => error,
@@ -131,8 +174,19 @@ mod tests {
 
     #[test]
     fn a_mistyped_file_is_not_taken_for_a_name() {
-        assert!(["nightly", "sales.daily", "etl-v2"].into_iter().all(is_name));
-        let files = ["-", "etl.yaml", "flow.py", "flow.py:train", "report:load", "./nightly"];
+        assert!(
+            ["nightly", "sales.daily", "etl-v2"]
+                .into_iter()
+                .all(is_name)
+        );
+        let files = [
+            "-",
+            "etl.yaml",
+            "flow.py",
+            "flow.py:train",
+            "report:load",
+            "./nightly",
+        ];
         assert!(!files.into_iter().any(is_name));
     }
 }

@@ -102,9 +102,11 @@ pub fn execute(
         [] => contexts::selected_namespace(on.unwrap_or_default())?,
         [only] => only.clone(),
         _ => {
-            return Err(Error::new(Code::Usage, "an autoscaler serves one namespace")
-                .with_help("one `dagmar worker scale` for each, with its own --pool")
-                .into());
+            return Err(
+                Error::new(Code::Usage, "an autoscaler serves one namespace")
+                    .with_help("one `dagmar worker scale` for each, with its own --pool")
+                    .into(),
+            );
         }
     };
     let (endpoints, client) = connect_or_local(on, token_file)?;
@@ -119,7 +121,11 @@ pub fn execute(
     if arguments.dry_run {
         for SchedulerCommand { argv, stdin } in autoscaler.dry_run()? {
             let argv: Vec<_> = argv.iter().map(|argument| shell_quote(argument)).collect();
-            print_line(format!("{} <<'END'\n{}\nEND", argv.join(" "), stdin.trim_end()))?;
+            print_line(format!(
+                "{} <<'END'\n{}\nEND",
+                argv.join(" "),
+                stdin.trim_end()
+            ))?;
         }
 
         return Ok(Exit::Success);
@@ -136,13 +142,20 @@ pub fn execute(
 
 fn pool_config(arguments: &ScaleArguments) -> PoolConfig {
     let locations = [SecretLocation::Variable, SecretLocation::File];
-    let secrets =
-        arguments.secret.iter().flat_map(|name| locations.map(|location| location.label(name)));
+    let secrets = arguments
+        .secret
+        .iter()
+        .flat_map(|name| locations.map(|location| location.label(name)));
     PoolConfig {
         name: arguments.pool.clone(),
         max_workers: arguments.max_workers,
         steps_per_worker: arguments.steps_per_worker,
-        labels: arguments.label.iter().cloned().chain(secrets.flatten()).collect(),
+        labels: arguments
+            .label
+            .iter()
+            .cloned()
+            .chain(secrets.flatten())
+            .collect(),
         resources: arguments.resource.clone(),
         lifetime: arguments.lifetime,
         start_timeout: arguments.start_within,
@@ -156,15 +169,25 @@ fn worker_template(
     namespace: Namespace,
 ) -> Result<WorkerTemplate, Error> {
     // Not checked by the argument parser, whose error message would echo the value.
-    if arguments.secret.iter().any(|name| name.contains(['=', ',', ':'])) {
+    if arguments
+        .secret
+        .iter()
+        .any(|name| name.contains(['=', ',', ':']))
+    {
         let message = "`--secret` takes the name of one secret, without a value or a namespace";
         return Err(Error::new(Code::Usage, message));
     }
     if arguments.join.is_none() && coordinator.scheme == Scheme::Https {
-        return Err(Error::new(Code::Usage, format!("workers cannot join through {coordinator}"))
-            .with_help("--join HOST:PORT    with the address of a coordinator"));
+        return Err(Error::new(
+            Code::Usage,
+            format!("workers cannot join through {coordinator}"),
+        )
+        .with_help("--join HOST:PORT    with the address of a coordinator"));
     }
-    let join = arguments.join.clone().unwrap_or_else(|| coordinator.to_string());
+    let join = arguments
+        .join
+        .clone()
+        .unwrap_or_else(|| coordinator.to_string());
     if Address::parse(&join).is_ok_and(|address| address.is_loopback()) {
         session.hint(&format!(
             "{join} is only reachable from this host; use --join to give workers another \

@@ -30,7 +30,11 @@ fn watched(eta: Option<Eta>, screen: Screen, change: impl Fn(&mut RunProgress)) 
 }
 
 fn between(earliest: u32, latest: u32) -> Option<Eta> {
-    Some(Eta::Between { earliest: at(earliest), latest: at(latest), runs: 5 })
+    Some(Eta::Between {
+        earliest: at(earliest),
+        latest: at(latest),
+        runs: 5,
+    })
 }
 
 fn add_nested_maps(progress: &mut RunProgress) {
@@ -59,7 +63,10 @@ fn a_map_has_a_bar_with_counts_and_time_left() {
 
 #[test]
 fn a_narrow_screen_abbreviates_the_labels() {
-    let narrow = Screen { width: 40, ..Screen::plain() };
+    let narrow = Screen {
+        width: 40,
+        ..Screen::plain()
+    };
     assert_eq!(
         watched(between(40, 40), narrow, |_| {}),
         [
@@ -70,7 +77,14 @@ fn a_narrow_screen_abbreviates_the_labels() {
         ]
     );
     assert_eq!(
-        watched(between(40, 40), Screen { has_symbols: false, ..narrow }, |_| {}),
+        watched(
+            between(40, 40),
+            Screen {
+                has_symbols: false,
+                ..narrow
+            },
+            |_| {}
+        ),
         [
             "run  greedy~th-1608  14s, about 26s left",
             "  ok   extract   0.4s",
@@ -84,14 +98,23 @@ fn a_narrow_screen_abbreviates_the_labels() {
 fn the_header_has_an_estimate_only_while_it_is_plausible() {
     let check = |eta, expected: &str| {
         let header = watched(eta, Screen::plain(), |_| {}).remove(0);
-        assert_eq!(header, format!("● greedy-yonath-1608  14s elapsed{expected}"));
+        assert_eq!(
+            header,
+            format!("● greedy-yonath-1608  14s elapsed{expected}")
+        );
     };
     check(None, "");
     check(between(10, 60), ", up to 46s left");
     check(between(5, 10), "");
     // The map alone needs 20 more seconds.
     check(between(15, 20), "");
-    check(Some(Eta::Late { longest: Span(SECOND), runs: 5 }), ", longer than usual");
+    check(
+        Some(Eta::Late {
+            longest: Span(SECOND),
+            runs: 5,
+        }),
+        ", longer than usual",
+    );
 }
 
 #[test]
@@ -101,7 +124,10 @@ fn a_paused_run_has_no_estimates() {
         progress.summary.reason = "paused by anna".to_owned();
     });
     assert!(!lines.concat().contains("left"), "{lines:#?}");
-    assert_eq!(lines[4], "  paused by anna: dagmar resume greedy-yonath-1608");
+    assert_eq!(
+        lines[4],
+        "  paused by anna: dagmar resume greedy-yonath-1608"
+    );
 }
 
 #[test]
@@ -120,7 +146,14 @@ fn nested_maps_follow_their_step() {
 
 #[test]
 fn a_nested_map_keeps_its_index_on_a_narrow_screen() {
-    let lines = watched(None, Screen { width: 40, ..Screen::plain() }, add_nested_maps);
+    let lines = watched(
+        None,
+        Screen {
+            width: 40,
+            ..Screen::plain()
+        },
+        add_nested_maps,
+    );
     assert!(lines[4].starts_with("  ● …re[10].folds ━"), "{lines:#?}");
 }
 
@@ -128,7 +161,10 @@ fn a_nested_map_keeps_its_index_on_a_narrow_screen() {
 fn only_the_outermost_map_has_an_estimate() {
     let has_estimate = |is_outer_map| {
         let lines = watched(None, Screen::plain(), |progress| {
-            let inner = StepProgress { name: "square.0.folds".into(), ..progress.steps[1].clone() };
+            let inner = StepProgress {
+                name: "square.0.folds".into(),
+                ..progress.steps[1].clone()
+            };
             progress.nested_maps = vec![inner];
             progress.steps[1].is_map = is_outer_map;
         });
@@ -170,7 +206,13 @@ fn the_display_fits_every_screen() {
     };
     for (width, height) in (20..100).zip((6..12).cycle()) {
         for (has_symbols, has_color) in [(false, false), (true, false), (true, true)] {
-            let screen = Screen { width, height, has_symbols, has_color, is_live: true };
+            let screen = Screen {
+                width,
+                height,
+                has_symbols,
+                has_color,
+                is_live: true,
+            };
             let lines = watched(between(900_000, 990_000), screen, crowd);
             assert!(lines.len() < height, "{screen:?}: {lines:#?}");
             assert!(
@@ -184,9 +226,15 @@ fn the_display_fits_every_screen() {
 
 #[test]
 fn erasing_includes_the_rows_that_a_resize_has_wrapped() {
-    let wide = Screen { has_color: true, ..Screen::plain() };
+    let wide = Screen {
+        has_color: true,
+        ..Screen::plain()
+    };
     let lines = watched(None, wide, |_| {});
-    assert_eq!(terminal::shown(&erase(&lines, &wide)), "\r\u{1b}[4A\u{1b}[J");
+    assert_eq!(
+        terminal::shown(&erase(&lines, &wide)),
+        "\r\u{1b}[4A\u{1b}[J"
+    );
     assert_eq!(
         terminal::shown(&erase(&lines, &Screen { width: 30, ..wide })),
         "\r\u{1b}[7A\u{1b}[J"
@@ -197,7 +245,10 @@ fn erasing_includes_the_rows_that_a_resize_has_wrapped() {
 #[test]
 fn the_end_is_one_line() {
     let check = |status, expected: &str| {
-        assert_eq!(end_line(&summary("hello-1", status), &Screen::plain()), expected);
+        assert_eq!(
+            end_line(&summary("hello-1", status), &Screen::plain()),
+            expected
+        );
     };
     check(RunStatus::Succeeded, "✓ hello-1 done in 1.2s");
     check(RunStatus::Failed, "✗ hello-1 failed in 1.2s");

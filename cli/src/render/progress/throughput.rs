@@ -36,7 +36,10 @@ impl Throughput {
             (Some(first), Some(last)) if finished > last.finished => first,
             // The first observation, or finished items are being retried.
             _ => {
-                *self = Throughput { first: Some(sample), window: [sample].into() };
+                *self = Throughput {
+                    first: Some(sample),
+                    window: [sample].into(),
+                };
                 return;
             }
         };
@@ -67,7 +70,10 @@ impl Throughput {
         if span < WINDOW_MIN || last.finished - self.first?.finished < ITEMS_MIN || is_stalled {
             return None;
         }
-        let needed = span.0.saturating_mul(remaining.into()).checked_div(items.into())?;
+        let needed = span
+            .0
+            .saturating_mul(remaining.into())
+            .checked_div(items.into())?;
         (needed > idle).then(|| Span(needed - idle))
     }
 }
@@ -96,20 +102,34 @@ mod tests {
     #[test]
     fn a_steady_rate_is_extrapolated() {
         assert_eq!(seconds_left(100, 1, 30, |tenth| tenth / 10), Some(70));
-        assert_eq!(seconds_left(1_000_000, 8, 3_600, |tenth| tenth * 10), Some(6_400));
+        assert_eq!(
+            seconds_left(1_000_000, 8, 3_600, |tenth| tenth * 10),
+            Some(6_400)
+        );
     }
 
     #[test]
     fn there_is_no_estimate_without_a_basis() {
         assert_eq!(seconds_left(100, 1, 60, |_| 0), None);
-        assert_eq!(seconds_left(100, 1, 60, |tenth| tenth / 500), None, "one item");
-        assert_eq!(seconds_left(9_000, 1, 60, |tenth| tenth.min(100)), None, "stalled");
+        assert_eq!(
+            seconds_left(100, 1, 60, |tenth| tenth / 500),
+            None,
+            "one item"
+        );
+        assert_eq!(
+            seconds_left(9_000, 1, 60, |tenth| tenth.min(100)),
+            None,
+            "stalled"
+        );
     }
 
     #[test]
     fn items_that_finished_before_attaching_do_not_count() {
         assert_eq!(seconds_left(1_000, 1, 5, |_| 900), None);
-        assert_eq!(seconds_left(1_000, 1, 5, |tenth| 900 + tenth / 10), Some(95));
+        assert_eq!(
+            seconds_left(1_000, 1, 5, |tenth| 900 + tenth / 10),
+            Some(95)
+        );
     }
 
     #[test]
@@ -136,7 +156,13 @@ mod tests {
 
     #[test]
     fn retrying_finished_items_restarts_the_measurement() {
-        let finished = |tenth: u32| if tenth < 50 { tenth } else { 10 + (tenth - 50) / 10 };
+        let finished = |tenth: u32| {
+            if tenth < 50 {
+                tenth
+            } else {
+                10 + (tenth - 50) / 10
+            }
+        };
         assert_eq!(seconds_left(100, 1, 5, finished), None);
         assert_eq!(seconds_left(100, 1, 15, finished), Some(80));
     }

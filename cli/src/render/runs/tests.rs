@@ -10,7 +10,12 @@ use crate::render::text::width;
 
 fn rows() -> Vec<RunSummary> {
     let mut running = summary("train-881", RunStatus::Running);
-    running.counts = NodeCounts { waiting: 13, active: 5, succeeded: 37, ..NodeCounts::default() };
+    running.counts = NodeCounts {
+        waiting: 13,
+        active: 5,
+        succeeded: 37,
+        ..NodeCounts::default()
+    };
     let mut cancelled = summary("score-77", RunStatus::Cancelled);
     cancelled.reason = "cancelled by anna, who had started it with the wrong data".to_owned();
     vec![
@@ -18,7 +23,11 @@ fn rows() -> Vec<RunSummary> {
         summary("greedy-ada-1608", RunStatus::Failed),
         summary("etl-2041", RunStatus::Succeeded),
         cancelled,
-        RunSummary { run_id: RunId::new("lost-1"), hold: Some(RunHold::Interrupted), ..running },
+        RunSummary {
+            run_id: RunId::new("lost-1"),
+            hold: Some(RunHold::Interrupted),
+            ..running
+        },
     ]
 }
 
@@ -46,7 +55,11 @@ fn a_list_names_the_pipeline_of_every_run() {
     failed.pipeline = "pipelines/of/the/whole/department/nightly.yaml".to_owned();
     failed.reason = "cancelled by anna, who had started it with the wrong data".to_owned();
     let lines = table(&[failed], now(), &Screen::plain());
-    assert!(lines[1].contains("pipelines/o…nightly.yaml"), "{}", lines[1]);
+    assert!(
+        lines[1].contains("pipelines/o…nightly.yaml"),
+        "{}",
+        lines[1]
+    );
     assert!(lines[1].contains("cancelled by"), "{}", lines[1]);
     assert!(width(&lines[1]) <= 80, "{}", lines[1]);
 }
@@ -55,7 +68,11 @@ fn a_list_names_the_pipeline_of_every_run() {
 fn ids_and_states_are_never_truncated() {
     for columns in 20..100 {
         for has_symbols in [true, false] {
-            let screen = Screen { width: columns, has_symbols, ..Screen::plain() };
+            let screen = Screen {
+                width: columns,
+                has_symbols,
+                ..Screen::plain()
+            };
             let lines = table(&rows(), now(), &screen);
             let text = lines.join("\n");
             for expected in ["greedy-ada-1608", "interrupted", "cancelled", "train-881"] {
@@ -76,7 +93,12 @@ fn the_steps_of_a_run_are_a_table() {
         steps.push(&entry);
     }
     assert_eq!(
-        steps.lines(Some(&StepIndex::of(&dagmar_fixtures::graph())), &Screen::plain()).join("\n"),
+        steps
+            .lines(
+                Some(&StepIndex::of(&dagmar_fixtures::graph())),
+                &Screen::plain()
+            )
+            .join("\n"),
         "\
 STEP                STATE      ATTEMPT  DURATION  REASON
 extract             ✓ done     1        0.2s
@@ -98,21 +120,40 @@ fn many_steps_are_counted() {
     }
     let lines = steps.lines(None, &Screen::plain());
     assert_eq!(lines.len(), STEPS_MAX + 2);
-    assert_eq!(lines.last().map(String::as_str), Some("and 7 more (use -o json to see all)"));
+    assert_eq!(
+        lines.last().map(String::as_str),
+        Some("and 7 more (use -o json to see all)")
+    );
 }
 
 #[test]
 fn the_header_shows_the_inputs_of_a_run() {
-    let parameters = [("n".into(), Value::infer("5")), ("who".into(), Value::text("anna"))];
-    let submitter = Submitter { name: "anna".to_owned(), role: "operator".to_owned() };
+    let parameters = [
+        ("n".into(), Value::infer("5")),
+        ("who".into(), Value::text("anna")),
+    ];
+    let submitter = Submitter {
+        name: "anna".to_owned(),
+        role: "operator".to_owned(),
+    };
     let origin = Origin {
         submitter: Some(&submitter),
         trigger: &[],
         parameters: &parameters,
-        code: &[dagmar_fixtures::code_identity(), dagmar_fixtures::code_identity()],
+        code: &[
+            dagmar_fixtures::code_identity(),
+            dagmar_fixtures::code_identity(),
+        ],
     };
-    let lines = header(&summary("etl-2041", RunStatus::Failed), &origin, &Screen::plain());
-    let graph = format!("{:.12}", dagmar_fixtures::summary("x", RunStatus::Failed).graph);
+    let lines = header(
+        &summary("etl-2041", RunStatus::Failed),
+        &origin,
+        &Screen::plain(),
+    );
+    let graph = format!(
+        "{:.12}",
+        dagmar_fixtures::summary("x", RunStatus::Failed).graph
+    );
     assert_eq!(
         lines.join("\n"),
         format!(
@@ -139,12 +180,19 @@ fn a_long_table_keeps_failed_and_running_steps() {
             204 => NodeStatus::Leased,
             _ => NodeStatus::Succeeded,
         };
-        steps.push(&RunLogEntry::Node(dagmar_fixtures::node(&format!("s{number}"), status)));
+        steps.push(&RunLogEntry::Node(dagmar_fixtures::node(
+            &format!("s{number}"),
+            status,
+        )));
     }
     let lines = steps.lines(None, &Screen::plain());
     assert_eq!(lines.len(), 1 + STEPS_MAX + 1);
     assert!(lines[1].starts_with("s0 "), "{}", lines[1]);
-    assert!(lines[STEPS_MAX - 1].starts_with("s203"), "{}", lines[STEPS_MAX - 1]);
+    assert!(
+        lines[STEPS_MAX - 1].starts_with("s203"),
+        "{}",
+        lines[STEPS_MAX - 1]
+    );
     assert!(lines[STEPS_MAX].starts_with("s204"), "{}", lines[STEPS_MAX]);
     assert_eq!(lines[STEPS_MAX + 1], "and 5 more (use -o json to see all)");
 }
@@ -153,7 +201,11 @@ fn a_long_table_keeps_failed_and_running_steps() {
 fn a_long_run_id_leaves_space_for_the_state() {
     let row = summary(&"x".repeat(128), RunStatus::Failed);
     let lines = table(&[row], now(), &Screen::plain());
-    assert!(lines[1].contains('…') && lines[1].contains("failed"), "{}", lines[1]);
+    assert!(
+        lines[1].contains('…') && lines[1].contains("failed"),
+        "{}",
+        lines[1]
+    );
     assert!(lines[0].contains("PIPELINE"), "{}", lines[0]);
 }
 
@@ -161,8 +213,20 @@ fn a_long_run_id_leaves_space_for_the_state() {
 fn the_header_names_a_commit_once_and_all_of_its_changes() {
     let clean = dagmar_fixtures::code_identity();
     let message = format!("changes in {}", "a.py, ".repeat(100));
-    let code = [clean.clone(), CodeIdentity { message: message.clone(), ..clean }];
-    let origin = Origin { code: &code, ..Origin::default() };
+    let code = [
+        clean.clone(),
+        CodeIdentity {
+            message: message.clone(),
+            ..clean
+        },
+    ];
+    let origin = Origin {
+        code: &code,
+        ..Origin::default()
+    };
     let lines = header(&summary("r", RunStatus::Failed), &origin, &Screen::plain());
-    assert!(lines.contains(&format!("  code        ff60e7fa379c; then {message}")), "{lines:?}");
+    assert!(
+        lines.contains(&format!("  code        ff60e7fa379c; then {message}")),
+        "{lines:?}"
+    );
 }

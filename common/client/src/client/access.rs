@@ -38,6 +38,8 @@ impl Client {
         let mut service = AccessServiceClient::new(self.connection())
             .max_decoding_message_size(super::RESPONSE_BYTES_MAX);
         let request = v1::ListIdentitiesRequest {};
-        Ok(self.call(|_| async move { service.list_identities(request).await })?.members)
+        Ok(self
+            .call(|_| async move { service.list_identities(request).await })?
+            .members)
     }
 }

@@ -20,17 +20,26 @@ pub(super) const DIGESTS_PER_REQUEST: usize = 10_000;
 
 impl Client {
     pub(super) fn fetch_missing(&self, blobs: &[Digest], store: &BlobStore) -> Result<(), Error> {
-        let missing: Vec<Digest> =
-            blobs.iter().copied().filter(|blob| !store.contains(*blob)).collect();
-        missing.chunks(DIGESTS_PER_REQUEST).try_for_each(|batch| self.fetch(batch, store))
+        let missing: Vec<Digest> = blobs
+            .iter()
+            .copied()
+            .filter(|blob| !store.contains(*blob))
+            .collect();
+        missing
+            .chunks(DIGESTS_PER_REQUEST)
+            .try_for_each(|batch| self.fetch(batch, store))
     }
 
     fn fetch(&self, blobs: &[Digest], store: &BlobStore) -> Result<(), Error> {
-        let request = v1::GetBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
+        let request = v1::GetBlobsRequest {
+            digests: digest_bytes(blobs.iter().copied()),
+        };
         let mut service = BlobServiceClient::new(self.connection());
         let get = |_| async move { service.get_blobs(request).await };
-        let (mut chunks, mut writer) =
-            (self.call_with_timeout(LOOKUP_TIMEOUT, get)?, store.writer()?);
+        let (mut chunks, mut writer) = (
+            self.call_with_timeout(LOOKUP_TIMEOUT, get)?,
+            store.writer()?,
+        );
         let mut next = || self.runtime.block_on(chunks.message());
         while let Some(chunk) = next().map_err(|status| self.target.to_error(&status))? {
             let (blob, bytes, is_last) = blob_chunk_from_wire(chunk).map_err(malformed_error)?;

@@ -21,7 +21,9 @@ impl Client {
     pub fn health(&self) -> Result<Vec<v1::HealthCheck>, Error> {
         let mut service = ClusterServiceClient::new(self.connection());
         let request = v1::GetHealthRequest { local_only: false };
-        Ok(self.call(|_| async move { service.get_health(request).await })?.checks)
+        Ok(self
+            .call(|_| async move { service.get_health(request).await })?
+            .checks)
     }
 
     /// Passes the bytes of a backup to `visit`.
@@ -44,12 +46,14 @@ impl Client {
     pub fn transfer_leadership(&self, replica_id: u64) -> Result<(), Error> {
         let mut service = ClusterServiceClient::new(self.connection());
         let request = v1::TransferLeadershipRequest { replica_id };
-        self.call(|_| async move { service.transfer_leadership(request).await }).map(|_| ())
+        self.call(|_| async move { service.transfer_leadership(request).await })
+            .map(|_| ())
     }
 
     pub fn remove_coordinator(&self, replica_id: u64) -> Result<(), Error> {
         let mut service = ClusterServiceClient::new(self.connection());
         let request = v1::RemoveCoordinatorRequest { replica_id };
-        self.call(|_| async move { service.remove_coordinator(request).await }).map(|_| ())
+        self.call(|_| async move { service.remove_coordinator(request).await })
+            .map(|_| ())
     }
 }

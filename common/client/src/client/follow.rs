@@ -41,7 +41,10 @@ impl ReconnectBackoff {
             Server::Coordinator(..) => RECONNECT_TIMEOUT,
             Server::Owner { .. } => Duration::ZERO,
         };
-        ReconnectBackoff { next: BACKOFF_INITIAL, remaining }
+        ReconnectBackoff {
+            next: BACKOFF_INITIAL,
+            remaining,
+        }
     }
 }
 
@@ -118,12 +121,15 @@ impl Client {
         let (sender, receiver) = bounded(STREAM_BUFFER_MAX);
         let client = self.clone();
         let pump = move || client.pump(&mut follower, stream, &sender);
-        let spawned = std::thread::Builder::new().name("follow".to_owned()).spawn(pump);
+        let spawned = std::thread::Builder::new()
+            .name("follow".to_owned())
+            .spawn(pump);
         match spawned {
             Ok(_) => Ok(receiver),
-            Err(error) => {
-                Err(Error::new(Code::Internal, format!("cannot start a thread: {error}")))
-            }
+            Err(error) => Err(Error::new(
+                Code::Internal,
+                format!("cannot start a thread: {error}"),
+            )),
         }
     }
 
@@ -134,7 +140,9 @@ impl Client {
         follower: &mut F,
         error: Error,
     ) -> Result<Streaming<F::Message>, Error> {
-        let Server::Coordinator(addresses, _) = &self.target.server else { return Err(error) };
+        let Server::Coordinator(addresses, _) = &self.target.server else {
+            return Err(error);
+        };
         let is_single_node = addresses.all().len() == 1;
         self.report_outage::<F>(if is_single_node {
             "the coordinator is unreachable; the run continues, waiting to reconnect"
@@ -170,7 +178,10 @@ impl Client {
                     }
                 }
                 Ok(None) if follower.is_complete() => return,
-                Ok(None) => (Error::new(Code::Unreachable, "the stream ended early"), true),
+                Ok(None) => (
+                    Error::new(Code::Unreachable, "the stream ended early"),
+                    true,
+                ),
                 Err(status) => {
                     let error = self.target.to_error(&status);
                     // A coordinator that shuts down gracefully reports `Interrupted`.
@@ -179,7 +190,11 @@ impl Client {
                     (error, is_disconnected)
                 }
             };
-            let reopened = if is_disconnected { self.reopen(follower, error) } else { Err(error) };
+            let reopened = if is_disconnected {
+                self.reopen(follower, error)
+            } else {
+                Err(error)
+            };
             match reopened {
                 Ok(next) => stream = next,
                 Err(error) => {
@@ -207,7 +222,13 @@ impl ChangeStream {
     /// Follows from the start of the run, or from now on.
     pub fn new(run: &RunId, detail: WatchDetail, from_start: bool) -> ChangeStream {
         let last = from_start.then_some(LogIndex(0));
-        ChangeStream { run: run.clone(), detail, last, delivered: Vec::new(), has_ended: false }
+        ChangeStream {
+            run: run.clone(),
+            detail,
+            last,
+            delivered: Vec::new(),
+            has_ended: false,
+        }
     }
 }
 
@@ -274,7 +295,12 @@ struct DeliveredOutput {
 impl OutputStream {
     pub fn new(run: &RunId, query: LogQuery) -> OutputStream {
         let (delivered, to_skip) = (BTreeMap::new(), BTreeMap::new());
-        OutputStream { run: run.clone(), query, delivered, to_skip }
+        OutputStream {
+            run: run.clone(),
+            query,
+            delivered,
+            to_skip,
+        }
     }
 
     /// The part of a fragment that is new.
@@ -339,7 +365,10 @@ mod tests {
 
     #[test]
     fn an_unreachable_coordinator_is_retried_for_two_minutes() {
-        let delays = ReconnectBackoff { next: BACKOFF_INITIAL, remaining: RECONNECT_TIMEOUT };
+        let delays = ReconnectBackoff {
+            next: BACKOFF_INITIAL,
+            remaining: RECONNECT_TIMEOUT,
+        };
         let delays: Vec<Duration> = delays.collect();
         assert_eq!(delays[..2], [BACKOFF_INITIAL, BACKOFF_INITIAL * 2]);
         assert_eq!(delays.iter().sum::<Duration>(), RECONNECT_TIMEOUT);
@@ -352,17 +381,33 @@ mod tests {
             let end = is_last.then(LogEnd::default);
             let (path, bytes) = ("one".into(), text.as_bytes().to_vec());
             let stream = LogStream::Stdout;
-            let fragment =
-                LogFragment { path, attempt: 1, stream, at: None, omitted_bytes: 0, bytes, end };
+            let fragment = LogFragment {
+                path,
+                attempt: 1,
+                stream,
+                at: None,
+                omitted_bytes: 0,
+                bytes,
+                end,
+            };
             let item = output.deduplicate(fragment);
             item.map(|delivered| {
-                (String::from_utf8(delivered.bytes).unwrap_or_default(), delivered.end.is_some())
+                (
+                    String::from_utf8(delivered.bytes).unwrap_or_default(),
+                    delivered.end.is_some(),
+                )
             })
         };
-        assert_eq!(deliver(&mut output, "ab", false), Some(("ab".to_owned(), false)));
+        assert_eq!(
+            deliver(&mut output, "ab", false),
+            Some(("ab".to_owned(), false))
+        );
         output.to_skip = output.delivered.clone();
         assert_eq!(deliver(&mut output, "a", false), None);
-        assert_eq!(deliver(&mut output, "bc", true), Some(("c".to_owned(), true)));
+        assert_eq!(
+            deliver(&mut output, "bc", true),
+            Some(("c".to_owned(), true))
+        );
         output.to_skip = output.delivered.clone();
         assert_eq!(deliver(&mut output, "abc", true), None);
     }
@@ -380,8 +425,14 @@ mod tests {
             })),
         };
         assert!(changes.on_message(step("a", 4)).is_some());
-        assert!(changes.on_message(step("a", 4)).is_none(), "already delivered");
-        assert!(changes.on_message(step("b", 4)).is_some(), "a new change of the same entry");
+        assert!(
+            changes.on_message(step("a", 4)).is_none(),
+            "already delivered"
+        );
+        assert!(
+            changes.on_message(step("b", 4)).is_some(),
+            "a new change of the same entry"
+        );
         assert!(changes.on_message(step("a", 5)).is_some());
     }
 }

@@ -21,9 +21,12 @@ impl Client {
         settings: v1::NamespaceChanges,
     ) -> Result<(), Error> {
         let mut service = NamespaceServiceClient::new(self.connection());
-        let request =
-            v1::CreateNamespaceRequest { name: namespace.to_string(), settings: Some(settings) };
-        self.call(|_| async move { service.create_namespace(request).await }).map(drop)
+        let request = v1::CreateNamespaceRequest {
+            name: namespace.to_string(),
+            settings: Some(settings),
+        };
+        self.call(|_| async move { service.create_namespace(request).await })
+            .map(drop)
     }
 
     pub fn update_namespace(
@@ -32,14 +35,20 @@ impl Client {
         settings: v1::NamespaceChanges,
     ) -> Result<(), Error> {
         let mut service = NamespaceServiceClient::new(self.connection());
-        let request =
-            v1::UpdateNamespaceRequest { name: namespace.to_string(), settings: Some(settings) };
-        self.call(|_| async move { service.update_namespace(request).await }).map(drop)
+        let request = v1::UpdateNamespaceRequest {
+            name: namespace.to_string(),
+            settings: Some(settings),
+        };
+        self.call(|_| async move { service.update_namespace(request).await })
+            .map(drop)
     }
 
     pub fn remove_namespace(&self, namespace: &Namespace) -> Result<(), Error> {
         let mut service = NamespaceServiceClient::new(self.connection());
-        let request = v1::RemoveNamespaceRequest { name: namespace.to_string() };
-        self.call(|_| async move { service.remove_namespace(request).await }).map(drop)
+        let request = v1::RemoveNamespaceRequest {
+            name: namespace.to_string(),
+        };
+        self.call(|_| async move { service.remove_namespace(request).await })
+            .map(drop)
     }
 }

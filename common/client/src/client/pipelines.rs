@@ -49,7 +49,10 @@ impl PipelineService for Client {
     fn list_pipelines(&self) -> Result<Vec<v1::PipelineSummary>, Error> {
         let (mut pipelines, mut page_token) = (Vec::new(), String::new());
         loop {
-            let request = v1::ListPipelinesRequest { page_size: 0, page_token };
+            let request = v1::ListPipelinesRequest {
+                page_size: 0,
+                page_token,
+            };
             let page = self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
                 rpc.list_pipelines(request).await
             })?;
@@ -87,11 +90,16 @@ impl PipelineService for Client {
     }
 
     fn pause_pipeline(&self, name: &str, paused: bool) -> Result<v1::PipelineSummary, Error> {
-        let request = v1::PausePipelineRequest { name: name.to_owned(), paused };
+        let request = v1::PausePipelineRequest {
+            name: name.to_owned(),
+            paused,
+        };
         let response = self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
             rpc.pause_pipeline(request).await
         })?;
-        response.pipeline.ok_or_else(|| malformed_error(MalformedMessage("pipeline")))
+        response
+            .pipeline
+            .ok_or_else(|| malformed_error(MalformedMessage("pipeline")))
     }
 
     fn roll_back(
@@ -106,7 +114,9 @@ impl PipelineService for Client {
 
     fn remove_pipeline(&self, name: &str) -> Result<v1::RemovePipelineResponse, Error> {
         // Not repeated: a second call would report that the pipeline does not exist.
-        let request = v1::RemovePipelineRequest { name: name.to_owned() };
+        let request = v1::RemovePipelineRequest {
+            name: name.to_owned(),
+        };
         let mut rpc = self.pipeline_rpc();
         self.call(|_| async move { rpc.remove_pipeline(request).await })
     }
@@ -122,7 +132,9 @@ impl PipelineService for Client {
     }
 
     fn list_backfills(&self, pipeline: Option<&str>) -> Result<Vec<v1::Backfill>, Error> {
-        let request = v1::ListBackfillsRequest { pipeline: pipeline.unwrap_or_default().into() };
+        let request = v1::ListBackfillsRequest {
+            pipeline: pipeline.unwrap_or_default().into(),
+        };
         let response = self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
             rpc.list_backfills(request).await
         })?;
@@ -130,11 +142,16 @@ impl PipelineService for Client {
     }
 
     fn update_backfill(&self, id: u64, state: v1::BackfillState) -> Result<v1::Backfill, Error> {
-        let request = v1::UpdateBackfillRequest { id, state: state.into() };
+        let request = v1::UpdateBackfillRequest {
+            id,
+            state: state.into(),
+        };
         let response = self.call_pipelines(QUERY_TIMEOUT, request, async |mut rpc, request| {
             rpc.update_backfill(request).await
         })?;
-        response.backfill.ok_or_else(|| malformed_error(MalformedMessage("backfill")))
+        response
+            .backfill
+            .ok_or_else(|| malformed_error(MalformedMessage("backfill")))
     }
 }
 

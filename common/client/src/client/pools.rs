@@ -10,8 +10,12 @@ use crate::Client;
 impl PoolService for Client {
     fn set_pool(&self, name: &str, size: u32) -> Result<(), Error> {
         let mut service = PoolServiceClient::new(self.connection());
-        let request = v1::SetPoolRequest { name: name.to_owned(), size: Some(size) };
-        self.call(|_| async move { service.set_pool(request).await }).map(|_| ())
+        let request = v1::SetPoolRequest {
+            name: name.to_owned(),
+            size: Some(size),
+        };
+        self.call(|_| async move { service.set_pool(request).await })
+            .map(|_| ())
     }
 
     fn pools(&self) -> Result<Vec<v1::Pool>, Error> {
@@ -22,7 +26,10 @@ impl PoolService for Client {
 
     fn remove_pool(&self, name: &str) -> Result<(), Error> {
         let mut service = PoolServiceClient::new(self.connection());
-        let request = v1::RemovePoolRequest { name: name.to_owned() };
-        self.call(|_| async move { service.remove_pool(request).await }).map(|_| ())
+        let request = v1::RemovePoolRequest {
+            name: name.to_owned(),
+        };
+        self.call(|_| async move { service.remove_pool(request).await })
+            .map(|_| ())
     }
 }

@@ -25,14 +25,18 @@ impl Client {
     }
 
     pub(super) fn read_run_log(&self, run: &RunId) -> Result<RunLog, Error> {
-        let request = v1::GetRunRequest { run_id: run.as_str().to_owned() };
+        let request = v1::GetRunRequest {
+            run_id: run.as_str().to_owned(),
+        };
         let stream =
             self.call_idempotent(self.target.timeout, request, async |mut rpc, request| {
                 rpc.get_run(request).await
             })?;
-        let mut parts = self
-            .messages(stream)
-            .map(|message| message?.part.ok_or_else(|| malformed_error(MalformedMessage("part"))));
+        let mut parts = self.messages(stream).map(|message| {
+            message?
+                .part
+                .ok_or_else(|| malformed_error(MalformedMessage("part")))
+        });
         let Some(Part::Record(record)) = parts.next().transpose()? else {
             return Err(malformed_error(MalformedMessage("record")));
         };
@@ -57,7 +61,11 @@ impl Client {
             Ok(_) => vec![Err(malformed_error(MalformedMessage("entries")))],
             Err(error) => vec![Err(error)],
         });
-        Ok(RunLog { record, graph: Bytes::from(graph), entries: Box::new(entries) })
+        Ok(RunLog {
+            record,
+            graph: Bytes::from(graph),
+            entries: Box::new(entries),
+        })
     }
 
     /// Fetches page by page, since the server limits the rows per response.
@@ -68,9 +76,15 @@ impl Client {
     ) -> Result<Timeline, Error> {
         let mut timeline = Timeline::default();
         loop {
-            let (skip, limit) =
-                (query.offset + timeline.rows.len(), query.limit - timeline.rows.len());
-            let query = TimelineQuery { offset: skip, limit, ..query.clone() };
+            let (skip, limit) = (
+                query.offset + timeline.rows.len(),
+                query.limit - timeline.rows.len(),
+            );
+            let query = TimelineQuery {
+                offset: skip,
+                limit,
+                ..query.clone()
+            };
             let request = timeline_request(run, &query);
             let mut service = self.diagram_service();
             let response = self.call(|_| async move { service.get_timeline(request).await })?;

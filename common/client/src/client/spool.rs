@@ -16,13 +16,18 @@ use crate::Client;
 
 impl Client {
     pub(super) fn spool(&self, blobs: &[Digest], dir: &Path) -> Result<Vec<File>, Error> {
-        let request = v1::GetBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
+        let request = v1::GetBlobsRequest {
+            digests: digest_bytes(blobs.iter().copied()),
+        };
         let mut service = BlobServiceClient::new(self.connection());
         let get = |_| async move { service.get_blobs(request).await };
         let mut chunks = self.call_with_timeout(ANALYSIS_TIMEOUT, get)?;
         // No time limit: the coordinator verifies a large blob before it sends the first chunk.
-        let mut next =
-            || self.runtime.block_on(chunks.message()).map_err(|it| self.target.to_error(&it));
+        let mut next = || {
+            self.runtime
+                .block_on(chunks.message())
+                .map_err(|it| self.target.to_error(&it))
+        };
         let to_error = |error| Error::storage("write to", dir, &error);
         let receive = |blob: &Digest| {
             let mut file = tempfile::tempfile_in(dir).map_err(to_error)?;

@@ -35,6 +35,9 @@ impl Client {
 
         let digest = Digest::of(&bytes);
         self.upload_in_rounds(&|_| {}, &mut |sink| sink.put_bytes(digest, bytes.clone()))?;
-        Ok(v1::SubmitRunRequest { blob: digest.0.to_vec(), ..submission })
+        Ok(v1::SubmitRunRequest {
+            blob: digest.0.to_vec(),
+            ..submission
+        })
     }
 }

@@ -49,7 +49,12 @@ impl Client {
     ) -> Result<(), Error> {
         for _ in 0..ROUNDS_MAX {
             let (failure, has_recent_deletions) = Default::default();
-            let upload = Upload { client: self, on_progress, failure, has_recent_deletions };
+            let upload = Upload {
+                client: self,
+                on_progress,
+                failure,
+                has_recent_deletions,
+            };
             let blobs = upload.run(write)?;
             if !upload.has_recent_deletions.into_inner() || self.find_missing(&blobs)?.is_empty() {
                 break;
@@ -64,7 +69,9 @@ impl Client {
         for blobs in blobs.chunks(DIGESTS_PER_REQUEST) {
             let response = self.call_with_retries(RETRIES_MAX, || {
                 let mut service = BlobServiceClient::new(self.connection());
-                let request = v1::FindMissingBlobsRequest { digests: digest_bytes(blobs.to_vec()) };
+                let request = v1::FindMissingBlobsRequest {
+                    digests: digest_bytes(blobs.to_vec()),
+                };
                 let find = |_| async move { service.find_missing_blobs(request).await };
                 self.call_with_timeout(LOOKUP_TIMEOUT, find)
             })?;
@@ -98,7 +105,13 @@ impl Upload<'_> {
                 });
             }
             let (batch, queued, queried) = Default::default();
-            let mut sink = Batcher { upload: self, queue, batch, queued, queried };
+            let mut sink = Batcher {
+                upload: self,
+                queue,
+                batch,
+                queued,
+                queried,
+            };
             write(&mut sink)?;
             sink.flush()?;
             Ok::<_, Error>(sink.queried.into_iter().chain(sink.queued).collect())
@@ -107,20 +120,25 @@ impl Upload<'_> {
     }
 
     fn check(&self) -> Result<(), Error> {
-        self.failure.get().map_or(Ok(()), |error| Err(error.clone()))
+        self.failure
+            .get()
+            .map_or(Ok(()), |error| Err(error.clone()))
     }
 
     fn send(&self, batch: Vec<Blob>) -> Result<(), Error> {
         let digests: Vec<Digest> = batch.iter().map(|blob| blob.digest).collect();
         let missing = self.client.find_missing(&digests)?;
-        let (batch, present): (Vec<_>, Vec<_>) =
-            batch.into_iter().partition(|blob| missing.contains(&blob.digest));
+        let (batch, present): (Vec<_>, Vec<_>) = batch
+            .into_iter()
+            .partition(|blob| missing.contains(&blob.digest));
         (self.on_progress)(present.iter().map(|blob| blob.size).sum());
-        let sent = self.client.call_with_retries(RETRIES_MAX, || match &batch[..] {
-            [] => Ok(()),
-            [blob] if blob.size > BATCH_BYTES => self.resume(blob),
-            blobs => self.put(blobs),
-        });
+        let sent = self
+            .client
+            .call_with_retries(RETRIES_MAX, || match &batch[..] {
+                [] => Ok(()),
+                [blob] if blob.size > BATCH_BYTES => self.resume(blob),
+                blobs => self.put(blobs),
+            });
         sent.map_err(|error| match error.code {
             Code::Damaged => batch.iter().find_map(Blob::change).unwrap_or(error),
             _ => error,
@@ -128,25 +146,45 @@ impl Upload<'_> {
     }
 
     fn put(&self, blobs: &[Blob]) -> Result<(), Error> {
-        let chunks = blobs.iter().flat_map(|blob| self.parts(blob, 0)).map(|part| {
-            part.map(|v1::BlobPart { digest, data, is_last, .. }| v1::BlobChunk {
-                digest,
-                data,
-                is_last,
-            })
-        });
-        self.stream(chunks, async |mut service, chunks| service.put_blobs(chunks).await)
+        let chunks = blobs
+            .iter()
+            .flat_map(|blob| self.parts(blob, 0))
+            .map(|part| {
+                part.map(
+                    |v1::BlobPart {
+                         digest,
+                         data,
+                         is_last,
+                         ..
+                     }| v1::BlobChunk {
+                        digest,
+                        data,
+                        is_last,
+                    },
+                )
+            });
+        self.stream(chunks, async |mut service, chunks| {
+            service.put_blobs(chunks).await
+        })
     }
 
     fn resume(&self, blob: &Blob) -> Result<(), Error> {
         let mut service = BlobServiceClient::new(self.client.connection());
-        let request = v1::GetUploadOffsetRequest { digest: blob.digest.0.to_vec() };
+        let request = v1::GetUploadOffsetRequest {
+            digest: blob.digest.0.to_vec(),
+        };
         let get = |_| async move { service.get_upload_offset(request).await };
-        let offset = self.client.call_with_timeout(LOOKUP_TIMEOUT, get)?.offset.min(blob.size);
+        let offset = self
+            .client
+            .call_with_timeout(LOOKUP_TIMEOUT, get)?
+            .offset
+            .min(blob.size);
         (self.on_progress)(offset);
         let send_from = |offset| {
             let parts = self.parts(blob, offset);
-            self.stream(parts, async |mut service, parts| service.put_blob_parts(parts).await)
+            self.stream(parts, async |mut service, parts| {
+                service.put_blob_parts(parts).await
+            })
         };
         match send_from(offset) {
             // The earlier part was corrupt, and has been discarded.
@@ -159,12 +197,19 @@ impl Upload<'_> {
 
     /// The parts of a blob from an offset; at least one.
     fn parts(&self, blob: &Blob, from: u64) -> impl Iterator<Item = Result<v1::BlobPart, Error>> {
-        (from..blob.size.max(from + 1)).step_by(CHUNK_BYTES as usize).map(move |offset| {
-            let end = blob.size.min(offset + CHUNK_BYTES);
-            let (digest, data) = (blob.digest.0.to_vec(), blob.read(offset, end)?);
-            (self.on_progress)(end - offset);
-            Ok(v1::BlobPart { digest, offset, data, is_last: end == blob.size })
-        })
+        (from..blob.size.max(from + 1))
+            .step_by(CHUNK_BYTES as usize)
+            .map(move |offset| {
+                let end = blob.size.min(offset + CHUNK_BYTES);
+                let (digest, data) = (blob.digest.0.to_vec(), blob.read(offset, end)?);
+                (self.on_progress)(end - offset);
+                Ok(v1::BlobPart {
+                    digest,
+                    offset,
+                    data,
+                    is_last: end == blob.size,
+                })
+            })
     }
 
     fn stream<M>(
@@ -186,7 +231,10 @@ impl Upload<'_> {
             drop(sender);
             std::future::pending().await
         };
-        let call = call(BlobServiceClient::new(self.client.connection()), receiver.into());
+        let call = call(
+            BlobServiceClient::new(self.client.connection()),
+            receiver.into(),
+        );
         let response = self.client.call_with_timeout(STREAM_TIMEOUT, |_| async {
             tokio::select! {
                 response = call => response,
@@ -195,7 +243,8 @@ impl Upload<'_> {
         });
         // A read error takes precedence, since it explains whatever the response is.
         let response = read_error.map_or(response, Err)?;
-        self.has_recent_deletions.fetch_or(response.has_recent_deletions, Ordering::Relaxed);
+        self.has_recent_deletions
+            .fetch_or(response.has_recent_deletions, Ordering::Relaxed);
         Ok(())
     }
 }
@@ -230,7 +279,9 @@ impl Blob {
 
     /// The error for a file that no longer has this content.
     fn change(&self) -> Option<Error> {
-        let Content::File(file, path) = &self.content else { return None };
+        let Content::File(file, path) = &self.content else {
+            return None;
+        };
         (&mut &*file).rewind().ok()?;
         let (digest, _) = hash_file(file, path, |_| {}).ok()?;
         (digest != self.digest).then(|| changed_while_stored(path))
@@ -277,12 +328,17 @@ impl BlobSink for Batcher<'_> {
     }
 
     fn put_bytes(&mut self, digest: Digest, bytes: Vec<u8>) -> Result<(), Error> {
-        self.push(Blob { digest, size: bytes.len() as u64, content: Content::Bytes(bytes) })
+        self.push(Blob {
+            digest,
+            size: bytes.len() as u64,
+            content: Content::Bytes(bytes),
+        })
     }
 
     fn put_file(&mut self, file: File, path: &Path) -> Result<(Digest, u64), Error> {
         let (digest, size) = hash_file(&file, path, |_| (self.upload.on_progress)(0))?;
-        self.put_hashed(digest, size, file, path).map(|()| (digest, size))
+        self.put_hashed(digest, size, file, path)
+            .map(|()| (digest, size))
     }
 
     /// The coordinator verifies the hash.
@@ -293,6 +349,10 @@ impl BlobSink for Batcher<'_> {
         file: File,
         path: &Path,
     ) -> Result<(), Error> {
-        self.push(Blob { digest, size, content: Content::File(file, path.to_owned()) })
+        self.push(Blob {
+            digest,
+            size,
+            content: Content::File(file, path.to_owned()),
+        })
     }
 }

@@ -25,7 +25,9 @@ impl Client {
     /// Like [`WorkerRegistry::queue`], optionally also grouped by time limit.
     pub fn queue_by(&self, group_by_time_limit: bool) -> Result<Vec<v1::QueuedSteps>, Error> {
         let mut service = WorkerAdminServiceClient::new(self.connection());
-        let request = v1::GetQueueRequest { group_by_time_limit };
+        let request = v1::GetQueueRequest {
+            group_by_time_limit,
+        };
         self.call(|_| async move { service.get_queue(request).await })
             .map(|response| response.groups)
     }
@@ -37,13 +39,20 @@ impl Client {
 
     pub fn drain_worker(&self, worker_id: &[u8], undrain: bool) -> Result<(), Error> {
         let mut service = WorkerAdminServiceClient::new(self.connection());
-        let request = v1::DrainWorkerRequest { worker_id: worker_id.to_vec(), undrain };
-        self.call(|_| async move { service.drain_worker(request).await }).map(|_| ())
+        let request = v1::DrainWorkerRequest {
+            worker_id: worker_id.to_vec(),
+            undrain,
+        };
+        self.call(|_| async move { service.drain_worker(request).await })
+            .map(|_| ())
     }
 
     pub fn remove_worker(&self, worker_id: &[u8]) -> Result<(), Error> {
         let mut service = WorkerAdminServiceClient::new(self.connection());
-        let request = v1::RemoveWorkerRequest { worker_id: worker_id.to_vec() };
-        self.call(|_| async move { service.remove_worker(request).await }).map(|_| ())
+        let request = v1::RemoveWorkerRequest {
+            worker_id: worker_id.to_vec(),
+        };
+        self.call(|_| async move { service.remove_worker(request).await })
+            .map(|_| ())
     }
 }

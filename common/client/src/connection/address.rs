@@ -34,8 +34,13 @@ impl Address {
     pub fn parse(text: &str) -> Result<Address, Error> {
         let bare = text.strip_prefix("http://").unwrap_or(text);
         Address::parse_authority(bare, Scheme::Direct, DEFAULT_PORT).ok_or_else(|| {
-            let error = Error::new(Code::Usage, format!("invalid address \"{}\"", sanitize(text)))
-                .with_help(format!("HOST or HOST:PORT, such as 127.0.0.1:{DEFAULT_PORT}"));
+            let error = Error::new(
+                Code::Usage,
+                format!("invalid address \"{}\"", sanitize(text)),
+            )
+            .with_help(format!(
+                "HOST or HOST:PORT, such as 127.0.0.1:{DEFAULT_PORT}"
+            ));
             if text.starts_with(HTTPS_PREFIX) {
                 error.with_detail("workers and coordinators connect directly, not through a URL")
             } else {
@@ -46,7 +51,9 @@ impl Address {
 
     /// Parses what a client can connect to: the address of a coordinator, or an `https://` URL.
     pub fn parse_target(text: &str) -> Result<Address, Error> {
-        let Some(bare) = text.strip_prefix(HTTPS_PREFIX) else { return Address::parse(text) };
+        let Some(bare) = text.strip_prefix(HTTPS_PREFIX) else {
+            return Address::parse(text);
+        };
         Address::parse_authority(bare, Scheme::Https, HTTPS_PORT).ok_or_else(|| {
             Error::new(Code::Usage, format!("invalid URL \"{}\"", sanitize(text)))
                 .with_help("https://HOST or https://HOST:PORT, without a path")
@@ -86,7 +93,11 @@ impl Address {
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Address { host, port, scheme } = self;
-        let host = if host.contains(':') { &format!("[{host}]") } else { host };
+        let host = if host.contains(':') {
+            &format!("[{host}]")
+        } else {
+            host
+        };
         match (scheme, *port) {
             (Scheme::Direct, _) => write!(f, "{host}:{port}"),
             (Scheme::Https, HTTPS_PORT) => write!(f, "{HTTPS_PREFIX}{host}"),
@@ -112,8 +123,16 @@ mod tests {
         ] {
             assert_eq!(normalize(text).as_deref(), Ok(expected), "{text}");
         }
-        for text in ["", ":7420", "a b", "host:", "host:70000", "host:port", "https://h", "[::1]x"]
-        {
+        for text in [
+            "",
+            ":7420",
+            "a b",
+            "host:",
+            "host:70000",
+            "host:port",
+            "https://h",
+            "[::1]x",
+        ] {
             assert!(normalize(text).is_err(), "{text}");
         }
     }
@@ -129,7 +148,12 @@ mod tests {
         ] {
             assert_eq!(normalize(text).as_deref(), Ok(expected), "{text}");
         }
-        for text in ["https://", "https://h/dagmar", "https://anna@h", "https://http://h"] {
+        for text in [
+            "https://",
+            "https://h/dagmar",
+            "https://anna@h",
+            "https://http://h",
+        ] {
             assert!(normalize(text).is_err(), "{text}");
         }
     }

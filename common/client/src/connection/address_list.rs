@@ -16,7 +16,8 @@ impl AddressList {
     /// Parses a comma-separated list of addresses.
     pub fn parse(text: &str) -> Result<AddressList, Error> {
         let list = text.split(',').map(|part| Address::parse(part.trim()));
-        list.collect::<Result<_, _>>().map(|list| AddressList(Arc::new(Mutex::new(list))))
+        list.collect::<Result<_, _>>()
+            .map(|list| AddressList(Arc::new(Mutex::new(list))))
     }
 
     /// Parses what a client can connect to: a list of addresses, or one `https://` URL.
@@ -85,8 +86,14 @@ mod tests {
     #[test]
     fn the_preferred_address_is_tried_first() {
         let addresses = AddressList::parse("c1, c2:7,c3").unwrap();
-        let joined =
-            || addresses.all().iter().map(Address::to_string).collect::<Vec<_>>().join(" ");
+        let joined = || {
+            addresses
+                .all()
+                .iter()
+                .map(Address::to_string)
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
         assert_eq!(joined(), "c1:7420 c2:7 c3:7420");
         addresses.prefer(&Address::parse("c3").unwrap());
         addresses.extend([Address::parse("c1").unwrap(), Address::parse("c4").unwrap()]);

@@ -61,9 +61,13 @@ impl ApiToken {
 /// The error for a caller that has a URL but no token.
 pub fn no_api_token_error(address: &Address) -> Error {
     Error::new(Code::Forbidden, format!("no API token found for {address}"))
-        .with_help(format!("dagmar login {address}    if the cluster has single sign-on"))
+        .with_help(format!(
+            "dagmar login {address}    if the cluster has single sign-on"
+        ))
         .with_help(CREATE_HELP)
-        .with_help(format!("export {TOKEN_VARIABLE}=TOKEN    or pass --token-file FILE"))
+        .with_help(format!(
+            "export {TOKEN_VARIABLE}=TOKEN    or pass --token-file FILE"
+        ))
 }
 
 #[cfg(test)]
@@ -75,7 +79,12 @@ mod tests {
         let token = ApiToken::parse("dagmar-program.viewer.1.2.0f\n").unwrap();
         assert_eq!((token.role, token.expires_at), (Role::Viewer, WallTime(2)));
         assert_eq!(format!("{token:?}"), "ApiToken");
-        for other in ["0123abcd", "dagmar1.a.viewer.17.1.n.m", "dagmar-program.viewer.1", ""] {
+        for other in [
+            "0123abcd",
+            "dagmar1.a.viewer.17.1.n.m",
+            "dagmar-program.viewer.1",
+            "",
+        ] {
             assert!(ApiToken::parse(other).is_none(), "{other}");
         }
     }

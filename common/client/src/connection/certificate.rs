@@ -56,8 +56,13 @@ impl MemberCertificate {
 
     fn parse(text: &str) -> Option<MemberCertificate> {
         let pem = text.as_bytes();
-        let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().ok()?;
-        let addresses = text.lines().next().and_then(|line| line.strip_prefix(ADDRESS_PREFIX));
+        let chain = CertificateDer::pem_slice_iter(pem)
+            .collect::<Result<Vec<_>, _>>()
+            .ok()?;
+        let addresses = text
+            .lines()
+            .next()
+            .and_then(|line| line.strip_prefix(ADDRESS_PREFIX));
         Some(MemberCertificate {
             addresses: addresses.and_then(|addresses| AddressList::parse(addresses).ok()),
             claims: CertificateClaims::from_der(chain.first()?)?,
@@ -87,8 +92,10 @@ impl MemberCertificate {
 
     /// Whether it was signed by an external CA, which is then also responsible for renewing it.
     pub fn is_externally_issued(&self) -> bool {
-        let authority =
-            self.chain.last().and_then(|authority| CertificateClaims::from_der(authority));
+        let authority = self
+            .chain
+            .last()
+            .and_then(|authority| CertificateClaims::from_der(authority));
         authority.is_none_or(|authority| authority.member.is_none())
     }
 
@@ -110,9 +117,14 @@ impl MemberCertificate {
     /// Adds new coordinator addresses to the file at `path`, so that the next connection does not
     /// depend on any one of them.
     pub fn save_addresses(path: &Path, addresses: &AddressList) -> Result<(), Error> {
-        let saved =
-            MemberCertificate::read(path)?.addresses.map_or_else(Vec::new, |saved| saved.all());
-        if addresses.all().iter().all(|address| saved.contains(address)) {
+        let saved = MemberCertificate::read(path)?
+            .addresses
+            .map_or_else(Vec::new, |saved| saved.all());
+        if addresses
+            .all()
+            .iter()
+            .all(|address| saved.contains(address))
+        {
             return Ok(());
         }
         let text = std::fs::read_to_string(path).map_err(|e| Error::storage("read", path, &e))?;
@@ -137,7 +149,10 @@ impl MemberCertificate {
 pub(super) fn signing_request(key: &KeyPair) -> Result<Vec<u8>, Error> {
     let request = CertificateParams::default().serialize_request(key);
     let request = request.map_err(|error| {
-        Error::new(Code::Internal, format!("cannot create a certificate signing request: {error}"))
+        Error::new(
+            Code::Internal,
+            format!("cannot create a certificate signing request: {error}"),
+        )
     })?;
     Ok(request.der().to_vec())
 }
@@ -154,9 +169,15 @@ impl CertificateClaims {
         });
         let validity = certificate.validity();
         let time = |seconds: i64| WallTime(seconds.saturating_mul(1_000_000));
-        let (not_before, not_after) =
-            (validity.not_before.timestamp(), validity.not_after.timestamp());
-        Some(CertificateClaims { member, not_before: time(not_before), not_after: time(not_after) })
+        let (not_before, not_after) = (
+            validity.not_before.timestamp(),
+            validity.not_after.timestamp(),
+        );
+        Some(CertificateClaims {
+            member,
+            not_before: time(not_before),
+            not_after: time(not_after),
+        })
     }
 
     /// Whether the certificate is due for renewal.
@@ -170,7 +191,10 @@ impl CertificateClaims {
         if now > self.not_after {
             let message = format!("the certificate expired at {}", self.not_after.rfc3339());
             return Err(Error::new(Code::Forbidden, message)
-                .with_detail(format!("the current time on this machine is {}", now.rfc3339()))
+                .with_detail(format!(
+                    "the current time on this machine is {}",
+                    now.rfc3339()
+                ))
                 .with_help(
                     "dagmar token create ROLE    on the coordinator's machine, to join again",
                 ));
@@ -180,8 +204,14 @@ impl CertificateClaims {
 }
 
 pub(super) fn clock_skew_error(now: WallTime, expired_at: WallTime) -> Error {
-    let message = format!("this machine's clock appears to be wrong: {}", now.rfc3339());
+    let message = format!(
+        "this machine's clock appears to be wrong: {}",
+        now.rfc3339()
+    );
     Error::new(Code::Forbidden, message)
-        .with_detail(format!("the coordinator's certificate expired at {}", expired_at.rfc3339()))
+        .with_detail(format!(
+            "the coordinator's certificate expired at {}",
+            expired_at.rfc3339()
+        ))
         .with_help("timedatectl set-ntp true    then rerun the command")
 }

@@ -69,7 +69,11 @@ async fn send_challenge(address: &Address, token: &LocalToken) -> io::Result<Cha
     );
     stream.write_all(request.as_bytes()).await?;
     let mut response = Vec::new();
-    match stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await {
+    match stream
+        .take(RESPONSE_BYTES_MAX)
+        .read_to_end(&mut response)
+        .await
+    {
         // A server that does not speak HTTP may reset the connection.
         Err(error) if error.kind() != io::ErrorKind::ConnectionReset => return Err(error),
         _ => {}
@@ -78,12 +82,20 @@ async fn send_challenge(address: &Address, token: &LocalToken) -> io::Result<Cha
     if !response.starts_with(OK_STATUS_LINE) {
         return Ok(ChallengeOutcome::NotACoordinator);
     }
-    let proof = format!("{PROOF_HEADER}: {}", token.proof(challenge.as_bytes(), resolved));
-    Ok(if response.lines().any(|line| line.eq_ignore_ascii_case(&proof)) {
-        ChallengeOutcome::Verified(resolved)
-    } else {
-        ChallengeOutcome::WrongToken
-    })
+    let proof = format!(
+        "{PROOF_HEADER}: {}",
+        token.proof(challenge.as_bytes(), resolved)
+    );
+    Ok(
+        if response
+            .lines()
+            .any(|line| line.eq_ignore_ascii_case(&proof))
+        {
+            ChallengeOutcome::Verified(resolved)
+        } else {
+            ChallengeOutcome::WrongToken
+        },
+    )
 }
 
 #[cfg(test)]
@@ -110,7 +122,9 @@ mod tests {
             let length = stream.read(&mut request).await.unwrap();
             let request = String::from_utf8_lossy(&request[..length]).into_owned();
             assert!(!request.contains("secret"), "{request}");
-            let challenge = request.lines().find_map(|line| line.strip_prefix("dagmar-question: "));
+            let challenge = request
+                .lines()
+                .find_map(|line| line.strip_prefix("dagmar-question: "));
             let proof = server_token.proof(challenge.unwrap().as_bytes(), proof_address);
             let response = response.replace("PROOF", &proof);
             stream.write_all(response.as_bytes()).await.unwrap();
@@ -134,6 +148,9 @@ mod tests {
             error_code(challenge_server(None, "HTTP/1.1 200 OK\r\n\r\n").await),
             Code::Forbidden
         );
-        assert_eq!(error_code(challenge_server(None, "SSH-2.0\r\n").await), Code::Unreachable);
+        assert_eq!(
+            error_code(challenge_server(None, "SSH-2.0\r\n").await),
+            Code::Unreachable
+        );
     }
 }

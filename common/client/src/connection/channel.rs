@@ -50,7 +50,10 @@ impl Connection {
     /// Makes calls in this namespace, unless they name another one.
     pub fn in_namespace(self, namespace: &Namespace) -> Connection {
         let header = || HeaderValue::from_str(namespace.as_str()).expect("names are plain ASCII");
-        Connection { namespace: (!namespace.is_default()).then(header), ..self }
+        Connection {
+            namespace: (!namespace.is_default()).then(header),
+            ..self
+        }
     }
 }
 
@@ -65,10 +68,15 @@ impl Service<Request<Body>> for Connection {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         if let Some(authorization) = &self.authorization {
-            request.headers_mut().insert(header::AUTHORIZATION, authorization.clone());
+            request
+                .headers_mut()
+                .insert(header::AUTHORIZATION, authorization.clone());
         }
         if let Some(namespace) = &self.namespace {
-            request.headers_mut().entry(NAMESPACE_HEADER).or_insert_with(|| namespace.clone());
+            request
+                .headers_mut()
+                .entry(NAMESPACE_HEADER)
+                .or_insert_with(|| namespace.clone());
         }
         let (response, url) = (self.channel.call(request), self.url.clone());
         Box::pin(async move {

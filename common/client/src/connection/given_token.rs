@@ -29,12 +29,21 @@ impl GivenToken {
     /// The token in the file of `--token-file`, else in `DAGMAR_TOKEN`, else in `DAGMAR_TOKEN_FILE`.
     pub fn find(argument: Option<&Path>) -> Result<Option<GivenToken>, Error> {
         let token = if let Some(path) = argument {
-            GivenToken { text: read_text(path)?, source: Source::Argument(path.to_owned()) }
+            GivenToken {
+                text: read_text(path)?,
+                source: Source::Argument(path.to_owned()),
+            }
         } else if let Some(text) = env::var_os(TOKEN_VARIABLE) {
             // An empty value counts too: it is what a CI job gets for a secret that is missing.
-            GivenToken { text: text.to_string_lossy().into_owned(), source: Source::Variable }
+            GivenToken {
+                text: text.to_string_lossy().into_owned(),
+                source: Source::Variable,
+            }
         } else if let Some(path) = env::var_os(TOKEN_FILE_VARIABLE).map(PathBuf::from) {
-            GivenToken { text: read_text(&path)?, source: Source::FileVariable(path) }
+            GivenToken {
+                text: read_text(&path)?,
+                source: Source::FileVariable(path),
+            }
         } else {
             return Ok(None);
         };

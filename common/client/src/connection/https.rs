@@ -29,7 +29,10 @@ pub async fn open(address: &Address) -> Result<TlsStream<TcpStream>, Error> {
 
 /// Trusts the system's CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`.
 fn config() -> Result<ClientConfig, Error> {
-    let (loaded, mut roots) = (rustls_native_certs::load_native_certs(), RootCertStore::empty());
+    let (loaded, mut roots) = (
+        rustls_native_certs::load_native_certs(),
+        RootCertStore::empty(),
+    );
     roots.add_parsable_certificates(loaded.certs);
     if roots.is_empty() {
         let error = Error::new(Code::Forbidden, "no trusted certificate authorities found")
@@ -48,9 +51,16 @@ fn config() -> Result<ClientConfig, Error> {
 }
 
 fn handshake_error(address: &Address, error: &io::Error) -> Error {
-    let untrusted =
-        || Error::new(Code::Forbidden, format!("the certificate of {address} is not trusted"));
-    match error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>()) {
+    let untrusted = || {
+        Error::new(
+            Code::Forbidden,
+            format!("the certificate of {address} is not trusted"),
+        )
+    };
+    match error
+        .get_ref()
+        .and_then(|inner| inner.downcast_ref::<TlsError>())
+    {
         Some(TlsError::InvalidCertificate(CertificateError::UnknownIssuer)) => untrusted()
             .with_detail("its issuer is unknown, or the server omits an intermediate certificate")
             .with_help("export SSL_CERT_FILE=FILE    to trust a private certificate authority")
@@ -61,9 +71,12 @@ fn handshake_error(address: &Address, error: &io::Error) -> Error {
         Some(TlsError::AlertReceived(AlertDescription::NoApplicationProtocol)) => {
             no_http2_error(address)
         }
-        _ => Error::new(Code::Unreachable, format!("the TLS handshake with {address} failed"))
-            .with_detail(error.to_string())
-            .with_help("check the port in the URL, and the server's log"),
+        _ => Error::new(
+            Code::Unreachable,
+            format!("the TLS handshake with {address} failed"),
+        )
+        .with_detail(error.to_string())
+        .with_help("check the port in the URL, and the server's log"),
     }
 }
 
@@ -74,7 +87,12 @@ fn no_http2_error(address: &Address) -> Error {
 
 /// Explains a response that is not a coordinator's: those have the HTTP status 200, even for errors.
 pub fn proxy_error(address: &Address, status: StatusCode) -> Option<Error> {
-    let error = |code| Error::new(code, format!("{address} responded with HTTP status {status}"));
+    let error = |code| {
+        Error::new(
+            code,
+            format!("{address} responded with HTTP status {status}"),
+        )
+    };
     Some(match status {
         StatusCode::OK => return None,
         StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => {

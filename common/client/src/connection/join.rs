@@ -36,7 +36,10 @@ impl JoinToken {
                 return Err(Error::new(Code::Forbidden, "the token is incomplete")
                     .with_help("copy the whole line that `dagmar token create` printed"));
             }
-            Ok(JoinToken { text: text.to_owned(), authority_hash: parts[1].to_owned() })
+            Ok(JoinToken {
+                text: text.to_owned(),
+                authority_hash: parts[1].to_owned(),
+            })
         })
     }
 
@@ -62,7 +65,10 @@ pub struct MemberKey(KeyPair);
 impl MemberKey {
     pub fn generate() -> Result<MemberKey, Error> {
         KeyPair::generate().map(MemberKey).map_err(|error| {
-            Error::new(Code::Internal, format!("cannot generate a private key: {error}"))
+            Error::new(
+                Code::Internal,
+                format!("cannot generate a private key: {error}"),
+            )
         })
     }
 }
@@ -75,8 +81,10 @@ pub async fn join(
     path: &Path,
 ) -> Result<(), Error> {
     let connection = connect_anonymously(addresses, Some(&token.authority_hash)).await?;
-    let request =
-        v1::JoinRequest { token: token.text.clone(), signing_request: signing_request(&key.0)? };
+    let request = v1::JoinRequest {
+        token: token.text.clone(),
+        signing_request: signing_request(&key.0)?,
+    };
     let signed = AccessServiceClient::new(connection).join(request).await;
     let signed = signed.map_err(|status| from_status(&status))?.into_inner();
     let signed = [&*signed.certificate, &*signed.ca_certificate];
@@ -93,10 +101,18 @@ pub async fn renew_if_due(
     if current.is_externally_issued() || !current.claims.is_due_for_renewal(clock::wall()) {
         return Ok(());
     }
-    let request = v1::RenewCertificateRequest { signing_request: current.signing_request()? };
-    let signed = AccessServiceClient::new(connection).renew_certificate(request).await;
+    let request = v1::RenewCertificateRequest {
+        signing_request: current.signing_request()?,
+    };
+    let signed = AccessServiceClient::new(connection)
+        .renew_certificate(request)
+        .await;
     let signed = signed.map_err(|status| from_status(&status))?.into_inner();
-    current.replace(path, addresses, [&signed.certificate, &signed.ca_certificate])
+    current.replace(
+        path,
+        addresses,
+        [&signed.certificate, &signed.ca_certificate],
+    )
 }
 
 #[cfg(test)]
@@ -107,8 +123,15 @@ mod tests {
     fn truncated_tokens_are_rejected() {
         assert!(JoinToken::parse("0123abcd").is_none());
         assert!(JoinToken::parse("dagmar1.a.worker.n.17.m\n").is_some_and(|token| token.is_ok()));
-        for truncated in ["dagmar1.", "dagmar1.a.worker.n.17", "dagmar1.a.worker.n.17."] {
-            assert!(JoinToken::parse(truncated).is_some_and(|token| token.is_err()), "{truncated}");
+        for truncated in [
+            "dagmar1.",
+            "dagmar1.a.worker.n.17",
+            "dagmar1.a.worker.n.17.",
+        ] {
+            assert!(
+                JoinToken::parse(truncated).is_some_and(|token| token.is_err()),
+                "{truncated}"
+            );
         }
     }
 }

@@ -120,8 +120,9 @@ pub(crate) async fn connect_anonymously(
     addresses: &AddressList,
     authority: Option<&str>,
 ) -> Result<Connection, Error> {
-    let transport =
-        authority.map_or(Transport::Https, |hash| Transport::PinnedTls(hash.to_owned()));
+    let transport = authority.map_or(Transport::Https, |hash| {
+        Transport::PinnedTls(hash.to_owned())
+    });
     let channel = open_channel(addresses, transport).await?;
     Ok(Connection::with_api_token(channel, addresses.first(), None))
 }
@@ -204,17 +205,23 @@ pub async fn discover_members(
     if matches!(credentials, Credentials::ApiToken(_)) {
         return None;
     }
-    let result =
-        ClusterServiceClient::new(connection).list_members(v1::ListMembersRequest {}).await;
+    let result = ClusterServiceClient::new(connection)
+        .list_members(v1::ListMembersRequest {})
+        .await;
     // A single coordinator lists no members.
     let members = result.map_or_else(|_| Vec::new(), |response| response.into_inner().members);
     let is_usable =
         |address: &Address| address.is_loopback() || !matches!(credentials, Credentials::Token(_));
     let address = |member: &v1::Coordinator| {
-        Address::parse(&member.address).ok().filter(|address| is_usable(address))
+        Address::parse(&member.address)
+            .ok()
+            .filter(|address| is_usable(address))
     };
     addresses.extend(members.iter().filter_map(address));
-    members.iter().find(|member| member.is_leader).and_then(address)
+    members
+        .iter()
+        .find(|member| member.is_leader)
+        .and_then(address)
 }
 
 /// Races the addresses with staggered starts, so that one that hangs does not block the others.
@@ -252,12 +259,16 @@ async fn open(address: &Address, transport: &Transport) -> Result<Box<dyn Stream
             let resolved = challenge::verify_server(address, token).await?;
             let stream = TcpStream::connect(resolved).await;
             let stream = stream.and_then(|stream| stream.set_nodelay(true).map(|()| stream));
-            Ok(Box::new(stream.map_err(|error| connect_error(address, &error))?))
+            Ok(Box::new(
+                stream.map_err(|error| connect_error(address, &error))?,
+            ))
         }
         Transport::MutualTls(path) => {
             let certificate = MemberCertificate::read(path)?;
             certificate.claims.check_expiry(clock::wall())?;
-            Ok(Box::new(tls::open(address, member_tls_config(address, certificate)?).await?))
+            Ok(Box::new(
+                tls::open(address, member_tls_config(address, certificate)?).await?,
+            ))
         }
         Transport::PinnedTls(authority) => {
             let config = tls::config(tls::Trust::Hash(authority.clone()), address, None)?;
@@ -273,7 +284,11 @@ fn member_tls_config(
     certificate: MemberCertificate,
 ) -> Result<ClientConfig, Error> {
     let authorities = certificate.chain.iter().skip(1).cloned().collect();
-    tls::config(tls::Trust::Authorities(authorities), address, Some(certificate))
+    tls::config(
+        tls::Trust::Authorities(authorities),
+        address,
+        Some(certificate),
+    )
 }
 
 /// A channel between two coordinators, which connects lazily. Each connection presents a
@@ -295,7 +310,10 @@ pub fn peer_channel(
 
 fn endpoint(address: &Address) -> Result<Endpoint, Error> {
     // Our connectors do the TLS, so tonic must not see `https` here.
-    let direct = Address { scheme: Scheme::Direct, ..address.clone() };
+    let direct = Address {
+        scheme: Scheme::Direct,
+        ..address.clone()
+    };
     let endpoint = Endpoint::from_shared(format!("http://{direct}"));
     let endpoint = endpoint.and_then(|endpoint| endpoint.user_agent(USER_AGENT));
     let mut endpoint = endpoint.map_err(|error| transport_error(address, &error))?;
@@ -327,8 +345,10 @@ fn transport_error(address: &Address, error: &(dyn std::error::Error + 'static))
 
 /// The error for an address that cannot be connected to.
 fn connect_error(address: &Address, cause: &io::Error) -> Error {
-    let error =
-        Error::new(Code::Unreachable, format!("cannot connect to a coordinator at {address}"));
+    let error = Error::new(
+        Code::Unreachable,
+        format!("cannot connect to a coordinator at {address}"),
+    );
     let error = error.with_detail(describe_io_error(cause));
     if address.scheme == Scheme::Https {
         error.with_help("check the URL, and that its server is running")

@@ -63,8 +63,11 @@ pub fn authority_hash(certificate: &[u8]) -> String {
 pub(crate) fn read_authority_hash(path: &Path) -> Result<String, Error> {
     let certificate =
         CertificateDer::from_pem_slice(read_text(path)?.as_bytes()).map_err(|_| {
-            Error::new(Code::Usage, format!("{} does not contain a certificate", path.display()))
-                .with_help("use the file authority.pem from the coordinator's data directory")
+            Error::new(
+                Code::Usage,
+                format!("{} does not contain a certificate", path.display()),
+            )
+            .with_help("use the file authority.pem from the coordinator's data directory")
         })?;
     Ok(authority_hash(&certificate))
 }
@@ -85,8 +88,12 @@ pub fn config(
     let unusable =
         |error: TlsError| Error::new(Code::Damaged, format!("invalid certificate: {error}"));
     let config = ClientConfig::builder_with_provider(provider);
-    let config = config.with_safe_default_protocol_versions().map_err(unusable)?;
-    let config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+    let config = config
+        .with_safe_default_protocol_versions()
+        .map_err(unusable)?;
+    let config = config
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match certificate {
         Some(MemberCertificate { chain, key, .. }) => {
             config.with_client_auth_cert(chain, key).map_err(unusable)?
@@ -99,7 +106,9 @@ pub fn config(
 
 /// Connects to a coordinator by the name that its cluster's CA certifies.
 pub async fn open(address: &Address, config: ClientConfig) -> Result<TlsStream<TcpStream>, Error> {
-    let Ok(name) = ServerName::try_from(SERVER_NAME) else { unreachable!("a plain name") };
+    let Ok(name) = ServerName::try_from(SERVER_NAME) else {
+        unreachable!("a plain name")
+    };
     handshake(address, name, config, handshake_error).await
 }
 
@@ -110,13 +119,22 @@ pub async fn handshake(
     config: ClientConfig,
     explain: fn(&Address, &io::Error) -> Error,
 ) -> Result<TlsStream<TcpStream>, Error> {
-    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((&*address.host, address.port)));
-    let connected = connected.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let connected = timeout(
+        CONNECT_TIMEOUT,
+        TcpStream::connect((&*address.host, address.port)),
+    );
+    let connected = connected
+        .await
+        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let stream = connected.map_err(|error| connect_error(address, &error))?;
     // Otherwise each small message waits for the previous one to be acknowledged.
-    stream.set_nodelay(true).map_err(|error| connect_error(address, &error))?;
-    let handshake =
-        timeout(HANDSHAKE_TIMEOUT, TlsConnector::from(Arc::new(config)).connect(name, stream));
+    stream
+        .set_nodelay(true)
+        .map_err(|error| connect_error(address, &error))?;
+    let handshake = timeout(
+        HANDSHAKE_TIMEOUT,
+        TlsConnector::from(Arc::new(config)).connect(name, stream),
+    );
     match handshake.await {
         Ok(handshake) => handshake.map_err(|error| explain(address, &error)),
         Err(_) => Err(unresponsive_error(address)),
@@ -125,7 +143,9 @@ pub async fn handshake(
 
 /// Explains a failed handshake.
 fn handshake_error(address: &Address, error: &io::Error) -> Error {
-    let cause = error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>());
+    let cause = error
+        .get_ref()
+        .and_then(|inner| inner.downcast_ref::<TlsError>());
     let time = |time: &UnixTime| WallTime((time.as_secs() as i64).saturating_mul(1_000_000));
     match cause {
         Some(TlsError::InvalidCertificate(CertificateError::ExpiredContext {
@@ -139,14 +159,18 @@ fn handshake_error(address: &Address, error: &io::Error) -> Error {
                 .with_detail("its certificate is not signed by the trusted certificate authority")
                 .with_help("dagmar token create ROLE    on that coordinator's machine")
         }
-        Some(TlsError::InvalidMessage(_)) => {
-            Error::new(Code::Unreachable, format!("the server at {address} does not support TLS"))
-                .with_detail("it is not a coordinator, or it only accepts local connections")
-                .with_help("dagmar coordinator --listen 0.0.0.0:7420    accepts remote connections")
-        }
-        _ => Error::new(Code::Unreachable, format!("{address} closed the connection"))
-            .with_detail(error.to_string())
-            .with_help("rerun the command, or check the coordinator's log"),
+        Some(TlsError::InvalidMessage(_)) => Error::new(
+            Code::Unreachable,
+            format!("the server at {address} does not support TLS"),
+        )
+        .with_detail("it is not a coordinator, or it only accepts local connections")
+        .with_help("dagmar coordinator --listen 0.0.0.0:7420    accepts remote connections"),
+        _ => Error::new(
+            Code::Unreachable,
+            format!("{address} closed the connection"),
+        )
+        .with_detail(error.to_string())
+        .with_help("rerun the command, or check the coordinator's log"),
     }
 }
 
@@ -167,8 +191,9 @@ impl Verifier {
                 roots.add_parsable_certificates(authorities.iter().cloned());
             }
             Trust::Hash(hash) => {
-                let matching =
-                    intermediates.iter().filter(|certificate| authority_hash(certificate) == *hash);
+                let matching = intermediates
+                    .iter()
+                    .filter(|certificate| authority_hash(certificate) == *hash);
                 roots.add_parsable_certificates(
                     matching.map(|certificate| certificate.clone().into_owned()),
                 );
@@ -193,7 +218,9 @@ impl ServerCertVerifier for Verifier {
         }
         let verifier =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone());
-        let verifier = verifier.build().map_err(|error| TlsError::General(error.to_string()))?;
+        let verifier = verifier
+            .build()
+            .map_err(|error| TlsError::General(error.to_string()))?;
         let verify = |name: &ServerName<'_>| {
             let verify_at =
                 |time| verifier.verify_server_cert(certificate, intermediates, name, ocsp, time);

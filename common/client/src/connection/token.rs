@@ -34,8 +34,11 @@ impl LocalToken {
 
     pub fn read(path: &Path) -> Result<LocalToken, Error> {
         LocalToken::new(&read_text(path)?).ok_or_else(|| {
-            Error::new(Code::Forbidden, format!("{} does not contain a token", path.display()))
-                .with_help("use the `token` file in the coordinator's data directory")
+            Error::new(
+                Code::Forbidden,
+                format!("{} does not contain a token", path.display()),
+            )
+            .with_help("use the `token` file in the coordinator's data directory")
         })
     }
 
@@ -60,7 +63,11 @@ impl LocalToken {
 
     /// The token travels in plain text, so it must not leave this machine.
     pub(super) fn check_address(address: &Address) -> Result<(), Error> {
-        if address.is_loopback() { Ok(()) } else { Err(no_certificate_error(address)) }
+        if address.is_loopback() {
+            Ok(())
+        } else {
+            Err(no_certificate_error(address))
+        }
     }
 
     pub(super) fn as_header(&self) -> HeaderValue {
@@ -76,7 +83,12 @@ impl LocalToken {
         context.update(address.to_string().as_bytes());
         context.update(b" ");
         context.update(challenge);
-        context.sign().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+        context
+            .sign()
+            .as_ref()
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect()
     }
 
     /// Compares a call's header with this token, in constant time.
@@ -89,18 +101,23 @@ impl LocalToken {
 
 /// The error for a caller that has not joined a remote cluster.
 pub fn no_certificate_error(address: &Address) -> Error {
-    Error::new(Code::Forbidden, format!("no certificate found for {address}"))
-        .with_detail("remote coordinators require a client certificate")
-        .with_help(
-            "dagmar token create ROLE    on the coordinator's machine, then run the printed \
+    Error::new(
+        Code::Forbidden,
+        format!("no certificate found for {address}"),
+    )
+    .with_detail("remote coordinators require a client certificate")
+    .with_help(
+        "dagmar token create ROLE    on the coordinator's machine, then run the printed \
              command here",
-        )
+    )
 }
 
 /// The value of the `authorization` header; None unless the token is visible ASCII.
 pub(super) fn bearer_header(token: &str) -> Option<HeaderValue> {
     let is_token = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
-    let mut header = HeaderValue::try_from(format!("Bearer {token}")).ok().filter(|_| is_token)?;
+    let mut header = HeaderValue::try_from(format!("Bearer {token}"))
+        .ok()
+        .filter(|_| is_token)?;
     header.set_sensitive(true);
     Some(header)
 }
@@ -109,7 +126,9 @@ pub(super) fn bearer_header(token: &str) -> Option<HeaderValue> {
 pub(crate) fn read_text(path: &Path) -> Result<String, Error> {
     let mut text = String::new();
     let read = if path == Path::new("-") {
-        std::io::stdin().take(TEXT_BYTES_MAX).read_to_string(&mut text)
+        std::io::stdin()
+            .take(TEXT_BYTES_MAX)
+            .read_to_string(&mut text)
     } else {
         File::open(path).and_then(|file| file.take(TEXT_BYTES_MAX).read_to_string(&mut text))
     };
@@ -126,8 +145,9 @@ pub fn token_file(port: u16) -> Result<PathBuf, Error> {
 pub fn runtime_directory() -> Result<PathBuf, Error> {
     let uid = rustix::process::geteuid().as_raw();
     let configured = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-    let configured =
-        configured.filter(|dir| dir.is_absolute() && dir.is_dir()).map(|dir| dir.join("dagmar"));
+    let configured = configured
+        .filter(|dir| dir.is_absolute() && dir.is_dir())
+        .map(|dir| dir.join("dagmar"));
     // A runtime directory that is not writable is skipped.
     if let Some(dir) = configured.filter(|dir| make_private(dir, uid).is_ok()) {
         return Ok(dir);
@@ -150,10 +170,13 @@ fn make_private(dir: &Path, uid: u32) -> Result<(), Error> {
         return Ok(());
     }
     let name = dir.display();
-    Err(Error::new(Code::Forbidden, format!("{name} is not a private directory of this user"))
-        .with_detail("other users could replace the sockets and tokens in it")
-        .with_help("set XDG_RUNTIME_DIR to a private directory of this user")
-        .with_help(format!("chmod 700 {name}    if you own the directory")))
+    Err(Error::new(
+        Code::Forbidden,
+        format!("{name} is not a private directory of this user"),
+    )
+    .with_detail("other users could replace the sockets and tokens in it")
+    .with_help("set XDG_RUNTIME_DIR to a private directory of this user")
+    .with_help(format!("chmod 700 {name}    if you own the directory")))
 }
 
 #[cfg(test)]

@@ -13,16 +13,25 @@ const GITHUB_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The token in `file`, else in `DAGMAR_ID_TOKEN`, else from GitHub Actions.
 pub async fn find(file: Option<&Path>, cluster: &AddressList) -> Result<Option<String>, Error> {
-    let given = file.map(read_text).transpose()?.or_else(|| variable("DAGMAR_ID_TOKEN"));
+    let given = file
+        .map(read_text)
+        .transpose()?
+        .or_else(|| variable("DAGMAR_ID_TOKEN"));
     if given.is_some() || variable("GITHUB_ACTIONS").is_none() {
         return Ok(given.map(|token| token.trim().to_owned()));
     }
     // If the cluster chose the audience, it could get this job's token for any other service.
-    from_github(&cluster.first().to_string()).await.map(Some).map_err(|cause| {
-        Error::new(Code::Forbidden, "cannot get an ID token from GitHub Actions")
+    from_github(&cluster.first().to_string())
+        .await
+        .map(Some)
+        .map_err(|cause| {
+            Error::new(
+                Code::Forbidden,
+                "cannot get an ID token from GitHub Actions",
+            )
             .with_detail(cause.to_string())
             .with_help("add `permissions: {id-token: write}` to the job")
-    })
+        })
 }
 
 async fn from_github(audience: &str) -> Result<String, Box<dyn std::error::Error>> {
@@ -30,9 +39,15 @@ async fn from_github(audience: &str) -> Result<String, Box<dyn std::error::Error
     let url = required("ACTIONS_ID_TOKEN_REQUEST_URL")?;
     let url = Url::parse_with_params(&url, [("audience", audience)])?;
     let request = Client::builder().timeout(GITHUB_TIMEOUT).build()?.get(url);
-    let response = request.bearer_auth(required("ACTIONS_ID_TOKEN_REQUEST_TOKEN")?).send().await?;
+    let response = request
+        .bearer_auth(required("ACTIONS_ID_TOKEN_REQUEST_TOKEN")?)
+        .send()
+        .await?;
     let response: Json = serde_json::from_slice(&response.error_for_status()?.bytes().await?)?;
-    Ok(response["value"].as_str().ok_or("the response has no token")?.to_owned())
+    Ok(response["value"]
+        .as_str()
+        .ok_or("the response has no token")?
+        .to_owned())
 }
 
 fn variable(name: &str) -> Option<String> {

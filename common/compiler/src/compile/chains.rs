@@ -25,7 +25,9 @@ pub(super) fn plan<'t>(
     report: &mut Report<'_>,
 ) -> ChainPlan {
     let links = links::resolve(spec, names, report);
-    let start = spec.start_at.map(|start| (start, find_start(spec, start, names, report)));
+    let start = spec
+        .start_at
+        .map(|start| (start, find_start(spec, start, names, report)));
     let steps = &spec.steps;
     let mut reached: Vec<Option<Link>> = vec![None; names.count()];
     for link in links.all().iter().filter(|link| is_chain_link(link)) {
@@ -60,8 +62,16 @@ pub(super) fn plan<'t>(
     };
     let are_exclusive = |a: NodeNo, b: NodeNo| chains[a.0 as usize] == chains[b.0 as usize];
     output_conflicts::check(steps, &links, &order, are_exclusive, report);
-    let edges = links.all().iter().map(|link| (link.from, link.kind, link.to)).collect();
-    ChainPlan { heads, unreachable, edges }
+    let edges = links
+        .all()
+        .iter()
+        .map(|link| (link.from, link.kind, link.to))
+        .collect();
+    ChainPlan {
+        heads,
+        unreachable,
+        edges,
+    }
 }
 
 fn find_start(
@@ -77,20 +87,29 @@ fn find_start(
         return None;
     };
     if steps[index].kind.is_terminal() {
-        let message = format!("`start_at` cannot be the terminal step `{}`", sanitize(start.value));
+        let message = format!(
+            "`start_at` cannot be the terminal step `{}`",
+            sanitize(start.value)
+        );
         let help = "set `start_at` to the first step to run";
-        report.error(DiagnosticCode::StartAt, start.span, message).help(help);
+        report
+            .error(DiagnosticCode::StartAt, start.span, message)
+            .help(help);
         return None;
     }
     if steps[index].is_finalizer() {
-        let message =
-            format!("`{}` is a finalizer and cannot be `start_at`", sanitize(start.value));
+        let message = format!(
+            "`{}` is a finalizer and cannot be `start_at`",
+            sanitize(start.value)
+        );
         report.error(DiagnosticCode::Finalizer, start.span, message);
         return None;
     }
     if let Some(needs) = &steps[index].needs {
-        let message =
-            format!("the `start_at` step `{}` cannot have `needs`", sanitize(start.value));
+        let message = format!(
+            "the `start_at` step `{}` cannot have `needs`",
+            sanitize(start.value)
+        );
         report
             .error(DiagnosticCode::StartAt, needs.key, message)
             .note(start.span, "`start_at` is set here");
@@ -107,7 +126,9 @@ fn report_reached_heads(
     report: &mut Report<'_>,
 ) {
     for link in links.all().iter().filter(|link| is_chain_link(link)) {
-        let Some(step) = steps.get(link.to.0 as usize) else { continue };
+        let Some(step) = steps.get(link.to.0 as usize) else {
+            continue;
+        };
         if step.is_finalizer() {
             continue;
         }
@@ -157,7 +178,11 @@ fn assign_chains(
             chains[index] = Chain::Of(*node);
         }
         let chain = chains[index];
-        for link in links.outgoing(*node).iter().filter(|link| is_chain_link(link)) {
+        for link in links
+            .outgoing(*node)
+            .iter()
+            .filter(|link| is_chain_link(link))
+        {
             let target = link.to.0 as usize;
             let Some(step) = steps.get(target).filter(|step| !step.kind.is_terminal()) else {
                 continue;
@@ -185,7 +210,11 @@ fn report_two_chains(
     other: Link,
     report: &mut Report<'_>,
 ) {
-    let (first, second) = if one.from < other.from { (one, other) } else { (other, one) };
+    let (first, second) = if one.from < other.from {
+        (one, other)
+    } else {
+        (other, one)
+    };
     let name_of = |link: Link| sanitize(steps[link.from.0 as usize].name.value);
     let (a, b, step) = (name_of(first), name_of(second), sanitize(step.name.value));
     let message = format!("`{step}` follows both `{a}` and `{b}`, so it could start twice");
@@ -214,7 +243,9 @@ fn report_unreachable(
     let mut unreachable = vec![false; links.node_count()];
     for node in order {
         let index = node.0 as usize;
-        let Some(step) = steps.get(index).filter(|step| !step.kind.is_terminal()) else { continue };
+        let Some(step) = steps.get(index).filter(|step| !step.kind.is_terminal()) else {
+            continue;
+        };
         let is_head_unreachable = match chains[index] {
             Chain::Of(head) if head != *node => unreachable[head.0 as usize],
             _ => false,

@@ -18,8 +18,10 @@ pub(super) fn topological_order(links: &Links) -> Vec<NodeNo> {
             in_degree[link.to.0 as usize] += 1;
         }
     }
-    let mut order: Vec<NodeNo> =
-        (0..links.node_count()).filter(|index| in_degree[*index] == 0).map(node_at).collect();
+    let mut order: Vec<NodeNo> = (0..links.node_count())
+        .filter(|index| in_degree[*index] == 0)
+        .map(node_at)
+        .collect();
     let mut done = 0;
     while let Some(node) = order.get(done).copied() {
         done += 1;
@@ -91,9 +93,15 @@ fn find_cycles(
                 next_link.push(0);
             }
             State::Open => {
-                let from = stack.iter().rposition(|node| *node == link.to).unwrap_or_default();
+                let from = stack
+                    .iter()
+                    .rposition(|node| *node == link.to)
+                    .unwrap_or_default();
                 let cycle = &stack[from..];
-                if cycle.iter().all(|node| state[node.0 as usize] == State::Open) {
+                if cycle
+                    .iter()
+                    .all(|node| state[node.0 as usize] == State::Open)
+                {
                     on_cycle(cycle);
                     for node in cycle {
                         state[node.0 as usize] = State::OnCycle;
@@ -120,11 +128,18 @@ fn report_cycle(steps: &[StepSpec<'_>], links: &Links, cycle: &[NodeNo], report:
     names.push(name(&cycle[0]));
     let message = format!("dependency cycle: {}", names.join(" → "));
     let back_edge = cycle.last().and_then(|last| {
-        links.outgoing(*last).iter().find(|link| link.to == cycle[0]).map(|link| link.span)
+        links
+            .outgoing(*last)
+            .iter()
+            .find(|link| link.to == cycle[0])
+            .map(|link| link.span)
     });
     let start = steps[cycle[0].0 as usize].name.span;
     report
         .error(DiagnosticCode::Cycle, start, message)
-        .note(back_edge.unwrap_or(start), "this reference completes the cycle")
+        .note(
+            back_edge.unwrap_or(start),
+            "this reference completes the cycle",
+        )
         .help("remove one of these references");
 }

@@ -9,9 +9,10 @@ use crate::spec::StepSpec;
 
 pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'_>) {
     for link in links.all() {
-        let (Some(from), Some(to)) =
-            (steps.get(link.from.0 as usize), steps.get(link.to.0 as usize))
-        else {
+        let (Some(from), Some(to)) = (
+            steps.get(link.from.0 as usize),
+            steps.get(link.to.0 as usize),
+        ) else {
             continue;
         };
         let (from_name, to_name) = (sanitize(from.name.value), sanitize(to.name.value));
@@ -32,7 +33,9 @@ pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'
             ),
             _ => continue,
         };
-        report.error(DiagnosticCode::Finalizer, link.span, message).help(help);
+        report
+            .error(DiagnosticCode::Finalizer, link.span, message)
+            .help(help);
     }
     report_masked_failure(steps, links, report);
 }
@@ -41,7 +44,9 @@ pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'
 fn report_masked_failure(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'_>) {
     let is_handler = |link: &&Link| link.kind == EdgeKind::OnFailure;
     for handler in links.all().iter().filter(is_handler) {
-        let Some(to) = steps.get(handler.to.0 as usize) else { continue };
+        let Some(to) = steps.get(handler.to.0 as usize) else {
+            continue;
+        };
         let has_same_target = |link: &Link| link.kind == EdgeKind::Next && link.to == handler.to;
         if to.kind.is_terminal()
             || to.is_finalizer()
@@ -58,6 +63,8 @@ fn report_masked_failure(steps: &[StepSpec<'_>], links: &Links, report: &mut Rep
         let help = format!(
             "if `{to}` only cleans up or notifies, give it `when: always()` and remove both keys"
         );
-        report.warning(DiagnosticCode::MaskedFailure, handler.span, message).help(help);
+        report
+            .warning(DiagnosticCode::MaskedFailure, handler.span, message)
+            .help(help);
     }
 }

@@ -18,7 +18,11 @@ pub(super) fn declare(graph: &mut Graph) {
     if let Some(partitioning) = &graph.settings.partition {
         let [key, start, end] = partitioning.parameter_names();
         let (period, time) = (partitioning.period.as_str(), ParameterKind::DateTime);
-        let kind = if partitioning.period == Period::Hour { time } else { ParameterKind::Date };
+        let kind = if partitioning.period == Period::Hour {
+            time
+        } else {
+            ParameterKind::Date
+        };
         parameters.extend([
             implicit(key, kind, format!("The {period} that the run is for.")),
             implicit(start, time, format!("The start of the {period}.")),
@@ -30,9 +34,18 @@ pub(super) fn declare(graph: &mut Graph) {
         let has_others = triggers.schedule.is_some() || !triggers.success.is_empty();
         parameters.push(Parameter {
             default: has_others.then(|| Value::text("")),
-            ..implicit(OBJECT_PARAMETER.to_owned(), ParameterKind::Text, description)
+            ..implicit(
+                OBJECT_PARAMETER.to_owned(),
+                ParameterKind::Text,
+                description,
+            )
         });
     }
-    parameters.retain(|new| graph.parameters.iter().all(|declared| declared.name != new.name));
+    parameters.retain(|new| {
+        graph
+            .parameters
+            .iter()
+            .all(|declared| declared.name != new.name)
+    });
     graph.parameters.append(&mut parameters);
 }

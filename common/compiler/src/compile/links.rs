@@ -54,7 +54,12 @@ pub(super) fn resolve<'t>(
         ] {
             let Some(reference) = reference else { continue };
             match names.find(reference.value) {
-                Some(to) => links.push(Link { from, kind, to, span: reference.span }),
+                Some(to) => links.push(Link {
+                    from,
+                    kind,
+                    to,
+                    span: reference.span,
+                }),
                 None => {
                     let referrer = format!("`{key}` of `{}` refers to", sanitize(step.name.value));
                     names.report_unknown(&referrer, reference, report);
@@ -70,7 +75,10 @@ pub(super) fn resolve<'t>(
     let mut ends = Vec::with_capacity(names.count());
     let mut end = 0;
     for node in 0..names.count() {
-        while links.get(end).is_some_and(|link| link.from == node_at(node)) {
+        while links
+            .get(end)
+            .is_some_and(|link| link.from == node_at(node))
+        {
             end += 1;
         }
         ends.push(end);
@@ -92,10 +100,16 @@ fn resolve_needs<'t>(
     for need in &needs.names {
         let (name, span) = (sanitize(step.name.value), need.span);
         let is_terminal_word = matches!(need.value, "success" | "fail");
-        let from = if is_terminal_word { None } else { names.find(need.value) };
+        let from = if is_terminal_word {
+            None
+        } else {
+            names.find(need.value)
+        };
         if let Some(first) = seen.insert(need.value, span) {
             let message = format!("step `{name}` needs `{}` twice", sanitize(need.value));
-            report.error(DiagnosticCode::Needs, span, message).note(first, "first listed here");
+            report
+                .error(DiagnosticCode::Needs, span, message)
+                .note(first, "first listed here");
             continue;
         }
         match from {
@@ -104,14 +118,26 @@ fn resolve_needs<'t>(
                 report.error(DiagnosticCode::Needs, span, message);
             }
             Some(from)
-                if spec.steps.get(from.0 as usize).is_none_or(|step| step.kind.is_terminal()) =>
+                if spec
+                    .steps
+                    .get(from.0 as usize)
+                    .is_none_or(|step| step.kind.is_terminal()) =>
             {
                 report_needed_terminal(&name, *need, report);
             }
             Some(from) => {
                 // A finalizer waits for its dependencies, but runs whatever their final state.
-                let kind = if step.is_finalizer() { EdgeKind::State } else { EdgeKind::Needs };
-                links.push(Link { from, kind, to: node, span });
+                let kind = if step.is_finalizer() {
+                    EdgeKind::State
+                } else {
+                    EdgeKind::Needs
+                };
+                links.push(Link {
+                    from,
+                    kind,
+                    to: node,
+                    span,
+                });
             }
             None if is_terminal_word => report_needed_terminal(&name, *need, report),
             None => names.report_unknown(&format!("step `{name}` needs"), *need, report),
@@ -128,7 +154,9 @@ fn resolve_states<'t>(
     links: &mut Vec<Link>,
     report: &mut Report<'_>,
 ) {
-    let Some(condition) = &step.condition else { return };
+    let Some(condition) = &step.condition else {
+        return;
+    };
     let span = condition.span;
     for name in &condition.references.steps {
         let is_step = |from: &NodeNo| {
@@ -146,8 +174,18 @@ fn resolve_states<'t>(
                 // A finalizer may also list it in `needs`.
                 let is_known =
                     |link: &Link| (link.from, link.kind, link.to) == (from, EdgeKind::State, node);
-                if !links.iter().rev().take_while(|link| link.to == node).any(is_known) {
-                    links.push(Link { from, kind: EdgeKind::State, to: node, span });
+                if !links
+                    .iter()
+                    .rev()
+                    .take_while(|link| link.to == node)
+                    .any(is_known)
+                {
+                    links.push(Link {
+                        from,
+                        kind: EdgeKind::State,
+                        to: node,
+                        span,
+                    });
                 }
             }
         }
@@ -155,7 +193,12 @@ fn resolve_states<'t>(
 }
 
 fn report_needed_terminal(step: &str, need: Spanned<&str>, report: &mut Report<'_>) {
-    let message = format!("step `{step}` cannot need the terminal step `{}`", sanitize(need.value));
+    let message = format!(
+        "step `{step}` cannot need the terminal step `{}`",
+        sanitize(need.value)
+    );
     let help = "a terminal step ends the section; list the step before it instead";
-    report.error(DiagnosticCode::Needs, need.span, message).help(help);
+    report
+        .error(DiagnosticCode::Needs, need.span, message)
+        .help(help);
 }

@@ -16,10 +16,20 @@ pub(super) fn check_map_inputs<'s>(
     report: &mut Report<'_>,
 ) {
     for step in &section.steps {
-        let StepKind::Composite(composite) = &step.kind else { continue };
+        let StepKind::Composite(composite) = &step.kind else {
+            continue;
+        };
         let depth = bound.len();
-        if let ModeSpec::Map { items, sources, index_as, .. } = &composite.mode {
-            sources.iter().for_each(|name| check_list(*name, parameters, bound, report));
+        if let ModeSpec::Map {
+            items,
+            sources,
+            index_as,
+            ..
+        } = &composite.mode
+        {
+            sources
+                .iter()
+                .for_each(|name| check_list(*name, parameters, bound, report));
             bound.extend(items.item_names());
             bound.extend(index_as.as_deref());
         }
@@ -39,9 +49,14 @@ fn check_list(
     report: &mut Report<'_>,
 ) {
     // Inside another map, the name may refer to that map's item.
-    let declared = parameters.get(name.value).filter(|_| !bound.contains(&name.value));
+    let declared = parameters
+        .get(name.value)
+        .filter(|_| !bound.contains(&name.value));
     let Some(declared) = declared else { return };
-    if matches!(declared.kind, ParameterKind::List | ParameterKind::Dir | ParameterKind::Any) {
+    if matches!(
+        declared.kind,
+        ParameterKind::List | ParameterKind::Dir | ParameterKind::Any
+    ) {
         return;
     }
     let (display_name, kind) = (sanitize(name.value), describe_kind(declared.kind));

@@ -42,7 +42,10 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
         tasks: TaskInterner::default(),
         references: Vec::new(),
     };
-    let by_name = spec.parameters.iter().map(|parameter| (parameter.name.value, parameter));
+    let by_name = spec
+        .parameters
+        .iter()
+        .map(|parameter| (parameter.name.value, parameter));
     lint::check_map_inputs(&spec.root, &by_name.collect(), &mut Vec::new(), report);
     for parameter in spec.parameters {
         lowering.graph.parameters.push(Parameter {
@@ -107,10 +110,18 @@ impl Lowering {
             let node = section.node(step.name.value, kind, is_head);
             if !step.references.is_empty() {
                 let names = step.references;
-                self.references.push(StepReferences { section: number, node, names });
+                self.references.push(StepReferences {
+                    section: number,
+                    node,
+                    names,
+                });
             }
             if let Some(text) = step.description.map(str::to_owned) {
-                self.graph.step_descriptions.push(StepDescription { section: number, node, text });
+                self.graph.step_descriptions.push(StepDescription {
+                    section: number,
+                    node,
+                    text,
+                });
             }
         }
         for (name, kind) in implied {
@@ -147,18 +158,27 @@ impl Lowering {
     /// parameters become parameters of the run, unless this pipeline declares them too.
     fn graft(&mut self, mut graph: Graph) -> SectionNo {
         for parameter in std::mem::take(&mut graph.parameters) {
-            if !self.graph.parameters.iter().any(|existing| existing.name == parameter.name) {
+            if !self
+                .graph
+                .parameters
+                .iter()
+                .any(|existing| existing.name == parameter.name)
+            {
                 self.graph.parameters.push(parameter);
             }
         }
-        self.graph.graft(graph, |tasks, task| self.tasks.intern(tasks, task))
+        self.graph
+            .graft(graph, |tasks, task| self.tasks.intern(tasks, task))
     }
 
     /// Composites are numbered in pre-order.
     fn composite(&mut self, spec: CompositeSpec<'_>, report: &mut Report<'_>) -> CompositeNo {
         output_conflicts::check_branches(&spec, report);
         let number = CompositeNo(self.graph.composites.len() as u32);
-        let placeholder = CompositeMode::Parallel { branches: Vec::new(), max_parallel: None };
+        let placeholder = CompositeMode::Parallel {
+            branches: Vec::new(),
+            max_parallel: None,
+        };
         self.graph.composites.push(Composite::new(placeholder));
         let mut branches = Vec::with_capacity(spec.branches.len());
         for branch in spec.branches {
@@ -166,10 +186,16 @@ impl Lowering {
                 BodySpec::Section(section) => self.section(section, report),
                 BodySpec::File(graph) => self.graft(*graph),
             };
-            branches.push(Branch { name: branch.name.to_owned(), body });
+            branches.push(Branch {
+                name: branch.name.to_owned(),
+                body,
+            });
         }
         let mode = lower_mode(spec.mode, branches);
-        self.graph.composites[number.0 as usize] = Composite { mode, fail_fast: spec.fail_fast };
+        self.graph.composites[number.0 as usize] = Composite {
+            mode,
+            fail_fast: spec.fail_fast,
+        };
         number
     }
 }
@@ -185,7 +211,10 @@ impl TaskInterner {
     fn intern(&mut self, tasks: &mut Vec<Task>, task: Task) -> TaskNo {
         let hash = self.by_hash.hasher().hash_one(&task);
         let candidates = self.by_hash.entry(hash).or_default();
-        if let Some(known) = candidates.iter().find(|known| tasks[known.0 as usize] == task) {
+        if let Some(known) = candidates
+            .iter()
+            .find(|known| tasks[known.0 as usize] == task)
+        {
             return *known;
         }
         let number = TaskNo(tasks.len() as u32);
@@ -201,8 +230,13 @@ fn lower_condition(
     step: &StepSpec<'_>,
     names: &SymbolTable<'_>,
 ) -> Option<Condition> {
-    let ConditionSpec { when, references, .. } = &**step.condition.as_ref()?;
-    let mut states: Vec<NodeNo> = step.states().filter_map(|name| names.declared(name)).collect();
+    let ConditionSpec {
+        when, references, ..
+    } = &**step.condition.as_ref()?;
+    let mut states: Vec<NodeNo> = step
+        .states()
+        .filter_map(|name| names.declared(name))
+        .collect();
     states.sort_unstable();
     let finalizer = match (references.calls_always, references.calls_failure) {
         (true, _) => Some(FinalizerKind::Always),
@@ -224,11 +258,27 @@ fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
     // A dynamic section does not exist yet.
     let body = branches.first().map_or(SectionNo(0), |branch| branch.body);
     match spec {
-        ModeSpec::Map { items, allowance, index_as, max_parallel, .. } => {
+        ModeSpec::Map {
+            items,
+            allowance,
+            index_as,
+            max_parallel,
+            ..
+        } => {
             let reducer = branches.get(1).map(|branch| branch.body);
-            CompositeMode::Map { body, items, index_as, max_parallel, reducer, allowance }
+            CompositeMode::Map {
+                body,
+                items,
+                index_as,
+                max_parallel,
+                reducer,
+                allowance,
+            }
         }
-        ModeSpec::Parallel { max_parallel } => CompositeMode::Parallel { branches, max_parallel },
+        ModeSpec::Parallel { max_parallel } => CompositeMode::Parallel {
+            branches,
+            max_parallel,
+        },
         ModeSpec::Nested { arguments } => CompositeMode::Nested { body, arguments },
         ModeSpec::Dynamic {
             parameter,
@@ -247,16 +297,31 @@ fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
                 secrets,
                 executor,
                 cache_defaults,
-                value_defaults: ValueDefaults { conversion, python_values: Vec::new() },
+                value_defaults: ValueDefaults {
+                    conversion,
+                    python_values: Vec::new(),
+                },
                 sections,
             }
         }
-        ModeSpec::Conditional { parameter, has_default } => {
-            CompositeMode::Conditional { parameter, branches, has_default }
-        }
-        ModeSpec::Loop { max_iterations, break_on, index_as } => {
-            CompositeMode::Loop { body, max_iterations, break_on, index_as }
-        }
+        ModeSpec::Conditional {
+            parameter,
+            has_default,
+        } => CompositeMode::Conditional {
+            parameter,
+            branches,
+            has_default,
+        },
+        ModeSpec::Loop {
+            max_iterations,
+            break_on,
+            index_as,
+        } => CompositeMode::Loop {
+            body,
+            max_iterations,
+            break_on,
+            index_as,
+        },
     }
 }
 

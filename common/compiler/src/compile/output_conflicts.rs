@@ -21,7 +21,11 @@ pub(super) fn check(
 ) {
     let mut writers: BTreeMap<&str, BTreeSet<NodeNo>> = BTreeMap::new();
     // A step with a condition may be one arm of an either/or.
-    for (index, step) in steps.iter().enumerate().filter(|(_, step)| step.condition.is_none()) {
+    for (index, step) in steps
+        .iter()
+        .enumerate()
+        .filter(|(_, step)| step.condition.is_none())
+    {
         let mut names = BTreeSet::new();
         collect_returned(&step.kind, &mut names);
         names.into_iter().for_each(|name| {
@@ -33,14 +37,19 @@ pub(super) fn check(
         return;
     }
     let mut positions = vec![0; links.node_count()];
-    order.iter().enumerate().for_each(|(index, node)| positions[node.0 as usize] = index);
+    order
+        .iter()
+        .enumerate()
+        .for_each(|(index, node)| positions[node.0 as usize] = index);
     for (name, nodes) in writers {
         let mut nodes: Vec<NodeNo> = nodes.into_iter().collect();
         nodes.sort_by_key(|node| positions[node.0 as usize]);
         let conflicts = |pair: &&[NodeNo]| {
             !are_exclusive(pair[0], pair[1]) && !leads_to(links, &positions, pair[0], pair[1])
         };
-        let Some(pair) = nodes.windows(2).find(conflicts) else { continue };
+        let Some(pair) = nodes.windows(2).find(conflicts) else {
+            continue;
+        };
         let (earlier, later) = (pair[0].min(pair[1]), pair[0].max(pair[1]));
         let name_of = |node: NodeNo| steps[node.0 as usize].name;
         warn(name, name_of(earlier), name_of(later), report);
@@ -54,10 +63,18 @@ pub(super) fn check_branches(composite: &CompositeSpec<'_>, report: &mut Report<
     }
     let mut writers: BTreeMap<&str, Spanned<&str>> = BTreeMap::new();
     for branch in &composite.branches {
-        let BodySpec::Section(section) = &branch.body else { continue };
+        let BodySpec::Section(section) = &branch.body else {
+            continue;
+        };
         let mut names = BTreeSet::new();
-        section.steps.iter().for_each(|step| collect_returned(&step.kind, &mut names));
-        let current = Spanned { value: branch.name, span: section.span };
+        section
+            .steps
+            .iter()
+            .for_each(|step| collect_returned(&step.kind, &mut names));
+        let current = Spanned {
+            value: branch.name,
+            span: section.span,
+        };
         for name in names {
             match writers.get(name) {
                 Some(first) => warn(name, *first, current, report),
@@ -106,7 +123,10 @@ fn collect_returned<'s>(kind: &'s StepKind<'_>, names: &mut BTreeSet<&'s str>) {
             for branch in &composite.branches {
                 match &branch.body {
                     BodySpec::Section(section) => {
-                        section.steps.iter().for_each(|step| collect_returned(&step.kind, names));
+                        section
+                            .steps
+                            .iter()
+                            .for_each(|step| collect_returned(&step.kind, names));
                     }
                     BodySpec::File(graph) => {
                         let tasks = graph.tasks.iter().flat_map(|task| &task.returns);

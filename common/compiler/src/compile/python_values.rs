@@ -63,7 +63,9 @@ pub(super) fn annotate(graph: &mut Graph, report: &mut Report<'_>) {
              earlier steps"
         );
         let help = "give each function only its arguments, with `with`";
-        report.error(DiagnosticCode::TooLarge, None, message).help(help);
+        report
+            .error(DiagnosticCode::TooLarge, None, message)
+            .help(help);
         return;
     };
     findings.apply(graph);
@@ -82,15 +84,31 @@ impl<'g> Flow<'g> {
         // A section comes after its parent.
         for number in (0..graph.sections.len() as u32).rev().map(SectionNo) {
             let nodes = in_order(graph.section(number)).into_iter();
-            let outputs = nodes.flat_map(|node| flow.written_by((number, node))).collect();
+            let outputs = nodes
+                .flat_map(|node| flow.written_by((number, node)))
+                .collect();
             flow.outputs[number.0 as usize] = outputs;
         }
-        let python = Origin { is_python: true, ..Origin::default() };
-        let declared = graph.parameters.iter().map(|it| (&it.name, Origin::default()));
+        let python = Origin {
+            is_python: true,
+            ..Origin::default()
+        };
+        let declared = graph
+            .parameters
+            .iter()
+            .map(|it| (&it.name, Origin::default()));
         let initial = declared.chain(inherited.iter().map(|name| (name, python.clone())));
-        let initial = initial.map(|(name, origin)| (name.as_str().into(), origin)).collect();
+        let initial = initial
+            .map(|(name, origin)| (name.as_str().into(), origin))
+            .collect();
         let overlay = flow.add(ValueView::default(), 0, initial);
-        flow.visit_section(SectionNo(0), &Arc::new(Scope { overlay, base: None }))?;
+        flow.visit_section(
+            SectionNo(0),
+            &Arc::new(Scope {
+                overlay,
+                base: None,
+            }),
+        )?;
         Some(flow.findings)
     }
 
@@ -124,14 +142,20 @@ impl<'g> Flow<'g> {
         let mut final_view = None;
         for node in in_order(section) {
             let mut view = std::mem::take(&mut views[node.0 as usize]);
-            if graph.condition(number, node).is_some_and(|it| it.ends_section) {
+            if graph
+                .condition(number, node)
+                .is_some_and(|it| it.ends_section)
+            {
                 let all = final_view.get_or_insert_with(|| {
                     let outputs = self.outputs[number.0 as usize].clone();
                     self.add(ValueView::default(), 0, outputs)
                 });
                 view = all.clone();
             }
-            let scope = Scope { overlay: view.clone(), base: Some(base.clone()) };
+            let scope = Scope {
+                overlay: view.clone(),
+                base: Some(base.clone()),
+            };
             match section.kind(node) {
                 NodeKind::Task(task) => {
                     self.visit_task((number, node), graph.task(task), &scope)?
@@ -183,17 +207,26 @@ impl<'g> Flow<'g> {
             CompositeMode::Parallel { .. } | CompositeMode::Conditional { .. } => {}
         }
         let overlay = self.add(ValueView::default(), 0, given);
-        let frame = Arc::new(Scope { overlay, base: Some(Arc::new(scope)) });
+        let frame = Arc::new(Scope {
+            overlay,
+            base: Some(Arc::new(scope)),
+        });
         if composite.is_dynamic() {
             let names = self.python_names_in(&frame)?;
             self.findings.generated_sections.push((number, names));
         }
-        composite.sections().into_iter().try_for_each(|body| self.visit_section(body, &frame))
+        composite
+            .sections()
+            .into_iter()
+            .try_for_each(|body| self.visit_section(body, &frame))
     }
 
     fn of_arguments(&self, arguments: &[StepArgument], scope: &Scope) -> Origins {
         let origin = |it: &StepArgument| it.source().map(|name| self.find(scope, name));
-        arguments.iter().map(|it| (it.name().into(), origin(it).unwrap_or_default())).collect()
+        arguments
+            .iter()
+            .map(|it| (it.name().into(), origin(it).unwrap_or_default()))
+            .collect()
     }
 
     fn of_items(&mut self, items: &MapItems, scope: &Scope) -> Origins {
@@ -206,7 +239,10 @@ impl<'g> Flow<'g> {
                         given.insert(dimension.key.as_str().into(), self.iterate(scope, name));
                     }
                 }
-                Origin { is_python: given.values().any(|it| it.is_python), ..Origin::default() }
+                Origin {
+                    is_python: given.values().any(|it| it.is_python),
+                    ..Origin::default()
+                }
             }
         };
         if items.batch.is_some() {
@@ -244,7 +280,11 @@ impl<'g> Flow<'g> {
     }
 
     fn find(&self, scope: &Scope, name: &str) -> Origin {
-        scope.get(name).and_then(|index| self.origin(index)).cloned().unwrap_or_default()
+        scope
+            .get(name)
+            .and_then(|index| self.origin(index))
+            .cloned()
+            .unwrap_or_default()
     }
 
     fn origin(&self, index: &Value) -> Option<&Origin> {
@@ -264,7 +304,9 @@ impl Findings {
         let (mut originals, mut interned) = (HashMap::new(), HashMap::new());
         for (place, names) in self.steps {
             let section = &mut graph.sections[place.0.0 as usize];
-            let NodeKind::Task(old) = section.kind(place.1) else { continue };
+            let NodeKind::Task(old) = section.kind(place.1) else {
+                continue;
+            };
             let entry = old.0 as usize;
             let mut task: Task = originals.get(&entry).unwrap_or(&graph.tasks[entry]).clone();
             if let Function::Process(TaskCommand::Python(function)) = &mut task.function {
@@ -280,7 +322,10 @@ impl Findings {
                     graph.tasks.push(task.clone());
                     return TaskNo(graph.tasks.len() as u32 - 1);
                 }
-                originals.insert(entry, std::mem::replace(&mut graph.tasks[entry], task.clone()));
+                originals.insert(
+                    entry,
+                    std::mem::replace(&mut graph.tasks[entry], task.clone()),
+                );
                 old
             });
             section.set_kind(place.1, NodeKind::Task(new));
@@ -297,19 +342,31 @@ fn returned_by(task: &Task, place: Place) -> Origins {
             && returned.kind == ReturnKind::Value
             && returned.declared_type == ParameterKind::Any;
         let producers = Vec::from_iter(is_undeclared.then_some((place, index)));
-        let origin = Origin { is_python: conversion.is_some() && !is_text, producers, depth: 0 };
+        let origin = Origin {
+            is_python: conversion.is_some() && !is_text,
+            producers,
+            depth: 0,
+        };
         (returned.name.as_str().into(), origin)
     });
     returns.collect()
 }
 
 fn python_names(origins: Origins) -> Vec<String> {
-    identifiers(origins.iter().filter(|(_, origin)| origin.is_python).map(|(name, _)| name))
+    identifiers(
+        origins
+            .iter()
+            .filter(|(_, origin)| origin.is_python)
+            .map(|(name, _)| name),
+    )
 }
 
 /// No other name can have an annotation.
 fn identifiers<'a>(names: impl Iterator<Item = &'a Arc<str>>) -> Vec<String> {
-    names.filter(|name| PythonFunction::is_identifier(name)).map(ToString::to_string).collect()
+    names
+        .filter(|name| PythonFunction::is_identifier(name))
+        .map(ToString::to_string)
+        .collect()
 }
 
 fn in_order(section: &Section) -> Vec<NodeNo> {

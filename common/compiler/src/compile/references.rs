@@ -34,7 +34,10 @@ pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report
     let declared: BTreeSet<&str> = graph.parameters.iter().map(|it| it.name.as_str()).collect();
     let returned = returned_names(graph);
     for step in steps {
-        let Providers { frame_names, has_upstream } = providers(graph, step.section, step.node);
+        let Providers {
+            frame_names,
+            has_upstream,
+        } = providers(graph, step.section, step.node);
         for reference in &step.names {
             let name = reference.value.as_str();
             let is_returned = returned.contains(name);
@@ -42,7 +45,11 @@ pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report
             {
                 continue;
             }
-            let known = frame_names.iter().chain(&declared).chain(&returned).copied();
+            let known = frame_names
+                .iter()
+                .chain(&declared)
+                .chain(&returned)
+                .copied();
             let suggestion = if is_returned {
                 Some("add the step that returns it to `needs`".to_owned())
             } else if report.is_full() {
@@ -74,19 +81,32 @@ pub(super) fn check(graph: &Graph, steps: &[StepReferences], report: &mut Report
 /// Checks the name in `result: $name`.
 pub(super) fn check_result(graph: &Graph, name: &Spanned<String>, report: &mut Report<'_>) {
     let mut known = returned_names(graph);
-    known.extend(graph.parameters.iter().map(|parameter| parameter.name.as_str()));
+    known.extend(
+        graph
+            .parameters
+            .iter()
+            .map(|parameter| parameter.name.as_str()),
+    );
     if known.contains(name.value.as_str()) || report.has_errors() {
         return;
     }
-    let message = format!("`{}` is not a declared parameter or output", sanitize(&name.value));
+    let message = format!(
+        "`{}` is not a declared parameter or output",
+        sanitize(&name.value)
+    );
     let help = did_you_mean(&name.value, known)
         .unwrap_or_else(|| "declare it under `returns` in the step that writes it".to_owned());
-    report.warning(DiagnosticCode::UndeclaredReference, name.span, message).help(help);
+    report
+        .warning(DiagnosticCode::UndeclaredReference, name.span, message)
+        .help(help);
 }
 
 fn returned_names(graph: &Graph) -> BTreeSet<&str> {
     let returns = graph.tasks.iter().flat_map(|task| &task.returns);
-    let allowances = graph.composites.iter().filter_map(|composite| composite.allowance());
+    let allowances = graph
+        .composites
+        .iter()
+        .filter_map(|composite| composite.allowance());
     let failures = allowances.map(|allowance| allowance.failures_as.as_str());
     returns.map(|it| it.name.as_str()).chain(failures).collect()
 }
@@ -94,9 +114,13 @@ fn returned_names(graph: &Graph) -> BTreeSet<&str> {
 fn providers(graph: &Graph, mut section: SectionNo, mut node: NodeNo) -> Providers<'_> {
     let mut providers = Providers::default();
     loop {
-        let ends_section = graph.condition(section, node).is_some_and(|it| it.ends_section);
+        let ends_section = graph
+            .condition(section, node)
+            .is_some_and(|it| it.ends_section);
         providers.has_upstream |= ends_section || graph.section(section).incoming(node) > 0;
-        let Some(parent) = graph.section(section).parent() else { return providers };
+        let Some(parent) = graph.section(section).parent() else {
+            return providers;
+        };
         (section, node) = parent;
         if let NodeKind::Composite(composite) = graph.section(section).kind(node) {
             let composite = graph.composite(composite);

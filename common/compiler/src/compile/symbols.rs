@@ -60,7 +60,11 @@ impl<'t> SymbolTable<'t> {
                 continue;
             }
             declared[slot] = Some(step.name);
-            let terminal = if slot == 0 { &mut names.success } else { &mut names.fail };
+            let terminal = if slot == 0 {
+                &mut names.success
+            } else {
+                &mut names.fail
+            };
             *terminal = Terminal::Declared(step.name.value);
         }
         names
@@ -112,7 +116,10 @@ impl<'t> SymbolTable<'t> {
         };
         let known = self.names.iter().copied().chain(["success", "fail"]);
         let help = if let Some(declared) = declared {
-            Some(format!("the `{name}` step of this section is named `{}`", sanitize(declared)))
+            Some(format!(
+                "the `{name}` step of this section is named `{}`",
+                sanitize(declared)
+            ))
         } else if name.starts_with("x-") {
             Some("keys that start with `x-` are annotations, not steps".to_owned())
         } else if let Some(suggestion) = did_you_mean(name, known) {
@@ -123,7 +130,9 @@ impl<'t> SymbolTable<'t> {
         } else {
             None
         };
-        report.error(DiagnosticCode::UnknownStep, reference.span, message).help_if(help);
+        report
+            .error(DiagnosticCode::UnknownStep, reference.span, message)
+            .help_if(help);
     }
 
     /// The terminals that were created by a reference; they come after all declared steps.
@@ -149,6 +158,8 @@ fn check_reserved(step: &StepSpec<'_>, report: &mut Report<'_>) {
     if !is_valid {
         let message = format!("a step named `{name}` must have `type: {name}`");
         let help = "rename the step";
-        report.error(DiagnosticCode::Terminal, step.name.span, message).help(help);
+        report
+            .error(DiagnosticCode::Terminal, step.name.span, message)
+            .help(help);
     }
 }

@@ -45,7 +45,12 @@ fn children(parent: &IdedExpr) -> Vec<&IdedExpr> {
     match &parent.expr {
         Expr::Unspecified | Expr::Literal(_) | Expr::Ident(_) => Vec::new(),
         Expr::Select(select) => vec![&*select.operand],
-        Expr::Call(call) => call.target.as_deref().into_iter().chain(&call.args).collect(),
+        Expr::Call(call) => call
+            .target
+            .as_deref()
+            .into_iter()
+            .chain(&call.args)
+            .collect(),
         Expr::List(list) => list.elements.iter().collect(),
         Expr::Map(map) => map.entries.iter().flat_map(entry_children).collect(),
         Expr::Struct(fields) => fields.entries.iter().flat_map(entry_children).collect(),
@@ -125,14 +130,20 @@ mod tests {
             }
             // The worst case: the longest chain inside the most brackets.
             let chain = nested(("", "1", "+1"), 1_840);
-            assert_eq!(parse(&nested(("{1:", &chain, "}"), 100)).err(), Some(too_deep()));
+            assert_eq!(
+                parse(&nested(("{1:", &chain, "}"), 100)).err(),
+                Some(too_deep())
+            );
         });
     }
 
     #[test]
     fn the_deepest_expressions_that_are_accepted_can_be_evaluated() {
-        let bindings =
-            ConditionBindings { parameters: &Scope::default(), states: &[], has_failure: false };
+        let bindings = ConditionBindings {
+            parameters: &Scope::default(),
+            states: &[],
+            has_failure: false,
+        };
         with_small_stack(|| {
             for nesting in NESTINGS {
                 let levels: Vec<usize> = (1..=usize::from(DEPTH_MAX) + 2).collect();
@@ -145,14 +156,19 @@ mod tests {
             // The value is much deeper than the expression.
             let wrap = format!(".map(x,{})", nested(("[", "x", "]"), 45));
             let deep = format!("[1]{}.map(x,x==x)==[true]", wrap.repeat(40));
-            assert_eq!(ConditionEvaluator::default().evaluate(&deep, &bindings), Ok(true));
+            assert_eq!(
+                ConditionEvaluator::default().evaluate(&deep, &bindings),
+                Ok(true)
+            );
         });
     }
 
     #[test]
     fn deep_expressions_with_syntax_errors_are_rejected() {
         with_small_stack(|| {
-            for token in ["(", "[", "{", "a(", "a[", "1?", "1+", "a.", "[0]", "!-", "-!(", ")("] {
+            for token in [
+                "(", "[", "{", "a(", "a[", "1?", "1+", "a.", "[0]", "!-", "-!(", ")(",
+            ] {
                 let text = token.repeat((CONDITION_BYTES_MAX - 1) / token.len()) + "(";
                 assert!(parse(&text).is_err(), "{token}");
             }
@@ -161,14 +177,26 @@ mod tests {
 
     #[test]
     fn long_expressions_that_are_not_deep_are_accepted() {
-        let bindings =
-            ConditionBindings { parameters: &Scope::default(), states: &[], has_failure: false };
+        let bindings = ConditionBindings {
+            parameters: &Scope::default(),
+            states: &[],
+            has_failure: false,
+        };
         let evaluate = |text: String| ConditionEvaluator::default().evaluate(&text, &bindings);
         assert_eq!(evaluate(["1==1"; 600].join("&&")), Ok(true));
-        assert_eq!(evaluate(format!("0 in [{}0]", "-1,".repeat(1_000))), Ok(true));
-        assert_eq!(evaluate(format!("'{}' != ''", "([{?".repeat(500))), Ok(true));
+        assert_eq!(
+            evaluate(format!("0 in [{}0]", "-1,".repeat(1_000))),
+            Ok(true)
+        );
+        assert_eq!(
+            evaluate(format!("'{}' != ''", "([{?".repeat(500))),
+            Ok(true)
+        );
         assert_eq!(evaluate("!".repeat(2_000) + "true"), Ok(true));
         let too_long = format!("'{}' != ''", "x".repeat(CONDITION_BYTES_MAX));
-        assert_eq!(evaluate(too_long), Err("the expression is longer than 4096 bytes".to_owned()));
+        assert_eq!(
+            evaluate(too_long),
+            Err("the expression is longer than 4096 bytes".to_owned())
+        );
     }
 }

@@ -60,7 +60,10 @@ pub struct ConditionEvaluator {
 
 impl Default for ConditionEvaluator {
     fn default() -> Self {
-        ConditionEvaluator { programs: HashMap::new(), functions: Arc::new(Env::stdlib()) }
+        ConditionEvaluator {
+            programs: HashMap::new(),
+            functions: Arc::new(Env::stdlib()),
+        }
     }
 }
 
@@ -110,7 +113,11 @@ fn evaluate(
         parameters.insert(Key::from(name.to_owned()), value);
     };
     if references.uses_all_parameters {
-        bindings.parameters.flatten().iter().for_each(|(name, value)| add(name, value));
+        bindings
+            .parameters
+            .flatten()
+            .iter()
+            .for_each(|(name, value)| add(name, value));
     }
     for name in &references.parameters {
         if let Some(value) = bindings.parameters.get(name) {
@@ -163,15 +170,21 @@ fn state_name(status: NodeStatus) -> &'static str {
 
 fn unknown_parameter_message(name: &str, parameters: &Scope) -> String {
     let all = parameters.flatten();
-    let mut names: Vec<String> =
-        all.keys().take(LISTED_NAMES_MAX).map(|name| format!("`{name}`")).collect();
+    let mut names: Vec<String> = all
+        .keys()
+        .take(LISTED_NAMES_MAX)
+        .map(|name| format!("`{name}`"))
+        .collect();
     if all.len() > LISTED_NAMES_MAX {
         names.push("…".to_owned());
     }
     if names.is_empty() {
         format!("unknown parameter `{name}`; no parameters are defined")
     } else {
-        format!("unknown parameter `{name}`; available parameters: {}", names.join(", "))
+        format!(
+            "unknown parameter `{name}`; available parameters: {}",
+            names.join(", ")
+        )
     }
 }
 
@@ -190,7 +203,13 @@ fn to_cel_value(json: &serde_json::Value) -> Value {
         }
         serde_json::Value::Object(fields) => {
             let field = |(name, value)| (Key::from(String::clone(name)), to_cel_value(value));
-            Value::Map(fields.iter().map(field).collect::<HashMap<Key, Value>>().into())
+            Value::Map(
+                fields
+                    .iter()
+                    .map(field)
+                    .collect::<HashMap<Key, Value>>()
+                    .into(),
+            )
         }
     }
 }
@@ -218,10 +237,17 @@ mod tests {
             ("rows", r#"[{"k": 1}, {"k": 2}]"#),
         ]);
         let states = [("load data".to_owned(), NodeStatus::Failed)];
-        let bindings =
-            ConditionBindings { parameters: &parameters, states: &states, has_failure: true };
+        let bindings = ConditionBindings {
+            parameters: &parameters,
+            states: &states,
+            has_failure: true,
+        };
         let found = ConditionEvaluator::default().evaluate(when, &bindings);
-        assert_eq!(found.as_ref().map(|value| *value).map_err(String::as_str), expected, "{when}");
+        assert_eq!(
+            found.as_ref().map(|value| *value).map_err(String::as_str),
+            expected,
+            "{when}"
+        );
     }
 
     #[test]
@@ -234,7 +260,10 @@ mod tests {
         check("params.city == 'Oslo' && params['a b'] == 1", Ok(true));
         check("steps['load data'].state == 'failed'", Ok(true));
         check("failure() && !always()", Ok(false));
-        check("params.city.matches('^O.+o$') && !matches(params.city, 'x')", Ok(true));
+        check(
+            "params.city.matches('^O.+o$') && !matches(params.city, 'x')",
+            Ok(true),
+        );
         check("params.rows.exists(row, row.k == 2)", Ok(true));
         check("has(params.nope) || params.n in [1, 4]", Ok(true));
     }
@@ -251,10 +280,16 @@ mod tests {
     fn loops_over_long_lists_are_bounded() {
         let list = format!("[{}0]", "1, ".repeat(1_999));
         let parameters = scope(&[("xs", &list)]);
-        let bindings =
-            ConditionBindings { parameters: &parameters, states: &[], has_failure: false };
+        let bindings = ConditionBindings {
+            parameters: &parameters,
+            states: &[],
+            has_failure: false,
+        };
         let mut conditions = ConditionEvaluator::default();
-        assert_eq!(conditions.evaluate("params.xs.exists(x, x == 0)", &bindings), Ok(true));
+        assert_eq!(
+            conditions.evaluate("params.xs.exists(x, x == 0)", &bindings),
+            Ok(true)
+        );
         let nested = "params.xs.all(x, params.xs.all(y, x + y >= 0))";
         assert!(conditions.evaluate(nested, &bindings).is_err());
         let mapped = "size(params.xs.map(x, x + 1).filter(x, x > 0)) == 2000";
@@ -264,8 +299,11 @@ mod tests {
     #[test]
     fn concatenation_is_bounded() {
         let parameters = Scope::default();
-        let bindings =
-            ConditionBindings { parameters: &parameters, states: &[], has_failure: false };
+        let bindings = ConditionBindings {
+            parameters: &parameters,
+            states: &[],
+            has_failure: false,
+        };
         let mut bomb = "d.size() > 0".to_owned();
         for (variable, part) in "dcba".chars().zip(["c", "b", "a", "\"x\""]) {
             let sum = vec![part; 32].join("+");
@@ -282,33 +320,51 @@ mod tests {
     fn copies_of_values_are_bounded() {
         let (list, text) = (format!("[{}0]", "1, ".repeat(99)), "x".repeat(1 << 20));
         let parameters = scope(&[("xs", &list), ("text", &text)]);
-        let bindings =
-            ConditionBindings { parameters: &parameters, states: &[], has_failure: false };
+        let bindings = ConditionBindings {
+            parameters: &parameters,
+            states: &[],
+            has_failure: false,
+        };
         let evaluate = |when: &str| ConditionEvaluator::default().evaluate(when, &bindings);
         let doubled = |pair: &str| format!("size([params.text]{}) == 1", pair.repeat(40));
         let repeated = "size(params.xs.map(x, params.text)) > 0".to_owned();
-        for bomb in [doubled(".map(x, [x, x])"), doubled(".map(x, {1: x, 2: x})"), repeated] {
+        for bomb in [
+            doubled(".map(x, [x, x])"),
+            doubled(".map(x, {1: x, 2: x})"),
+            repeated,
+        ] {
             let expected = "the expression would copy more than 64 MiB of values".to_owned();
             assert_eq!(evaluate(&bomb), Err(expected), "{bomb}");
         }
-        assert_eq!(evaluate("params.xs.all(x, type(x) in [int, double])"), Ok(true));
+        assert_eq!(
+            evaluate("params.xs.all(x, type(x) in [int, double])"),
+            Ok(true)
+        );
     }
 
     #[test]
     fn no_operator_absorbs_a_limit() {
         let text = JsonValue::text(&"x".repeat(1 << 20));
         let parameters = scope(&[("text", text.raw_json())]);
-        let bindings =
-            ConditionBindings { parameters: &parameters, states: &[], has_failure: false };
+        let bindings = ConditionBindings {
+            parameters: &parameters,
+            states: &[],
+            has_failure: false,
+        };
         let copies = format!("size([params.text]{}) > 0", ".map(x, [x, x])".repeat(8));
         for (costly, limit) in [
-            ("size(params.text + 'x') > 0", "the limit of 1000000 operations"),
+            (
+                "size(params.text + 'x') > 0",
+                "the limit of 1000000 operations",
+            ),
             (&copies, "more than 64 MiB of values"),
             ("'x'.matches('(x{1000}){1000}')", "the limit of 10 MiB"),
         ] {
             for form in ["@ || true", "@ && false", "[0, 1].exists(n, n == 1 || @)"] {
                 let when = form.replace('@', costly);
-                let error = ConditionEvaluator::default().evaluate(&when, &bindings).unwrap_err();
+                let error = ConditionEvaluator::default()
+                    .evaluate(&when, &bindings)
+                    .unwrap_err();
                 assert!(error.contains(limit), "{when}: {error}");
             }
         }
@@ -326,10 +382,16 @@ mod tests {
         ] {
             let selected = conditions.used_parameters(when).select(&all);
             assert_eq!(selected.len(), count, "{when}");
-            let selected: Vec<_> =
-                selected.iter().map(|(name, value)| (&**name, value.raw_json())).collect();
+            let selected: Vec<_> = selected
+                .iter()
+                .map(|(name, value)| (&**name, value.raw_json()))
+                .collect();
             let [found, expected] = [&scope(&selected), &all].map(|parameters| {
-                let bindings = ConditionBindings { parameters, states: &[], has_failure: false };
+                let bindings = ConditionBindings {
+                    parameters,
+                    states: &[],
+                    has_failure: false,
+                };
                 conditions.evaluate(when, &bindings)
             });
             assert_eq!(found, expected, "{when}");
@@ -339,8 +401,11 @@ mod tests {
     #[test]
     fn ten_thousand_conditions_evaluate_quickly() {
         let parameters = scope(&[("n", "4")]);
-        let bindings =
-            ConditionBindings { parameters: &parameters, states: &[], has_failure: false };
+        let bindings = ConditionBindings {
+            parameters: &parameters,
+            states: &[],
+            has_failure: false,
+        };
         let mut conditions = ConditionEvaluator::default();
         let successes =
             (0..10_000).filter(|_| conditions.evaluate("params.n > 3", &bindings) == Ok(true));

@@ -20,8 +20,18 @@ const PARAMETERS: &str = "params";
 const STEPS: &str = "steps";
 const STATES: [&str; 5] = ["succeeded", "failed", "skipped", "cancelled", "running"];
 /// Names of types, which can be compared with `type(x)`.
-const TYPES: [&str; 10] =
-    ["bool", "int", "uint", "double", "string", "bytes", "list", "map", "null_type", "type"];
+const TYPES: [&str; 10] = [
+    "bool",
+    "int",
+    "uint",
+    "double",
+    "string",
+    "bytes",
+    "list",
+    "map",
+    "null_type",
+    "type",
+];
 
 /// Everything that an expression refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,14 +62,20 @@ pub fn check_conditions<'a>(texts: impl IntoIterator<Item = &'a str>) -> Result<
 
 pub(crate) fn parse(text: &str) -> Result<Parsed, String> {
     if text.len() > CONDITION_BYTES_MAX {
-        return Err(format!("the expression is longer than {CONDITION_BYTES_MAX} bytes"));
+        return Err(format!(
+            "the expression is longer than {CONDITION_BYTES_MAX} bytes"
+        ));
     }
     depth::with_stack(|| {
         let parser = Parser::new().max_recursion_depth(depth::DEPTH_MAX);
-        let expression = parser.parse(text).map_err(|errors| describe_errors(text, &errors))?;
+        let expression = parser
+            .parse(text)
+            .map_err(|errors| describe_errors(text, &errors))?;
         depth::check(&expression)?;
-        let mut collector =
-            ReferenceCollector { references: References::default(), bound: Vec::new() };
+        let mut collector = ReferenceCollector {
+            references: References::default(),
+            bound: Vec::new(),
+        };
         collector.walk(&expression)?;
         match &expression.expr {
             Expr::Literal(LiteralValue::Boolean(_)) => {}
@@ -68,19 +84,29 @@ pub(crate) fn parse(text: &str) -> Result<Parsed, String> {
             }
             _ => {}
         }
-        Ok(Parsed { references: collector.references, expression: operators::rewrite(&expression) })
+        Ok(Parsed {
+            references: collector.references,
+            expression: operators::rewrite(&expression),
+        })
     })
 }
 
 fn describe_errors(text: &str, errors: &ParseErrors) -> String {
     // The parser has no type for this error. Only the wording of our message depends on the text.
-    if errors.errors.iter().any(|error| error.msg.contains("Recursion limit")) {
+    if errors
+        .errors
+        .iter()
+        .any(|error| error.msg.contains("Recursion limit"))
+    {
         return depth::too_deep();
     }
     let positions = errors.errors.iter().map(|error| error.pos);
     syntax::describe_error(
         text,
-        positions.filter(|position| position.0 > 0).min().unwrap_or((1, 1)),
+        positions
+            .filter(|position| position.0 > 0)
+            .min()
+            .unwrap_or((1, 1)),
     )
 }
 
@@ -128,22 +154,37 @@ impl<'a> ReferenceCollector<'a> {
                 }
                 self.references.calls_failure |= is_plain && call.func_name == "failure";
                 self.references.calls_always |= is_plain && call.func_name == "always";
-                call.target.iter().try_for_each(|target| self.walk(target))?;
-                call.args.iter().try_for_each(|argument| self.walk(argument))
+                call.target
+                    .iter()
+                    .try_for_each(|target| self.walk(target))?;
+                call.args
+                    .iter()
+                    .try_for_each(|argument| self.walk(argument))
             }
-            Expr::List(list) => list.elements.iter().try_for_each(|element| self.walk(element)),
-            Expr::Map(map) => map.entries.iter().try_for_each(|entry| self.walk_entry(&entry.expr)),
-            Expr::Struct(fields) => {
-                fields.entries.iter().try_for_each(|entry| self.walk_entry(&entry.expr))
-            }
+            Expr::List(list) => list
+                .elements
+                .iter()
+                .try_for_each(|element| self.walk(element)),
+            Expr::Map(map) => map
+                .entries
+                .iter()
+                .try_for_each(|entry| self.walk_entry(&entry.expr)),
+            Expr::Struct(fields) => fields
+                .entries
+                .iter()
+                .try_for_each(|entry| self.walk_entry(&entry.expr)),
             Expr::Comprehension(comprehension) => {
                 self.walk(&comprehension.iter_range)?;
                 self.walk(&comprehension.accu_init)?;
                 let outer_len = self.bound.len();
-                self.bound.extend([comprehension.iter_var.as_str(), &comprehension.accu_var]);
+                self.bound
+                    .extend([comprehension.iter_var.as_str(), &comprehension.accu_var]);
                 self.bound.extend(comprehension.iter_var2.as_deref());
-                let inside =
-                    [&comprehension.loop_cond, &comprehension.loop_step, &comprehension.result];
+                let inside = [
+                    &comprehension.loop_cond,
+                    &comprehension.loop_step,
+                    &comprehension.result,
+                ];
                 let walked = inside.into_iter().try_for_each(|part| self.walk(part));
                 self.bound.truncate(outer_len);
                 walked
@@ -175,7 +216,9 @@ impl<'a> ReferenceCollector<'a> {
             "None" => Err("replace `None` with `null`".to_owned()),
             "success" => Err(unknown_function_message(name)),
             "always" | "failure" => Err(format!("replace `{name}` with `{name}()`")),
-            _ => Err(format!("unknown name `{name}`; for a parameter, use `params.{name}`")),
+            _ => Err(format!(
+                "unknown name `{name}`; for a parameter, use `params.{name}`"
+            )),
         }
     }
 }
@@ -219,11 +262,16 @@ fn check_state(sides: &[IdedExpr]) -> Result<(), String> {
         Expr::Literal(LiteralValue::String(text)) => Some(text.inner().to_owned()),
         _ => None,
     };
-    let state = sides.iter().any(is_state).then(|| sides.iter().find_map(text)).flatten();
+    let state = sides
+        .iter()
+        .any(is_state)
+        .then(|| sides.iter().find_map(text))
+        .flatten();
     match state.filter(|state| !STATES.contains(&&**state)) {
-        Some(state) => {
-            Err(format!("unknown step state `{state}`; expected one of: {}", STATES.join(", ")))
-        }
+        Some(state) => Err(format!(
+            "unknown step state `{state}`; expected one of: {}",
+            STATES.join(", ")
+        )),
         None => Ok(()),
     }
 }
@@ -242,7 +290,10 @@ mod tests {
             Err(error) => error,
             Ok(Parsed { references, .. }) => {
                 let steps = references.steps.iter().map(|name| format!("step {name}"));
-                let names = references.parameters.iter().map(|name| format!("parameter {name}"));
+                let names = references
+                    .parameters
+                    .iter()
+                    .map(|name| format!("parameter {name}"));
                 let flags = [
                     (references.uses_all_parameters, "all parameters"),
                     (references.calls_failure, "failure"),
@@ -250,7 +301,11 @@ mod tests {
                 ];
                 let flags = flags.into_iter().filter(|(is_set, _)| *is_set);
                 let flags = flags.map(|(_, flag)| flag.to_owned());
-                steps.chain(names).chain(flags).collect::<Vec<_>>().join(", ")
+                steps
+                    .chain(names)
+                    .chain(flags)
+                    .collect::<Vec<_>>()
+                    .join(", ")
             }
         };
         assert_eq!(found, expected, "{text}");
@@ -258,12 +313,24 @@ mod tests {
 
     #[test]
     fn references_are_found() {
-        check("params.n > 3 && params['a b'] == 'x'", "parameter a b, parameter n");
+        check(
+            "params.n > 3 && params['a b'] == 'x'",
+            "parameter a b, parameter n",
+        );
         check("steps.load.state == 'failed'", "step load");
-        check("steps['load data'].state != 'succeeded' || failure()", "step load data, failure");
+        check(
+            "steps['load data'].state != 'succeeded' || failure()",
+            "step load data, failure",
+        );
         check("always()", "always");
-        check("params.rows.all(row, row.state == params.s)", "parameter rows, parameter s");
-        check("params.xs.exists(x, params.ys.exists(y, x == y))", "parameter xs, parameter ys");
+        check(
+            "params.rows.all(row, row.state == params.s)",
+            "parameter rows, parameter s",
+        );
+        check(
+            "params.xs.exists(x, params.ys.exists(y, x == y))",
+            "parameter xs, parameter ys",
+        );
         check("size(params) > 2 && type(1) == int", "all parameters");
         check("has(params.n)", "parameter n");
     }
@@ -271,11 +338,20 @@ mod tests {
     #[test]
     fn invalid_references_are_reported() {
         check("n > 3", "unknown name `n`; for a parameter, use `params.n`");
-        check("steps.load.output", "steps have only the field `state`; use `steps.load.state`");
-        check("size(steps)", "`steps` can only be used as `steps.NAME.state`");
+        check(
+            "steps.load.output",
+            "steps have only the field `state`; use `steps.load.state`",
+        );
+        check(
+            "size(steps)",
+            "`steps` can only be used as `steps.NAME.state`",
+        );
         check("params.flag == True", "replace `True` with `true`");
         check("always", "replace `always` with `always()`");
-        check("failure && params.tell", "replace `failure` with `failure()`");
+        check(
+            "failure && params.tell",
+            "replace `failure` with `failure()`",
+        );
         let success = "unknown function `success()`; use `failure()` or `always()`, or omit `when` \
                        to run after success";
         check("success", success);

@@ -57,15 +57,24 @@ impl fmt::Display for Limit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Limit::Operations => {
-                write!(f, "the expression exceeds the limit of {STEPS_MAX} operations")
+                write!(
+                    f,
+                    "the expression exceeds the limit of {STEPS_MAX} operations"
+                )
             }
             Limit::Copies => {
                 let limit = COPIED_BYTES_MAX >> 20;
-                write!(f, "the expression would copy more than {limit} MiB of values")
+                write!(
+                    f,
+                    "the expression would copy more than {limit} MiB of values"
+                )
             }
             Limit::Regex => {
                 let limit = REGEX_BYTES_MAX >> 20;
-                write!(f, "a compiled regular expression exceeds the limit of {limit} MiB")
+                write!(
+                    f,
+                    "a compiled regular expression exceeds the limit of {limit} MiB"
+                )
             }
         }
     }
@@ -133,7 +142,10 @@ pub(super) fn add_functions(context: &mut Context<'_, '_>) -> Result<Arc<Meter>,
 
 fn count_copies(meter: Arc<Meter>) -> RawFunction {
     Box::new(move |call| {
-        let value = call.args.pop().ok_or(ExecutionError::invalid_argument_count(1, 0))?;
+        let value = call
+            .args
+            .pop()
+            .ok_or(ExecutionError::invalid_argument_count(1, 0))?;
         meter.count_copy(size(value.as_ref()))?;
         Ok(value)
     })
@@ -141,9 +153,15 @@ fn count_copies(meter: Arc<Meter>) -> RawFunction {
 
 fn matches(text: &Value, pattern: &Value, meter: &Meter) -> Result<Value, ExecutionError> {
     let (Value::String(text), Value::String(pattern)) = (text, pattern) else {
-        return Err(ExecutionError::function_error(MATCHES, "`matches` needs two strings"));
+        return Err(ExecutionError::function_error(
+            MATCHES,
+            "`matches` needs two strings",
+        ));
     };
-    match RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).build() {
+    match RegexBuilder::new(pattern)
+        .size_limit(REGEX_BYTES_MAX)
+        .build()
+    {
         Ok(regex) => Ok(Value::Bool(regex.is_match(text))),
         Err(regex::Error::CompiledTooBig(_)) => Err(meter.exceed(Limit::Regex)),
         Err(error) => Err(ExecutionError::function_error(MATCHES, error)),
@@ -154,13 +172,19 @@ fn size(value: &dyn Val) -> usize {
     let content = if let Some(list) = value.downcast_ref::<CelList>() {
         list.inner().iter().map(|item| size(item.as_ref())).sum()
     } else if let Some(map) = value.downcast_ref::<CelMap>() {
-        map.inner().iter().map(|(key, value)| size(key.inner()) + size(value.as_ref())).sum()
+        map.inner()
+            .iter()
+            .map(|(key, value)| size(key.inner()) + size(value.as_ref()))
+            .sum()
     } else if let Some(text) = value.downcast_ref::<CelString>() {
         text.inner().len()
     } else if let Some(bytes) = value.downcast_ref::<CelBytes>() {
         bytes.inner().len()
     } else {
-        value.downcast_ref::<CelOptional>().and_then(CelOptional::option).map_or(0, size)
+        value
+            .downcast_ref::<CelOptional>()
+            .and_then(CelOptional::option)
+            .map_or(0, size)
     };
     VALUE_BYTES + content
 }
@@ -189,8 +213,10 @@ fn replace(expression: &mut IdedExpr) {
         Expr::Call(call) => {
             let is_operator =
                 |(operator, ..): &&(&str, &str, Function)| call.func_name == *operator;
-            if let Some((_, name, _)) =
-                OPERATORS.iter().find(is_operator).filter(|_| !appends_to_accumulator(call))
+            if let Some((_, name, _)) = OPERATORS
+                .iter()
+                .find(is_operator)
+                .filter(|_| !appends_to_accumulator(call))
             {
                 call.func_name = (*name).to_owned();
             }
@@ -205,9 +231,15 @@ fn replace(expression: &mut IdedExpr) {
             call.args.iter_mut().for_each(replace);
         }
         Expr::List(list) => list.elements.iter_mut().for_each(replace_copied),
-        Expr::Map(map) => map.entries.iter_mut().for_each(|entry| replace_in(&mut entry.expr)),
+        Expr::Map(map) => map
+            .entries
+            .iter_mut()
+            .for_each(|entry| replace_in(&mut entry.expr)),
         Expr::Struct(fields) => {
-            fields.entries.iter_mut().for_each(|entry| replace_in(&mut entry.expr));
+            fields
+                .entries
+                .iter_mut()
+                .for_each(|entry| replace_in(&mut entry.expr));
         }
         Expr::Comprehension(comprehension) => {
             let parts = [
@@ -216,7 +248,9 @@ fn replace(expression: &mut IdedExpr) {
                 &mut comprehension.loop_cond,
             ];
             parts.into_iter().for_each(replace);
-            [&mut comprehension.loop_step, &mut comprehension.result].into_iter().for_each(replace);
+            [&mut comprehension.loop_step, &mut comprehension.result]
+                .into_iter()
+                .for_each(replace);
             wrap(&mut comprehension.iter_range, EACH);
         }
     }
@@ -232,8 +266,15 @@ fn replace_copied(expression: &mut IdedExpr) {
 
 fn wrap(expression: &mut IdedExpr, function: &str) {
     let (id, inner) = (expression.id, std::mem::take(expression));
-    let call = CallExpr { func_name: function.to_owned(), target: None, args: vec![inner] };
-    *expression = IdedExpr { id, expr: Expr::Call(call) };
+    let call = CallExpr {
+        func_name: function.to_owned(),
+        target: None,
+        args: vec![inner],
+    };
+    *expression = IdedExpr {
+        id,
+        expr: Expr::Call(call),
+    };
 }
 
 /// Whether this call appends to a loop's accumulator, which expressions cannot name. CEL does that

@@ -16,16 +16,22 @@ const QUOTED_CHARS_MAX: usize = 30;
 
 /// Explains a syntax error at the given 1-based line and column.
 pub(super) fn describe_error(text: &str, (line, column): (isize, isize)) -> String {
-    let before: usize =
-        text.split_inclusive('\n').take(line as usize - 1).map(|line| line.chars().count()).sum();
+    let before: usize = text
+        .split_inclusive('\n')
+        .take(line as usize - 1)
+        .map(|line| line.chars().count())
+        .sum();
     let position = text.char_indices().nth(before + column as usize - 1);
     let (parsed, rest) = text.split_at(position.map_or(text.len(), |(position, _)| position));
     let rest = rest.trim();
     // The parser accepts `not` as an identifier, and fails at the next word.
-    let adjacent_words =
-        [first_word(rest), parsed.split_whitespace().next_back().unwrap_or_default()];
-    if let Some((word, operator)) =
-        CEL_EQUIVALENTS.iter().find(|(word, _)| adjacent_words.contains(word))
+    let adjacent_words = [
+        first_word(rest),
+        parsed.split_whitespace().next_back().unwrap_or_default(),
+    ];
+    if let Some((word, operator)) = CEL_EQUIVALENTS
+        .iter()
+        .find(|(word, _)| adjacent_words.contains(word))
     {
         return format!("replace `{word}` with `{operator}`");
     }

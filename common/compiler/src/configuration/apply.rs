@@ -25,7 +25,12 @@ impl Configuration {
         executor: Option<Plugin>,
     ) -> Self {
         let (secrets, executor) = (Some(secrets), executor.map(Executor::Plugin));
-        Configuration { executor, secrets, data_folder, ..Configuration::default() }
+        Configuration {
+            executor,
+            secrets,
+            data_folder,
+            ..Configuration::default()
+        }
     }
 
     pub(crate) fn executor_plugin(&self) -> Option<&Plugin> {
@@ -42,7 +47,9 @@ impl Configuration {
 
     /// Warns about patches that match no task of the pipeline.
     pub(crate) fn check_patches(&self, graph: &Graph, report: &mut Report<'_>) {
-        let Some(Executor::Mocked(patches)) = &self.executor else { return };
+        let Some(Executor::Mocked(patches)) = &self.executor else {
+            return;
+        };
         let is_task = |section: &Section, node| matches!(section.kind(node), NodeKind::Task(_));
         let tasks: BTreeSet<&str> = graph
             .sections
@@ -55,9 +62,14 @@ impl Configuration {
             })
             .collect();
         for name in patches.keys().filter(|name| !tasks.contains(name.as_str())) {
-            let message = format!("the configuration patches unknown task `{}`", sanitize(name));
+            let message = format!(
+                "the configuration patches unknown task `{}`",
+                sanitize(name)
+            );
             let help = did_you_mean(name, tasks.iter().copied());
-            report.warning(DiagnosticCode::UnusedPatch, None, message).help_if(help);
+            report
+                .warning(DiagnosticCode::UnusedPatch, None, message)
+                .help_if(help);
         }
     }
 
@@ -76,7 +88,8 @@ impl Configuration {
                     mock(task, patches.get(name));
                 }
                 if let Some(Executor::Local(LocalSettings {
-                    containers: Some(containers), ..
+                    containers: Some(containers),
+                    ..
                 })) = &self.executor
                 {
                     containers.apply(&mut task.environment, fields.get("overrides"), report);
@@ -88,13 +101,20 @@ impl Configuration {
                 }
                 // Steps on a cluster share no directory, so their files must be copied.
                 let is_local = report.capacity.is_some();
-                if is_local && self.catalog.as_ref().is_some_and(|store| store.kind == DO_NOTHING) {
+                if is_local
+                    && self
+                        .catalog
+                        .as_ref()
+                        .is_some_and(|store| store.kind == DO_NOTHING)
+                {
                     task.catalog.is_optional = true;
                     task.catalog.is_hash_only = true;
                 }
             }
             StepKind::Composite(composite) => {
-                let Some(Executor::Local(local)) = &self.executor else { return };
+                let Some(Executor::Local(local)) = &self.executor else {
+                    return;
+                };
                 let overrides = fields.get("overrides");
                 if local.is_parallel(overrides, report) != Some(false) {
                     return;
@@ -115,7 +135,9 @@ impl LocalSettings {
     /// Whether the branches of a step run concurrently; the step's own override takes precedence.
     fn is_parallel(&self, field: Option<Field<'_>>, report: &mut Report<'_>) -> Option<bool> {
         let selected = selected_override(field, "local", &self.overrides, report);
-        selected.and_then(|(_, selected)| *selected).or(self.enable_parallel)
+        selected
+            .and_then(|(_, selected)| *selected)
+            .or(self.enable_parallel)
     }
 }
 
@@ -133,15 +155,19 @@ pub(super) fn selected_override<'a, T>(
     let choice = Field { key, value }.text(report)?;
     let found = overrides.get_key_value(choice.value);
     if found.is_none() {
-        let message =
-            format!("override `{}` not found in the configuration", sanitize(choice.value));
+        let message = format!(
+            "override `{}` not found in the configuration",
+            sanitize(choice.value)
+        );
         let known: Vec<&str> = overrides.keys().map(String::as_str).collect();
         let help = if known.is_empty() {
             "define it under `overrides` in the executor's `config`".to_owned()
         } else {
             format!("available overrides: {}", known.join(", "))
         };
-        report.error(DiagnosticCode::Service, choice.span, message).help(help);
+        report
+            .error(DiagnosticCode::Service, choice.span, message)
+            .help(help);
     }
     found
 }
@@ -149,7 +175,10 @@ pub(super) fn selected_override<'a, T>(
 /// Replaces the command of a task by its patch, or by a no-op.
 fn mock(task: &mut Task, patch: Option<&Patch>) {
     let Some(patch) = patch else {
-        *task = Task { function: Function::Noop, ..Task::default() };
+        *task = Task {
+            function: Function::Noop,
+            ..Task::default()
+        };
         return;
     };
     if let Function::Process(command) = &mut task.function {
@@ -173,13 +202,25 @@ impl PatchCommand {
             TaskCommand::Python(function)
                 if PythonFunction::is_path(&text) || PythonFunction::is_lambda(&text) =>
             {
-                TaskCommand::Python(PythonFunction { path: text, ..function.clone() })
+                TaskCommand::Python(PythonFunction {
+                    path: text,
+                    ..function.clone()
+                })
             }
             TaskCommand::Notebook(notebook) if text.ends_with(".ipynb") => {
-                TaskCommand::Notebook(Notebook { path: text, ..notebook.clone() })
+                TaskCommand::Notebook(Notebook {
+                    path: text,
+                    ..notebook.clone()
+                })
             }
-            TaskCommand::Script { shell, .. } => TaskCommand::Script { text, shell: shell.clone() },
-            _ => TaskCommand::Script { text, shell: Shell::Sh },
+            TaskCommand::Script { shell, .. } => TaskCommand::Script {
+                text,
+                shell: shell.clone(),
+            },
+            _ => TaskCommand::Script {
+                text,
+                shell: Shell::Sh,
+            },
         }
     }
 }

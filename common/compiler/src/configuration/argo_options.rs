@@ -72,8 +72,10 @@ const SPEC: [(&str, &str); 5] = [
     ("max_workflow_duration_in_seconds", "activeDeadlineSeconds"),
 ];
 
-const CONTAINER: [(&str, &str); 2] =
-    [("image_pull_policy", "imagePullPolicy"), ("resources", "resources")];
+const CONTAINER: [(&str, &str); 2] = [
+    ("image_pull_policy", "imagePullPolicy"),
+    ("resources", "resources"),
+];
 
 const OVERRIDE_TEMPLATE: [(&str, &str); 3] = [
     ("service_account_name", "serviceAccountName"),
@@ -81,8 +83,11 @@ const OVERRIDE_TEMPLATE: [(&str, &str); 3] = [
     ("tolerations", "tolerations"),
 ];
 
-const OVERRIDE_CONTAINER: [(&str, &str); 3] =
-    [("image", "image"), ("image_pull_policy", "imagePullPolicy"), ("resources", "resources")];
+const OVERRIDE_CONTAINER: [(&str, &str); 3] = [
+    ("image", "image"),
+    ("image_pull_policy", "imagePullPolicy"),
+    ("resources", "resources"),
+];
 
 pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<ArgoSettings> {
     let options = service.options(key_tables::ARGO, report);
@@ -90,7 +95,9 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
     let Some(image) = get("image") else {
         let message = "`type: argo` requires an `image` to run steps in";
         let help = "for example, `image: python:3.12`";
-        report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
+        report
+            .error(DiagnosticCode::MissingKey, service.kind.span, message)
+            .help(help);
         return None;
     };
     let mut text = |name: &str| Some(get(name)?.text(report)?.value.to_owned());
@@ -107,21 +114,40 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
     spec.retain(|field, value| field != "parallelism" || *value != 0);
     let container = read_members(&get, &CONTAINER, report);
     let overrides = get("overrides").and_then(|field| field.map(report));
-    let overrides = overrides.into_iter().flat_map(Map::iter).filter_map(|(key, value)| {
-        let entry = Field { key, value };
-        if entry.is_empty() {
-            return Some((key.value.to_owned(), Override::default()));
-        }
-        let fields =
-            Fields::read(entry.map(report)?, key_tables::ARGO_OVERRIDE, "an override", report);
-        let get = |name: &str| fields.non_empty(name);
-        let template = read_members(&get, &OVERRIDE_TEMPLATE, report);
-        let container = read_members(&get, &OVERRIDE_CONTAINER, report);
-        Some((key.value.to_owned(), Override { template, container }))
-    });
+    let overrides = overrides
+        .into_iter()
+        .flat_map(Map::iter)
+        .filter_map(|(key, value)| {
+            let entry = Field { key, value };
+            if entry.is_empty() {
+                return Some((key.value.to_owned(), Override::default()));
+            }
+            let fields = Fields::read(
+                entry.map(report)?,
+                key_tables::ARGO_OVERRIDE,
+                "an override",
+                report,
+            );
+            let get = |name: &str| fields.non_empty(name);
+            let template = read_members(&get, &OVERRIDE_TEMPLATE, report);
+            let container = read_members(&get, &OVERRIDE_CONTAINER, report);
+            Some((
+                key.value.to_owned(),
+                Override {
+                    template,
+                    container,
+                },
+            ))
+        });
     let overrides = overrides.collect();
     let secrets = read_rows(get("secrets_from_k8s"), key_tables::ARGO_SECRET, report).into_iter();
-    let secrets = secrets.map(|[variable, name, key]| Secret { variable, name, key }).collect();
+    let secrets = secrets
+        .map(|[variable, name, key]| Secret {
+            variable,
+            name,
+            key,
+        })
+        .collect();
     let claims = read_rows(get("persistent_volumes"), key_tables::ARGO_VOLUME, report).into_iter();
     let claims = claims.map(|[name, path]| (name, path)).collect();
     let image = image.text(report)?.value.to_owned();
@@ -148,7 +174,10 @@ fn read_members<'t>(
     report: &mut Report<'_>,
 ) -> JsonMap<String, Json> {
     let member = |(option, field): &(&str, &str)| {
-        Some(((*field).to_owned(), kubernetes_pod_options::read(get(option)?, report)?))
+        Some((
+            (*field).to_owned(),
+            kubernetes_pod_options::read(get(option)?, report)?,
+        ))
     };
     names.iter().filter_map(member).collect()
 }
@@ -163,7 +192,10 @@ fn read_rows<const N: usize>(
         return Vec::new();
     };
     let mut row = |value| {
-        let entry = Field { key: field.key, value };
+        let entry = Field {
+            key: field.key,
+            value,
+        };
         let fields = Fields::read(entry.map(report)?, keys, "an entry", report);
         let mut texts = Vec::new();
         for name in keys.names() {
@@ -188,14 +220,20 @@ impl ArgoSettings {
         report: &mut Report<'_>,
     ) {
         if let Some((name, _)) = selected_override(field, "argo", &self.overrides, report) {
-            environment.env.push((OVERRIDE_VARIABLE.to_owned(), name.clone()));
+            environment
+                .env
+                .push((OVERRIDE_VARIABLE.to_owned(), name.clone()));
             environment.env.sort();
         }
     }
 
     /// The override that a task selects.
     pub fn override_for(&self, task: &Task) -> Option<&Override> {
-        let (_, name) = task.environment.env.iter().find(|(name, _)| name == OVERRIDE_VARIABLE)?;
+        let (_, name) = task
+            .environment
+            .env
+            .iter()
+            .find(|(name, _)| name == OVERRIDE_VARIABLE)?;
         self.overrides.get(name)
     }
 

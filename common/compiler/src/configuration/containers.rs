@@ -27,14 +27,19 @@ pub(super) struct ContainerSettings {
 
 pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<LocalSettings> {
     let options = service.options(key_tables::LOCAL_CONTAINER, report);
-    let enable_parallel =
-        options.as_ref().and_then(|options| options.boolean("enable_parallel", report));
-    let settings = options.as_ref().map(|options| ContainerSettings::read(options, report));
+    let enable_parallel = options
+        .as_ref()
+        .and_then(|options| options.boolean("enable_parallel", report));
+    let settings = options
+        .as_ref()
+        .map(|options| ContainerSettings::read(options, report));
     let settings = settings.unwrap_or_default();
     if settings.image.is_none() && settings.run_in_local != Some(true) {
         let message = format!("`type: {NAME}` requires `docker_image`");
         let help = "for example, `docker_image: python:3.12-slim`";
-        report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
+        report
+            .error(DiagnosticCode::MissingKey, service.kind.span, message)
+            .help(help);
         return None;
     }
     Some(LocalSettings {
@@ -58,10 +63,14 @@ impl ContainerSettings {
         let mut entries = |name: &str| {
             let field = options.non_empty(name);
             let map = field.and_then(|field| field.map(report));
-            map.into_iter().flat_map(|map| map.iter()).collect::<Vec<_>>()
+            map.into_iter()
+                .flat_map(|map| map.iter())
+                .collect::<Vec<_>>()
         };
         let (variables, overrides) = (entries("environment"), entries("overrides"));
-        let environment = variables.into_iter().filter(|(name, _)| is_env_name(name.value));
+        let environment = variables
+            .into_iter()
+            .filter(|(name, _)| is_env_name(name.value));
         let environment = environment.filter_map(|(key, value)| {
             let text = Field { key, value }.text(report)?;
             Some((key.value.to_owned(), text.value.to_owned()))
@@ -70,7 +79,10 @@ impl ContainerSettings {
         let overrides = overrides.into_iter().filter_map(|(key, value)| {
             let map = Field { key, value }.map(report)?;
             let options = Fields::read(map, key_tables::LOCAL_CONTAINER, "an override", report);
-            Some((key.value.to_owned(), ContainerSettings::read(&options, report)))
+            Some((
+                key.value.to_owned(),
+                ContainerSettings::read(&options, report),
+            ))
         });
         let overrides = overrides.collect();
         let run_in_local = options.boolean("run_in_local", report);
@@ -91,21 +103,28 @@ impl ContainerSettings {
     ) {
         let selected = selected_override(overrides, NAME, &self.overrides, report)
             .map(|(_, selected)| selected);
-        let run_in_local =
-            selected.and_then(|selected| selected.run_in_local).or(self.run_in_local);
+        let run_in_local = selected
+            .and_then(|selected| selected.run_in_local)
+            .or(self.run_in_local);
         if run_in_local == Some(true) {
             return;
         }
-        let image = selected.and_then(|selected| selected.image.clone()).or(self.image.clone());
+        let image = selected
+            .and_then(|selected| selected.image.clone())
+            .or(self.image.clone());
         environment.container = environment.container.take().or(image);
         // A container uses the Python of its image.
         environment.python = None;
-        let variables =
-            selected.iter().flat_map(|selected| &selected.environment).chain(&self.environment);
+        let variables = selected
+            .iter()
+            .flat_map(|selected| &selected.environment)
+            .chain(&self.environment);
         for (name, value) in variables {
             if !environment.env.iter().any(|(existing, _)| existing == name) {
                 // The variables of a configuration are already substituted.
-                environment.env.push((name.clone(), Template::escape(value)));
+                environment
+                    .env
+                    .push((name.clone(), Template::escape(value)));
             }
         }
         environment.env.sort();

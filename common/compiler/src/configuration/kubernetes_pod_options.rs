@@ -33,10 +33,18 @@ const UNITS: [(&str, f64); 15] = [
 
 /// Parses a Kubernetes quantity such as `250m` or `2Gi`.
 pub fn quantity(amount: &Json) -> Option<f64> {
-    let Some(text) = amount.as_str() else { return amount.as_f64() };
-    let with_unit = UNITS.iter().find_map(|(unit, size)| Some((text.strip_suffix(unit)?, *size)));
+    let Some(text) = amount.as_str() else {
+        return amount.as_f64();
+    };
+    let with_unit = UNITS
+        .iter()
+        .find_map(|(unit, size)| Some((text.strip_suffix(unit)?, *size)));
     let (number, size) = with_unit.unwrap_or((text, 1.0));
-    number.parse::<f64>().ok().map(|number| number * size).filter(|value| value.is_finite())
+    number
+        .parse::<f64>()
+        .ok()
+        .map(|number| number * size)
+        .filter(|value| value.is_finite())
 }
 
 /// Reads an option by its name.
@@ -47,8 +55,15 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
         "labels" | "annotations" | "node_selector" => labels(field, report),
         "resources" => mapping(field, resources, report),
         "tolerations" => {
-            let entries = field.list(report)?.iter().map(|value| Field { key: field.key, value });
-            Some(entries.filter_map(|entry| mapping(entry, toleration, report)).collect())
+            let entries = field.list(report)?.iter().map(|value| Field {
+                key: field.key,
+                value,
+            });
+            Some(
+                entries
+                    .filter_map(|entry| mapping(entry, toleration, report))
+                    .collect(),
+            )
         }
         _ => text(field, report),
     }
@@ -60,17 +75,36 @@ fn mapping(
     read: fn(Field<'_>, &mut Report<'_>) -> Option<Json>,
     report: &mut Report<'_>,
 ) -> Option<Json> {
-    let entries = field.map(report)?.iter().map(|(key, value)| Field { key, value });
+    let entries = field
+        .map(report)?
+        .iter()
+        .map(|(key, value)| Field { key, value });
     let entries = entries.filter(|entry| !entry.is_empty());
-    Some(entries.filter_map(|entry| Some((entry.key.value, read(entry, report)?))).collect())
+    Some(
+        entries
+            .filter_map(|entry| Some((entry.key.value, read(entry, report)?)))
+            .collect(),
+    )
 }
 
 /// Reads labels. Role labels often have no value, which means the empty string.
 fn labels(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
-    let entries = field.map(report)?.iter().map(|(key, value)| Field { key, value });
-    let mut value =
-        |entry: Field<'_>| if entry.is_empty() { Some("".into()) } else { text(entry, report) };
-    Some(entries.filter_map(|entry| Some((entry.key.value, value(entry)?))).collect())
+    let entries = field
+        .map(report)?
+        .iter()
+        .map(|(key, value)| Field { key, value });
+    let mut value = |entry: Field<'_>| {
+        if entry.is_empty() {
+            Some("".into())
+        } else {
+            text(entry, report)
+        }
+    };
+    Some(
+        entries
+            .filter_map(|entry| Some((entry.key.value, value(entry)?)))
+            .collect(),
+    )
 }
 
 fn text(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
@@ -86,7 +120,9 @@ fn toleration(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
 
 fn resources(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     match check_key(field, &RESOURCES, report)? {
-        "claims" => field.list(report).and_then(|_| Some(to_value(field.value, report)?.to_json())),
+        "claims" => field
+            .list(report)
+            .and_then(|_| Some(to_value(field.value, report)?.to_json())),
         _ => mapping(field, amount, report),
     }
 }
@@ -99,7 +135,9 @@ fn amount(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     let (name, found) = (sanitize(field.key.value), describe_value(field.value));
     let message = format!("`{name}` must be a Kubernetes quantity, found {found}");
     let help = "for example, `cpu: 250m` or `memory: 2Gi`";
-    report.error(DiagnosticCode::Number, field.span(), message).help(help);
+    report
+        .error(DiagnosticCode::Number, field.span(), message)
+        .help(help);
     None
 }
 
@@ -110,6 +148,8 @@ fn check_key<'t>(field: Field<'t>, keys: &[&str], report: &mut Report<'_>) -> Op
     }
     let message = format!("Kubernetes has no key `{}` here", sanitize(field.key.value));
     let help = format!("keys: {}", keys.join(", "));
-    report.error(DiagnosticCode::UnknownKey, field.key.span, message).help(help);
+    report
+        .error(DiagnosticCode::UnknownKey, field.key.span, message)
+        .help(help);
     None
 }

@@ -165,8 +165,13 @@ impl Configuration {
     /// The URL of the store that pods share; defaults to the run log store.
     pub fn shared_store(&self) -> Option<&str> {
         let named = self.export_target().and_then(|engine| engine.store());
-        let logs =
-            || self.run_log_store.as_ref()?.location.as_deref().filter(|url| url.contains("://"));
+        let logs = || {
+            self.run_log_store
+                .as_ref()?
+                .location
+                .as_deref()
+                .filter(|url| url.contains("://"))
+        };
         named.or_else(logs)
     }
 
@@ -179,15 +184,17 @@ impl Configuration {
         };
         let executor = match &self.executor {
             None => local("local", None),
-            Some(Executor::Local(LocalSettings { enable_parallel, containers, .. })) => {
-                match containers {
-                    Some(containers) => ExecutorConfig {
-                        docker_image: containers.image.clone(),
-                        ..local(containers::NAME, *enable_parallel)
-                    },
-                    None => local("local", *enable_parallel),
-                }
-            }
+            Some(Executor::Local(LocalSettings {
+                enable_parallel,
+                containers,
+                ..
+            })) => match containers {
+                Some(containers) => ExecutorConfig {
+                    docker_image: containers.image.clone(),
+                    ..local(containers::NAME, *enable_parallel)
+                },
+                None => local("local", *enable_parallel),
+            },
             Some(Executor::Plugin(plugin)) => ExecutorConfig {
                 plugin_config_json: Some(plugin.config().to_string()),
                 ..local(&plugin.type_name(), None)
@@ -203,7 +210,10 @@ impl Configuration {
         };
         let store = |store: &Option<Store>| match store {
             Some(store) => store.to_config(),
-            None => StoreConfig { kind: "file-system".to_owned(), ..StoreConfig::default() },
+            None => StoreConfig {
+                kind: "file-system".to_owned(),
+                ..StoreConfig::default()
+            },
         };
         let (kind, location) = match self.secrets.clone().unwrap_or_default() {
             SecretSource::Environment { .. } => ("env-secrets", None),
@@ -217,7 +227,10 @@ impl Configuration {
             executor: Some(executor),
             run_log_store: Some(store(&self.run_log_store)),
             catalog: Some(store(&self.catalog)),
-            secrets: Some(SecretsConfig { kind: kind.to_owned(), location }),
+            secrets: Some(SecretsConfig {
+                kind: kind.to_owned(),
+                location,
+            }),
             tracker: self.tracker.as_ref().map(Tracker::to_config),
             notifier: self.notifier.as_ref().map(Notifier::to_config),
             ..RunContext::default()
@@ -228,9 +241,18 @@ impl Configuration {
     pub fn explain(&self) -> Vec<(&'static str, String)> {
         let executor = match &self.executor {
             None => "steps run as processes, in parallel up to the number of CPUs".to_owned(),
-            Some(Executor::Local(LocalSettings { containers: Some(containers), .. })) => {
-                let image = containers.image.as_deref().unwrap_or("the image set in each step");
-                format!("{}: steps run in containers using {image}", containers::NAME)
+            Some(Executor::Local(LocalSettings {
+                containers: Some(containers),
+                ..
+            })) => {
+                let image = containers
+                    .image
+                    .as_deref()
+                    .unwrap_or("the image set in each step");
+                format!(
+                    "{}: steps run in containers using {image}",
+                    containers::NAME
+                )
             }
             Some(Executor::Local(local)) => match local.enable_parallel {
                 Some(false) => "local: branches and items run one at a time".to_owned(),
@@ -238,7 +260,10 @@ impl Configuration {
             },
             Some(Executor::ExportTarget(engine)) => {
                 let file = engine.output_file();
-                format!("{}: `dagmar run` exports the pipeline to {file}", engine.name())
+                format!(
+                    "{}: `dagmar run` exports the pipeline to {file}",
+                    engine.name()
+                )
             }
             Some(Executor::Plugin(plugin)) => {
                 format!("steps are started by the plugin {}", plugin.binary_name())
@@ -252,20 +277,25 @@ impl Configuration {
             }
         };
         let copies = |store: &Option<Store>, primary: &str, path: &str| {
-            let copy = store.as_ref().and_then(|store| match (&store.target, &store.location) {
-                (Some(ServiceAddress::Name(name)), _) => {
-                    Some(format!("a copy in the cluster's store `{name}`"))
-                }
-                (Some(ServiceAddress::Url(url)), _) => Some(format!("tables in {url}")),
-                (Some(ServiceAddress::UrlVariable(name)), _) => {
-                    Some(format!("tables in the database whose URL is in `{name}`"))
-                }
-                (Some(ServiceAddress::Plugin(plugin)), _) => {
-                    Some(format!("a copy sent to {plugin}"))
-                }
-                (None, folder) => folder.as_ref().map(|dir| format!("a copy in {dir}/{path}")),
-            });
-            copy.map_or_else(|| primary.to_owned(), |copy| format!("{primary}, and {copy}"))
+            let copy = store
+                .as_ref()
+                .and_then(|store| match (&store.target, &store.location) {
+                    (Some(ServiceAddress::Name(name)), _) => {
+                        Some(format!("a copy in the cluster's store `{name}`"))
+                    }
+                    (Some(ServiceAddress::Url(url)), _) => Some(format!("tables in {url}")),
+                    (Some(ServiceAddress::UrlVariable(name)), _) => {
+                        Some(format!("tables in the database whose URL is in `{name}`"))
+                    }
+                    (Some(ServiceAddress::Plugin(plugin)), _) => {
+                        Some(format!("a copy sent to {plugin}"))
+                    }
+                    (None, folder) => folder.as_ref().map(|dir| format!("a copy in {dir}/{path}")),
+                });
+            copy.map_or_else(
+                || primary.to_owned(),
+                |copy| format!("{primary}, and {copy}"),
+            )
         };
         let catalog = match &self.catalog {
             Some(store) if store.kind == DO_NOTHING => {
@@ -300,7 +330,10 @@ impl Configuration {
         };
         vec![
             ("executor", executor),
-            ("run log", copies(&self.run_log_store, ".dagmar", "RUN.json")),
+            (
+                "run log",
+                copies(&self.run_log_store, ".dagmar", "RUN.json"),
+            ),
             ("catalog", catalog),
             ("secrets", secrets),
             ("metrics", metrics),
@@ -325,7 +358,11 @@ impl Tracker {
             Tracker::Named(name) => (ServiceAddress::Name(name), false),
             Tracker::Server { url, autolog } => (ServiceAddress::Url(url), autolog),
         };
-        TrackerConfig { target: Some(address.into()), autolog, mlflow_run_id: None }
+        TrackerConfig {
+            target: Some(address.into()),
+            autolog,
+            mlflow_run_id: None,
+        }
     }
 }
 

@@ -21,8 +21,14 @@ const REPLACED_TYPES: [(&[&str], &str); 4] = [
         &["kfp", "k8s-job", "mini-k8s-job", "slurm", "slurm-job"],
         "use `type: local` and submit the run to a Dagmar cluster with `dagmar run --on ADDRESS`",
     ),
-    (&["retry"], "use `dagmar retry RUN`, which needs no configuration"),
-    (&["k8s-pvc", "chunked-k8s-pvc"], "use `type: file-system` or `type: s3`"),
+    (
+        &["retry"],
+        "use `dagmar retry RUN`, which needs no configuration",
+    ),
+    (
+        &["k8s-pvc", "chunked-k8s-pvc"],
+        "use `type: file-system` or `type: s3`",
+    ),
     (&["db"], "use `type: database` with a `url`"),
 ];
 
@@ -50,7 +56,9 @@ pub(super) fn read(
     configuration: &mut Configuration,
     report: &mut Report<'_>,
 ) {
-    let Some(mut tree) = yaml::load(text, report) else { return };
+    let Some(mut tree) = yaml::load(text, report) else {
+        return;
+    };
     tree.rewrite(|text| substitute(text, variables));
     let root = tree.root();
     let mut map = match root.view() {
@@ -60,21 +68,30 @@ pub(super) fn read(
         View::List(_) | View::Scalar(_) => {
             let message = format!("a configuration must be a mapping, found {}", root.kind());
             let help = "for example, `catalog: {type: file-system}`";
-            report.error(DiagnosticCode::WrongType, root.span(), message).help(help);
+            report
+                .error(DiagnosticCode::WrongType, root.span(), message)
+                .help(help);
             return;
         }
     };
     // `magnus-config.yaml` has its services under this key.
     if let Some((key, value)) = map.get("defaults") {
-        let Some(defaults) = Field { key, value }.map(report) else { return };
+        let Some(defaults) = Field { key, value }.map(report) else {
+            return;
+        };
         map = defaults;
     }
     let fields = Fields::read(map, key_tables::CONFIGURATION, "a configuration", report);
     let service = |names: &[&str], report: &mut Report<'_>| {
         let field = names.iter().find_map(|name| fields.get(name));
-        field.filter(|field| !field.is_empty()).and_then(|field| Service::read(field, report))
+        field
+            .filter(|field| !field.is_empty())
+            .and_then(|field| Service::read(field, report))
     };
-    if let Some(found) = service(&["pipeline-executor", "pipeline_executor", "executor"], report) {
+    if let Some(found) = service(
+        &["pipeline-executor", "pipeline_executor", "executor"],
+        report,
+    ) {
         let executor = read_executor(&found, report);
         configuration.executor = configuration.executor.take().or(executor);
     }
@@ -112,24 +129,47 @@ impl<'t> Service<'t> {
     fn read(block: Field<'t>, report: &mut Report<'_>) -> Option<Self> {
         let fields = Fields::read(block.map(report)?, key_tables::SERVICE, "a service", report);
         let Some(kind) = fields.get("type") else {
-            let named =
-                NAMED_SERVICES.iter().find(|(services, _)| services.contains(&block.key.value));
+            let named = NAMED_SERVICES
+                .iter()
+                .find(|(services, _)| services.contains(&block.key.value));
             if let (Some((_, kind)), Some(name)) = (named, fields.get("name")) {
-                let kind = Spanned { value: *kind, span: name.key.span };
-                return Some(Service { kind, options: Some(block), block });
+                let kind = Spanned {
+                    value: *kind,
+                    span: name.key.span,
+                };
+                return Some(Service {
+                    kind,
+                    options: Some(block),
+                    block,
+                });
             }
             let message = format!("`{}` is missing `type`", block.key.value);
             let help = "for example, `type: file-system`";
-            report.error(DiagnosticCode::MissingKey, block.key.span, message).help(help);
+            report
+                .error(DiagnosticCode::MissingKey, block.key.span, message)
+                .help(help);
             return None;
         };
         let config = fields.non_empty("config");
-        let options = if fields.get("config").is_some() { config } else { Some(block) };
-        Some(Service { kind: kind.text(report)?, options, block })
+        let options = if fields.get("config").is_some() {
+            config
+        } else {
+            Some(block)
+        };
+        Some(Service {
+            kind: kind.text(report)?,
+            options,
+            block,
+        })
     }
 
     pub fn options(&self, keys: key_tables::Keys, report: &mut Report<'_>) -> Option<Fields<'t>> {
-        Some(Fields::read(self.options?.map(report)?, keys, "`config`", report))
+        Some(Fields::read(
+            self.options?.map(report)?,
+            keys,
+            "`config`",
+            report,
+        ))
     }
 
     /// Reports a type that is not in `known`, and suggests a replacement.
@@ -138,16 +178,23 @@ impl<'t> Service<'t> {
             return Some(*known);
         }
         let (service, kind) = (self.block.key.value, sanitize(self.kind.value));
-        let replacement = REPLACED_TYPES.iter().find(|(kinds, _)| kinds.contains(&self.kind.value));
+        let replacement = REPLACED_TYPES
+            .iter()
+            .find(|(kinds, _)| kinds.contains(&self.kind.value));
         let (message, help) = match replacement {
-            Some((_, help)) => (format!("unsupported {service} type `{kind}`"), (*help).to_owned()),
+            Some((_, help)) => (
+                format!("unsupported {service} type `{kind}`"),
+                (*help).to_owned(),
+            ),
             None => {
                 let help = did_you_mean(self.kind.value, known.iter().copied());
                 let help = help.unwrap_or_else(|| format!("expected one of: {}", known.join(", ")));
                 (format!("unknown {service} type `{kind}`"), help)
             }
         };
-        report.error(DiagnosticCode::Service, self.kind.span, message).help(help);
+        report
+            .error(DiagnosticCode::Service, self.kind.span, message)
+            .help(help);
         None
     }
 }
@@ -158,7 +205,14 @@ fn read_executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Execu
         return plugin::read(service.kind, &options, report).map(Executor::Plugin);
     }
     // An `emulator` runs each step in its own process, as Dagmar always does.
-    let kinds = ["local", containers::NAME, "mocked", "emulator", "argo", "step-functions"];
+    let kinds = [
+        "local",
+        containers::NAME,
+        "mocked",
+        "emulator",
+        "argo",
+        "step-functions",
+    ];
     match service.check_kind(&kinds, report)? {
         containers::NAME => Some(Executor::Local(containers::read(service, report)?)),
         "argo" => {
@@ -172,7 +226,9 @@ fn read_executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Execu
         "mocked" => {
             let options = service.options(key_tables::MOCKED, report);
             let patches = options.and_then(|options| options.non_empty("patches"));
-            let Some(patches) = patches else { return Some(Executor::Mocked(BTreeMap::new())) };
+            let Some(patches) = patches else {
+                return Some(Executor::Mocked(BTreeMap::new()));
+            };
             let patches = patches.map(report)?.iter().filter_map(|(key, value)| {
                 let patch = read_patch(Field { key, value }, report)?;
                 Some((key.value.to_owned(), patch))
@@ -186,13 +242,23 @@ fn read_executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Execu
             let enable_parallel = options.boolean("enable_parallel", report);
             let overrides = options.non_empty("overrides");
             let overrides = overrides.and_then(|field| field.map(report));
-            let overrides = overrides.into_iter().flat_map(Map::iter).filter_map(|(key, value)| {
-                let options = Field { key, value }.map(report)?;
-                let options = Fields::read(options, key_tables::LOCAL, "an override", report);
-                Some((key.value.to_owned(), options.boolean("enable_parallel", report)))
-            });
+            let overrides = overrides
+                .into_iter()
+                .flat_map(Map::iter)
+                .filter_map(|(key, value)| {
+                    let options = Field { key, value }.map(report)?;
+                    let options = Fields::read(options, key_tables::LOCAL, "an override", report);
+                    Some((
+                        key.value.to_owned(),
+                        options.boolean("enable_parallel", report),
+                    ))
+                });
             let overrides = overrides.collect();
-            Some(Executor::Local(LocalSettings { enable_parallel, overrides, containers: None }))
+            Some(Executor::Local(LocalSettings {
+                enable_parallel,
+                overrides,
+                containers: None,
+            }))
         }
     }
 }
@@ -200,7 +266,10 @@ fn read_executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Execu
 fn read_patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
     let fields = Fields::read(field.map(report)?, key_tables::PATCH, "a patch", report);
     let Some(command) = fields.get("command") else {
-        let message = format!("the patch for `{}` is missing `command`", sanitize(field.key.value));
+        let message = format!(
+            "the patch for `{}` is missing `command`",
+            sanitize(field.key.value)
+        );
         report.error(DiagnosticCode::MissingKey, field.key.span, message);
         return None;
     };
@@ -208,7 +277,9 @@ fn read_patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
         View::List(_) => PatchCommand::Argv(command.texts(report)?),
         _ => PatchCommand::Text(command.text(report)?.value.to_owned()),
     };
-    let returns = fields.get("returns").map(|field| returns::read(field, report));
+    let returns = fields
+        .get("returns")
+        .map(|field| returns::read(field, report));
     Some(Patch { command, returns })
 }
 
@@ -248,19 +319,28 @@ fn read_store(
     let kind = service.check_kind(&[kinds, &BUCKET_TYPES].concat(), report)?;
     if BUCKET_TYPES.contains(&kind) {
         let location = Some(read_bucket_url(service, kind, report)?);
-        return Some(Store { kind: kind.to_owned(), location, target: None });
+        return Some(Store {
+            kind: kind.to_owned(),
+            location,
+            target: None,
+        });
     }
     if kind == DATABASE {
         return read_database(service, report).map(with_target);
     }
-    let location =
-        service.options(key_tables::STORE, report).and_then(|options| options.get(option));
+    let location = service
+        .options(key_tables::STORE, report)
+        .and_then(|options| options.get(option));
     let location = match location {
         Some(location) => read_location(location, report)?,
         None => default.to_owned(),
     };
     let location = (kind == "file-system").then_some(location);
-    Some(Store { kind: kind.to_owned(), location, target: None })
+    Some(Store {
+        kind: kind.to_owned(),
+        location,
+        target: None,
+    })
 }
 
 /// Reads the address of a database: its URL, or the variable that holds it.
@@ -279,14 +359,18 @@ fn read_database(service: &Service<'_>, report: &mut Report<'_>) -> Option<Servi
             }
             let message = format!("invalid database URL `{}`", sanitize(url.value));
             let help = "use `url: sqlite:runs.db` or `url: postgres://HOST/NAME`";
-            report.error(DiagnosticCode::Service, url.span, message).help(help);
+            report
+                .error(DiagnosticCode::Service, url.span, message)
+                .help(help);
             None
         }
         (None, None) => {
             let message = "the database is missing `url`";
             let help = "set `url: sqlite:runs.db`, or use `url_variable: NAME` to keep a password \
                         out of the run log";
-            report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
+            report
+                .error(DiagnosticCode::MissingKey, service.kind.span, message)
+                .help(help);
             None
         }
     }
@@ -308,10 +392,15 @@ fn read_tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracke
     if let Some(name) = read_service_name(options.as_ref(), &["server_url", "autolog"], report) {
         return Some(Tracker::Named(name));
     }
-    let Some(url) = options.as_ref().and_then(|options| options.get("server_url")) else {
+    let Some(url) = options
+        .as_ref()
+        .and_then(|options| options.get("server_url"))
+    else {
         let message = "the experiment tracker is missing `server_url`";
         let help = "for example, `server_url: http://127.0.0.1:5000`";
-        report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
+        report
+            .error(DiagnosticCode::MissingKey, service.kind.span, message)
+            .help(help);
         return None;
     };
     let url = check_http_url(url.text(report)?, "MLflow", report)?;
@@ -322,10 +411,16 @@ fn read_tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracke
 fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> {
     if plugin::is_plugin(service.kind) {
         let options = plugin::options(service.block, report);
-        let when = options.iter().copied().rfind(|option| option.key.value == "when");
+        let when = options
+            .iter()
+            .copied()
+            .rfind(|option| option.key.value == "when");
         let address =
             ServiceAddress::Plugin(plugin::read(service.kind, &options, report)?.to_string());
-        return Some(Notifier { address, failures_only: read_failures_only(when, report)? });
+        return Some(Notifier {
+            address,
+            failures_only: read_failures_only(when, report)?,
+        });
     }
     if service.check_kind(&[DO_NOTHING, "webhook"], report)? == DO_NOTHING {
         return None;
@@ -335,7 +430,10 @@ fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notif
     let (url, variable) = (text("url"), text("url_variable"));
     let failures_only = read_failures_only(options.and_then(|fields| fields.get("when")), report)?;
     if let Some(name) = read_service_name(options.as_ref(), &["url", "url_variable"], report) {
-        return Some(Notifier { address: ServiceAddress::Name(name), failures_only });
+        return Some(Notifier {
+            address: ServiceAddress::Name(name),
+            failures_only,
+        });
     }
     let address = match (url, variable) {
         (_, Some(name)) => ServiceAddress::UrlVariable(name.value.to_owned()),
@@ -343,11 +441,16 @@ fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notif
         (None, None) => {
             let message = "the notifier is missing `url`";
             let help = "set `url`, or set `url_variable: NAME` to keep the URL out of the run log";
-            report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
+            report
+                .error(DiagnosticCode::MissingKey, service.kind.span, message)
+                .help(help);
             return None;
         }
     };
-    Some(Notifier { address, failures_only })
+    Some(Notifier {
+        address,
+        failures_only,
+    })
 }
 
 fn read_failures_only(when: Option<Field<'_>>, report: &mut Report<'_>) -> Option<bool> {
@@ -356,7 +459,9 @@ fn read_failures_only(when: Option<Field<'_>>, report: &mut Report<'_>) -> Optio
     if !["always", "failure"].contains(&when.value) {
         let message = format!("unknown value `{}` for `when`", sanitize(when.value));
         let help = "use `when: failure` or `when: always`";
-        report.error(DiagnosticCode::Service, when.span, message).help(help);
+        report
+            .error(DiagnosticCode::Service, when.span, message)
+            .help(help);
         return None;
     }
     Some(when.value == "failure")
@@ -373,14 +478,19 @@ fn read_service_name(
     for other in others.iter().filter_map(|other| options.get(other)) {
         let message = format!("`{}` cannot be combined with `name`", other.key.value);
         let help = "`name` selects a service defined by the cluster's operator";
-        report.error(DiagnosticCode::Service, other.key.span, message).help(help);
+        report
+            .error(DiagnosticCode::Service, other.key.span, message)
+            .help(help);
     }
     Some(name.value.to_owned())
 }
 
 /// Validates the URL of an HTTP server.
 fn check_http_url(url: Spanned<&str>, service: &str, report: &mut Report<'_>) -> Option<String> {
-    let help = if ["http://", "https://"].iter().any(|scheme| url.value.starts_with(scheme)) {
+    let help = if ["http://", "https://"]
+        .iter()
+        .any(|scheme| url.value.starts_with(scheme))
+    {
         // The two parsers that the HTTP client applies, in its order.
         match url::Url::parse(url.value).map(|parsed| parsed.as_str().parse::<http::Uri>()) {
             Ok(Ok(_)) => return Some(url.value.to_owned()),
@@ -391,7 +501,9 @@ fn check_http_url(url: Spanned<&str>, service: &str, report: &mut Report<'_>) ->
         "the URL must start with http:// or https://".to_owned()
     };
     let message = format!("invalid {service} URL `{}`", sanitize(url.value));
-    report.error(DiagnosticCode::Service, url.span, message).help(help);
+    report
+        .error(DiagnosticCode::Service, url.span, message)
+        .help(help);
     None
 }
 
@@ -403,9 +515,12 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
         field.and_then(|field| read_location(field, report))
     };
     let (name, prefix) = (text(&["bucket", "s3_bucket"]), text(&["prefix"]));
-    let endpoint = text(&["endpoint_url"])
-        .or(kind.ends_with("minio").then(|| MINIO_DEFAULT_ENDPOINT.to_owned()));
-    let endpoint_field = options.as_ref().and_then(|options| options.get("endpoint_url"));
+    let endpoint = text(&["endpoint_url"]).or(kind
+        .ends_with("minio")
+        .then(|| MINIO_DEFAULT_ENDPOINT.to_owned()));
+    let endpoint_field = options
+        .as_ref()
+        .and_then(|options| options.get("endpoint_url"));
     if let Some(url) = endpoint_field.and_then(|field| field.text(report))
         && first_placeholder(url.value).is_none()
     {
@@ -432,9 +547,15 @@ fn read_location(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     if let Some(name) = first_placeholder(location.value) {
         let message = format!("variable `${name}` is not set");
         let help = format!("set it with `export DAGMAR_VAR_{name}=…`");
-        report.error(DiagnosticCode::Template, location.span, message).help(help);
+        report
+            .error(DiagnosticCode::Template, location.span, message)
+            .help(help);
         return None;
     }
     let location = location.value.trim_end_matches('/');
-    Some(if location.is_empty() { "/".to_owned() } else { location.to_owned() })
+    Some(if location.is_empty() {
+        "/".to_owned()
+    } else {
+        location.to_owned()
+    })
 }

@@ -45,14 +45,26 @@ pub(super) fn read(
     let output_file = text("output_file", "state-machine.json")?;
     let store = get("store").and_then(|field| Some(field.text(report)?.value.to_owned()));
     let network = [
-        ("Subnets", get("subnets").and_then(|field| field.texts(report)).map(Json::from)),
+        (
+            "Subnets",
+            get("subnets")
+                .and_then(|field| field.texts(report))
+                .map(Json::from),
+        ),
         (
             "SecurityGroups",
-            get("security_groups").and_then(|field| field.texts(report)).map(Json::from),
+            get("security_groups")
+                .and_then(|field| field.texts(report))
+                .map(Json::from),
         ),
-        ("AssignPublicIp", get("assign_public_ip").and_then(|field| read_toggle(field, report))),
+        (
+            "AssignPublicIp",
+            get("assign_public_ip").and_then(|field| read_toggle(field, report)),
+        ),
     ];
-    let network = network.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
+    let network = network
+        .into_iter()
+        .filter_map(|(name, value)| Some((name.to_owned(), value?)));
     let network = network.collect();
     let (cluster, task_definition) = (cluster?, task_definition?);
     Some(StepFunctionsSettings {
@@ -73,7 +85,14 @@ fn read_toggle(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     {
         return Some(scalar.text.into());
     }
-    Some(if field.boolean(report)? { "ENABLED" } else { "DISABLED" }.into())
+    Some(
+        if field.boolean(report)? {
+            "ENABLED"
+        } else {
+            "DISABLED"
+        }
+        .into(),
+    )
 }
 
 impl StepFunctionsSettings {

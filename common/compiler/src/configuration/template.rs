@@ -7,7 +7,11 @@ use std::collections::BTreeMap;
 /// there is nothing to replace.
 pub(super) fn substitute(text: &str, variables: &BTreeMap<String, String>) -> Option<String> {
     text.contains('$').then(|| {
-        replace(text, |name| variables.get(name).map(|value| Cow::Borrowed(value.as_str())))
+        replace(text, |name| {
+            variables
+                .get(name)
+                .map(|value| Cow::Borrowed(value.as_str()))
+        })
     })
 }
 
@@ -46,11 +50,18 @@ fn replace<'v>(text: &str, mut value_of: impl FnMut(&str) -> Option<Cow<'v, str>
             Some(inner) => {
                 let name = name_at(inner);
                 let is_closed = inner[name.len()..].starts_with('}');
-                if is_closed { (name, name.len() + 2) } else { ("", 0) }
+                if is_closed {
+                    (name, name.len() + 2)
+                } else {
+                    ("", 0)
+                }
             }
             None => (name_at(after), name_at(after).len()),
         };
-        match Some(name).filter(|name| !name.is_empty()).and_then(&mut value_of) {
+        match Some(name)
+            .filter(|name| !name.is_empty())
+            .and_then(&mut value_of)
+        {
             Some(value) => filled.push_str(&value),
             None => filled.push_str(&rest[start..start + 1 + length]),
         }
@@ -81,7 +92,10 @@ mod tests {
         };
         check("image", None);
         check("$image/${image}!", Some("a:1/a:1!"));
-        check("$images $1 ${image $$image $", Some("$images $1 ${image $image $"));
+        check(
+            "$images $1 ${image $$image $",
+            Some("$images $1 ${image $image $"),
+        );
         assert_eq!(first_placeholder("a $1 ${b}c $d").as_deref(), Some("b"));
         assert_eq!(first_placeholder("a $ 1"), None);
     }

@@ -9,7 +9,10 @@ use super::{Configuration, read_configuration};
 use crate::{DiagnosticCode, compile_file};
 
 fn read(files: &[&str]) -> Result<Configuration, Vec<String>> {
-    let files: Vec<_> = files.iter().map(|text| ("c.yaml".to_owned(), (*text).into())).collect();
+    let files: Vec<_> = files
+        .iter()
+        .map(|text| ("c.yaml".to_owned(), (*text).into()))
+        .collect();
     let variables = BTreeMap::from([("place".to_owned(), "/mnt/x".to_owned())]);
     let (configuration, diagnostics) = read_configuration(&files, &variables);
     if !diagnostics.has_errors() {
@@ -26,7 +29,9 @@ fn graph(configuration: &str, pipeline: &str) -> Graph {
     let configuration = read(&[configuration]).expect("a valid configuration");
     let capacity = Some(LocalCapacity::default());
     let compiled = compile_file("p.yaml", pipeline, capacity, Arc::new(configuration));
-    compiled.graph.unwrap_or_else(|| panic!("{}", compiled.diagnostics.render(false)))
+    compiled
+        .graph
+        .unwrap_or_else(|| panic!("{}", compiled.diagnostics.render(false)))
 }
 
 #[test]
@@ -48,12 +53,23 @@ defaults:
     let expected = [
         ("executor", "local: branches and items run one at a time"),
         ("run log", ".dagmar, and a copy in /mnt/x/logs/RUN.json"),
-        ("catalog", ".dagmar/catalog, and a copy in .catalog/RUN/PATH"),
+        (
+            "catalog",
+            ".dagmar/catalog, and a copy in .catalog/RUN/PATH",
+        ),
         ("secrets", "in the file my.env"),
         ("metrics", "in the run log"),
-        ("notifier", "sent to exec:mail {\"when\": \"failure\"} when a run fails"),
+        (
+            "notifier",
+            "sent to exec:mail {\"when\": \"failure\"} when a run fails",
+        ),
     ];
-    assert_eq!(explained, Ok(expected.map(|(name, text)| (name, text.to_owned())).to_vec()));
+    assert_eq!(
+        explained,
+        Ok(expected
+            .map(|(name, text)| (name, text.to_owned()))
+            .to_vec())
+    );
     assert_eq!(read(&["", "# nothing"]), Ok(Configuration::default()));
 }
 
@@ -64,7 +80,11 @@ fn patterns_are_relative_to_the_data_folder() {
         let pipeline = "steps: {a: {command: x, catalog: {put: [o.csv]}}, \
                         b: {command: x, catalog: {put: [o.csv], compute_data_folder: own}}}";
         let graph = graph(&configuration, pipeline);
-        let put: Vec<&str> = graph.tasks.iter().map(|task| &*task.catalog.put[0]).collect();
+        let put: Vec<&str> = graph
+            .tasks
+            .iter()
+            .map(|task| &*task.catalog.put[0])
+            .collect();
         assert_eq!(put, ["data/o.csv", "own/o.csv"]);
     }
 }
@@ -77,7 +97,10 @@ fn buckets_are_urls_in_the_run_log() {
     };
     let text = "catalog: {type: minio, bucket: b}\n\
                 run-log-store: {type: chunked-s3, config: {s3_bucket: logs, prefix: /a/b/}}\n";
-    assert_eq!(locations(text), ["s3://b?endpoint=http://localhost:9002", "s3://logs/a/b"]);
+    assert_eq!(
+        locations(text),
+        ["s3://b?endpoint=http://localhost:9002", "s3://logs/a/b"]
+    );
     let text =
         "catalog: {type: gcs, bucket: b}\nrun_log_store: {type: azure, bucket: c, prefix: a}";
     assert_eq!(locations(text), ["gs://b", "az://c/a"]);
@@ -88,25 +111,61 @@ fn unsupported_services_are_rejected_with_a_replacement() {
     #[track_caller]
     fn check(text: &str, expected: &str) {
         let found = read(&[text]).expect_err("an invalid configuration");
-        assert!(found.len() == 1 && found[0].starts_with(expected), "{found:?}");
+        assert!(
+            found.len() == 1 && found[0].starts_with(expected),
+            "{found:?}"
+        );
     }
-    check("executor: {type: kfp}", "E0152 unsupported executor type `kfp` (use `type: loc");
-    check("executor: {type: argo}", "E0122 `type: argo` requires an `image` to run steps in");
-    check("catalog: {type: k8s-pvc}", "E0152 unsupported catalog type `k8s-pvc` (use `type:");
-    check("catalog: {type: minio}", "E0122 `type: minio` requires `bucket`");
+    check(
+        "executor: {type: kfp}",
+        "E0152 unsupported executor type `kfp` (use `type: loc",
+    );
+    check(
+        "executor: {type: argo}",
+        "E0122 `type: argo` requires an `image` to run steps in",
+    );
+    check(
+        "catalog: {type: k8s-pvc}",
+        "E0152 unsupported catalog type `k8s-pvc` (use `type:",
+    );
+    check(
+        "catalog: {type: minio}",
+        "E0122 `type: minio` requires `bucket`",
+    );
     check(
         "experiment_tracker: {type: mlflow}",
         "E0122 the experiment tracker is missing `server_url`",
     );
-    check("notifier: {type: webhook}", "E0122 the notifier is missing `url`");
-    check("notifier: {type: webhook, url: ftp://x}", "E0152 invalid webhook URL `ftp://x`");
-    check("notifier: {type: 'exec:m', when: late}", "E0152 unknown value `late` for `when`");
-    check("catalog: {type: file-sytem}", "E0152 unknown catalog type `file-sytem` (did you me");
+    check(
+        "notifier: {type: webhook}",
+        "E0122 the notifier is missing `url`",
+    );
+    check(
+        "notifier: {type: webhook, url: ftp://x}",
+        "E0152 invalid webhook URL `ftp://x`",
+    );
+    check(
+        "notifier: {type: 'exec:m', when: late}",
+        "E0152 unknown value `late` for `when`",
+    );
+    check(
+        "catalog: {type: file-sytem}",
+        "E0152 unknown catalog type `file-sytem` (did you me",
+    );
     check("catalog: {config: {}}", "E0122 `catalog` is missing `type`");
-    check("catalogue: {type: do-nothing}", "E0102 unknown key `catalogue` in a configuration (di");
-    check("[]", "E0104 a configuration must be a mapping, found a list");
+    check(
+        "catalogue: {type: do-nothing}",
+        "E0102 unknown key `catalogue` in a configuration (di",
+    );
+    check(
+        "[]",
+        "E0104 a configuration must be a mapping, found a list",
+    );
     let template = "catalog: {type: file-system, catalog_location: $home/x}";
-    check(template, "E0153 variable `$home` is not set (set it with `export DAGMAR_VAR_home=…`)");
+    check(
+        template,
+        "E0153 variable `$home` is not set (set it with `export DAGMAR_VAR_home=…`)",
+    );
     check(
         "executor: {type: mocked, patches: {a: {}}}",
         "E0122 the patch for `a` is missing `command`",
@@ -151,12 +210,19 @@ fn an_unused_patch_is_reported() {
     let pipeline = "steps: {load: {command: y}}";
     let found = compile_file("p.yaml", pipeline, None, configuration).diagnostics;
     assert!(!found.has_errors());
-    let found = found
-        .iter()
-        .map(|diagnostic| (diagnostic.code, diagnostic.message.clone(), diagnostic.help.clone()));
+    let found = found.iter().map(|diagnostic| {
+        (
+            diagnostic.code,
+            diagnostic.message.clone(),
+            diagnostic.help.clone(),
+        )
+    });
     let message = "the configuration patches unknown task `laod`".to_owned();
     let help = Some("did you mean `load`?".to_owned());
-    assert_eq!(found.collect::<Vec<_>>(), [(DiagnosticCode::UnusedPatch, message, help)]);
+    assert_eq!(
+        found.collect::<Vec<_>>(),
+        [(DiagnosticCode::UnusedPatch, message, help)]
+    );
 }
 
 #[test]
@@ -186,9 +252,17 @@ steps:
     assert_eq!(max_parallel_of(off, "max_parallel: 3"), Some(3));
     let slow = "executor: {type: local, overrides: {slow: {enable_parallel: false}}}";
     assert_eq!(max_parallel_of(slow, ""), None);
-    assert_eq!(max_parallel_of(slow, "overrides: {local: slow, argo: other}"), Some(1));
+    assert_eq!(
+        max_parallel_of(slow, "overrides: {local: slow, argo: other}"),
+        Some(1)
+    );
     let configuration = Arc::new(read(&[slow]).expect("a valid configuration"));
     let text = pipeline("overrides: {local: fast}");
-    let found = compile_file("p.yaml", &text, None, configuration).diagnostics.render(false);
-    assert!(found.contains("override `fast` not found") && found.contains("slow"), "{found}");
+    let found = compile_file("p.yaml", &text, None, configuration)
+        .diagnostics
+        .render(false);
+    assert!(
+        found.contains("override `fast` not found") && found.contains("slow"),
+        "{found}"
+    );
 }

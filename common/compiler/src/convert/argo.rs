@@ -10,7 +10,13 @@ use crate::yaml::{Map, View, Yaml, to_value};
 
 const VOLUMES: &str = "custom_volumes";
 /// Mappings that group options in runnable, and do not exist in Dagmar.
-const GROUPS: [&str; 5] = ["defaults", "argoWorkflow", "metadata", "spec", "templateDefaults"];
+const GROUPS: [&str; 5] = [
+    "defaults",
+    "argoWorkflow",
+    "metadata",
+    "spec",
+    "templateDefaults",
+];
 
 /// runnable's options with their names in Dagmar.
 const MOVED: [(&str, &str); 13] = [
@@ -24,9 +30,15 @@ const MOVED: [(&str, &str); 13] = [
     ("argoWorkflow.metadata.namespace", "namespace"),
     ("argoWorkflow.metadata.labels", "labels"),
     ("argoWorkflow.metadata.annotations", "annotations"),
-    ("argoWorkflow.spec.serviceAccountName", "service_account_name"),
+    (
+        "argoWorkflow.spec.serviceAccountName",
+        "service_account_name",
+    ),
     ("argoWorkflow.spec.parallelism", "parallelism"),
-    ("argoWorkflow.spec.activeDeadlineSeconds", "max_workflow_duration_in_seconds"),
+    (
+        "argoWorkflow.spec.activeDeadlineSeconds",
+        "max_workflow_duration_in_seconds",
+    ),
 ];
 
 /// Options that must be migrated by hand, with instructions.
@@ -35,14 +47,29 @@ const REPLACED: [(&str, &str); 12] = [
     ("active_deadline_seconds", "set `timeout` on the steps"),
     ("timeout", "set `timeout` on the steps"),
     ("fail_fast", "define failure handling in the pipeline"),
-    ("secret_from_k8s", "list each key of the Secret under `secrets_from_k8s`"),
-    (VOLUMES, "use `persistent_volumes`, which mounts claims as writable"),
-    ("pvc_for_runnable", "steps share a store; to mount your own volume, use `persistent_volumes`"),
+    (
+        "secret_from_k8s",
+        "list each key of the Secret under `secrets_from_k8s`",
+    ),
+    (
+        VOLUMES,
+        "use `persistent_volumes`, which mounts claims as writable",
+    ),
+    (
+        "pvc_for_runnable",
+        "steps share a store; to mount your own volume, use `persistent_volumes`",
+    ),
     ("configmap_cache_name", "step results are kept in the store"),
-    ("cron_schedule", "set `on: {schedule: {cron: …, time_zone: …}}` in the pipeline"),
+    (
+        "cron_schedule",
+        "set `on: {schedule: {cron: …, time_zone: …}}` in the pipeline",
+    ),
     ("retry_strategy", "set `retry` on the steps"),
     ("max_step_duration_in_seconds", "set `timeout` on the steps"),
-    ("parallelism", "set `max_parallel` on the map or parallel step"),
+    (
+        "parallelism",
+        "set `max_parallel` on the map or parallel step",
+    ),
 ];
 
 /// Renames and moves runnable's options.
@@ -55,7 +82,10 @@ pub fn translate(conversion: &mut Conversion) {
         if let Some(edits) = edits {
             conversion.text = apply(text, edits);
             let text = format!("renamed `{old}` to `{new}`");
-            conversion.translated.push(ConversionNote { lines: Vec::new(), text });
+            conversion.translated.push(ConversionNote {
+                lines: Vec::new(),
+                text,
+            });
         }
     }
     comment_out_unsupported(conversion, &original);
@@ -67,10 +97,18 @@ fn rename_override_options(conversion: &mut Conversion) {
     with_root(old, |root| {
         let overrides = options(root).and_then(|options| options.get("overrides")?.1.as_map());
         for settings in overrides.map_or_else(Vec::new, maps_in) {
-            for new in key_tables::ARGO_OVERRIDE.names().filter(|new| settings.get(new).is_none()) {
-                let Some((key, _)) = option(settings, new) else { continue };
+            for new in key_tables::ARGO_OVERRIDE
+                .names()
+                .filter(|new| settings.get(new).is_none())
+            {
+                let Some((key, _)) = option(settings, new) else {
+                    continue;
+                };
                 let range = key.span.start as usize..key.span.end as usize;
-                edits.push(Edit { range, replacement: new.to_owned() });
+                edits.push(Edit {
+                    range,
+                    replacement: new.to_owned(),
+                });
                 let lines = vec![Source::new("", old).line_and_column(key.span.start).0];
                 let text = format!("renamed `{}` to `{new}`", key.value);
                 conversion.translated.push(ConversionNote { lines, text });
@@ -84,8 +122,10 @@ fn rename_override_options(conversion: &mut Conversion) {
 fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
     let (old, original_options) = (&conversion.text, unsupported_options(original));
     let remaining = unsupported_options(old);
-    let mut edits: Vec<_> =
-        remaining.iter().filter_map(|item| comment_out(old, item.entry)).collect();
+    let mut edits: Vec<_> = remaining
+        .iter()
+        .filter_map(|item| comment_out(old, item.entry))
+        .collect();
     // An alias can point into a group that is commented out as a whole.
     edits.sort_by_key(|edit| edit.range.start);
     edits.dedup_by(|inner, outer| inner.range.start < outer.range.end);
@@ -95,13 +135,21 @@ fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
     for unsupported in remaining {
         let name = unsupported.path.rsplit('.').next().unwrap_or_default();
         let replaced = REPLACED.iter().find(|item| is_same_option(item.0, name));
-        let help =
-            replaced.map_or("see `dagmar help argo` for the supported options", |item| item.1);
+        let help = replaced.map_or("see `dagmar help argo` for the supported options", |item| {
+            item.1
+        });
         let is_comment = is_readable && comment_out(old, unsupported.entry).is_some();
-        let done = if is_comment { " and was commented out" } else { "" };
-        let occurrences = original_options.iter().filter(|item| item.path == unsupported.path);
-        let lines =
-            occurrences.map(|item| Source::new("", original).line_and_column(item.key).0).collect();
+        let done = if is_comment {
+            " and was commented out"
+        } else {
+            ""
+        };
+        let occurrences = original_options
+            .iter()
+            .filter(|item| item.path == unsupported.path);
+        let lines = occurrences
+            .map(|item| Source::new("", original).line_and_column(item.key).0)
+            .collect();
         let text = format!("`{name}` is not supported{done}: {help}");
         conversion.unresolved.push(ConversionNote { lines, text });
     }
@@ -128,7 +176,9 @@ fn unsupported_options(text: &str) -> Vec<UnsupportedOption> {
         found.retain(|unsupported| unsupported.path != ".parallelism");
         let overrides = options.get("overrides").and_then(|(_, all)| all.as_map());
         for (name, settings) in overrides.into_iter().flat_map(Map::iter) {
-            let Some(settings) = settings.as_map() else { continue };
+            let Some(settings) = settings.as_map() else {
+                continue;
+            };
             collect_unsupported(settings, name.value, None, &mut found);
         }
     });
@@ -148,9 +198,15 @@ fn collect_unsupported(
         if let Some(inner) = value.as_map().filter(|_| is_group) {
             collect_unsupported(inner, &path, Some(entry), found);
         } else if group.is_some()
-            || REPLACED.iter().any(|replaced| is_same_option(replaced.0, key.value))
+            || REPLACED
+                .iter()
+                .any(|replaced| is_same_option(replaced.0, key.value))
         {
-            found.push(UnsupportedOption { path, key: key.span.start, entry });
+            found.push(UnsupportedOption {
+                path,
+                key: key.span.start,
+                entry,
+            });
         }
     }
 }
@@ -184,14 +240,20 @@ pub fn add_store_placeholder(conversion: &mut Conversion) {
     };
     conversion.text = apply(old, edit.into_iter().collect());
     let text = format!("steps in containers need a shared store, but none is configured; {help}");
-    conversion.unresolved.push(ConversionNote { lines: Vec::new(), text });
+    conversion.unresolved.push(ConversionNote {
+        lines: Vec::new(),
+        text,
+    });
 }
 
 /// The `config` of an executor of `type: argo`.
 fn options(root: Yaml<'_>) -> Option<Map<'_>> {
     let mut found = None;
     walk(root, &mut |map| {
-        if map.get("type").is_some_and(|(_, kind)| text_of(kind) == "argo") {
+        if map
+            .get("type")
+            .is_some_and(|(_, kind)| text_of(kind) == "argo")
+        {
             found = map.get("config").and_then(|(_, options)| options.as_map());
         }
     });
@@ -211,18 +273,35 @@ fn move_option(text: &str, options: Map<'_>, old: &str, new: &str) -> Option<Vec
             return None;
         }
         last = entry;
-        removed = if parent.iter().count() > 1 { entry } else { removed };
+        removed = if parent.iter().count() > 1 {
+            entry
+        } else {
+            removed
+        };
     }
-    let value = if old == VOLUMES { volumes(text, last.1) } else { inline_value(text, last.1) }?;
+    let value = if old == VOLUMES {
+        volumes(text, last.1)
+    } else {
+        inline_value(text, last.1)
+    }?;
     let at = top.0.span.start as usize;
     // Before the old entry, so that the two edits never overlap.
     let added = add_before(text, at, &format!("{new}: {value}"))?;
-    Some(vec![remove(text, removed.0.span.start as usize, removed.1.span().end as usize), added])
+    Some(vec![
+        remove(
+            text,
+            removed.0.span.start as usize,
+            removed.1.span().end as usize,
+        ),
+        added,
+    ])
 }
 
 /// Converts runnable's volumes to `persistent_volumes`. None if a claim is read-only.
 fn volumes(text: &str, list: Yaml<'_>) -> Option<String> {
-    let View::List(list) = list.view() else { return None };
+    let View::List(list) = list.view() else {
+        return None;
+    };
     let mut all = Vec::new();
     for volume in list.iter() {
         let volume = volume.as_map()?;
@@ -241,5 +320,9 @@ fn volumes(text: &str, list: Yaml<'_>) -> Option<String> {
 
 /// A value on one line.
 fn inline_value(text: &str, value: Yaml<'_>) -> Option<String> {
-    Some(to_value(value, &mut Report::new(&Source::new("", text)))?.raw_json().to_owned())
+    Some(
+        to_value(value, &mut Report::new(&Source::new("", text)))?
+            .raw_json()
+            .to_owned(),
+    )
 }

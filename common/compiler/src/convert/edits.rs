@@ -24,20 +24,30 @@ pub fn apply(text: &str, mut edits: Vec<Edit>) -> String {
 /// The line that contains an offset, without its line break.
 fn line_range(text: &str, offset: usize) -> Range<usize> {
     let start = text[..offset].rfind('\n').map_or(0, |end| end + 1);
-    let end = text[offset..].find('\n').map_or(text.len(), |end| offset + end);
+    let end = text[offset..]
+        .find('\n')
+        .map_or(text.len(), |end| offset + end);
     start..end
 }
 
 /// Whether this key is in block style, with nothing before it on its line.
 fn is_block(text: &str, key: usize) -> bool {
-    text[line_range(text, key).start..key].chars().all(|c| c == ' ')
+    text[line_range(text, key).start..key]
+        .chars()
+        .all(|c| c == ' ')
 }
 
 /// Removes an entry of a mapping whose value ends at `end`.
 pub fn remove(text: &str, key: usize, end: usize) -> Edit {
-    let range =
-        if is_block(text, key) { block_range(text, key) } else { flow_entry(text, key, end) };
-    Edit { range, replacement: String::new() }
+    let range = if is_block(text, key) {
+        block_range(text, key)
+    } else {
+        flow_entry(text, key, end)
+    };
+    Edit {
+        range,
+        replacement: String::new(),
+    }
 }
 
 /// Comments out an entry. None if it is not in block style.
@@ -45,7 +55,10 @@ pub fn comment_out(text: &str, key: usize) -> Option<Edit> {
     let range = is_block(text, key).then(|| block_range(text, key))?;
     let indent = &text[range.start..key];
     let rest = text[key..range.end].replace(&format!("\n{indent}"), &format!("\n{indent}# "));
-    Some(Edit { range, replacement: format!("{indent}# {rest}") })
+    Some(Edit {
+        range,
+        replacement: format!("{indent}# {rest}"),
+    })
 }
 
 /// The lines of an entry: its key, and the following lines that are indented more or are its list.
@@ -84,10 +97,20 @@ pub fn add(text: &str, key: usize, end: usize, entry: &str) -> Edit {
     if is_block(text, key) {
         let indent = " ".repeat(key - line_range(text, key).start);
         let offset = block_range(text, key).end;
-        let before = if text[..offset].ends_with('\n') { "" } else { "\n" };
-        return Edit { range: offset..offset, replacement: format!("{before}{indent}{entry}\n") };
+        let before = if text[..offset].ends_with('\n') {
+            ""
+        } else {
+            "\n"
+        };
+        return Edit {
+            range: offset..offset,
+            replacement: format!("{before}{indent}{entry}\n"),
+        };
     }
-    Edit { range: end..end, replacement: format!(", {entry}") }
+    Edit {
+        range: end..end,
+        replacement: format!(", {entry}"),
+    }
 }
 
 /// Adds an entry before another one. None if that one is not in block style.
@@ -110,13 +133,18 @@ pub fn unwrap(text: &str, key: usize, inner: usize) -> Option<Vec<Edit>> {
     let key_line = line_range(text, key);
     let depth = (inner - line_range(text, inner).start) - (key - key_line.start);
     let range = block_range(text, key);
-    let mut edits =
-        vec![Edit { range: key_line.start..key_line.end + 1, replacement: String::new() }];
+    let mut edits = vec![Edit {
+        range: key_line.start..key_line.end + 1,
+        replacement: String::new(),
+    }];
     let mut offset = key_line.end + 1;
     while offset < range.end {
         let next = line_range(text, offset);
         let spaces = text[next.clone()].chars().take_while(|c| *c == ' ').count();
-        edits.push(Edit { range: offset..offset + spaces.min(depth), replacement: String::new() });
+        edits.push(Edit {
+            range: offset..offset + spaces.min(depth),
+            replacement: String::new(),
+        });
         offset = next.end + 1;
     }
     Some(edits)

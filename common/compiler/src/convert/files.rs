@@ -19,24 +19,39 @@ struct Rule {
 }
 
 const PIPELINE_RULES: [Rule; 8] = [
-    Rule { summary: "renamed `as-is` to `stub`", edits: rename_as_is },
+    Rule {
+        summary: "renamed `as-is` to `stub`",
+        edits: rename_as_is,
+    },
     Rule {
         summary: "added `command_type: python` to steps that call a function",
         edits: add_python_command_type,
     },
-    Rule { summary: "removed `dag:` and moved its keys to the top level", edits: unwrap_dag },
+    Rule {
+        summary: "removed `dag:` and moved its keys to the top level",
+        edits: unwrap_dag,
+    },
     Rule {
         summary: "removed `dag:` and moved its keys to the top level; added `import_as` and \
                   `convert_values`, so that the old imports and conversions keep working",
         edits: unwrap_dag_with_its_defaults,
     },
-    Rule { summary: "renamed `max_attempts` to `retry`", edits: rename_max_attempts },
-    Rule { summary: "renamed `max_time` of a step to `timeout`", edits: rename_step_max_time },
+    Rule {
+        summary: "renamed `max_attempts` to `retry`",
+        edits: rename_max_attempts,
+    },
+    Rule {
+        summary: "renamed `max_time` of a step to `timeout`",
+        edits: rename_step_max_time,
+    },
     Rule {
         summary: "renamed `max_time` of a pipeline or branch to `time_limit`",
         edits: rename_section_max_time,
     },
-    Rule { summary: "removed `type: task`, which is the default", edits: remove_default_type },
+    Rule {
+        summary: "removed `type: task`, which is the default",
+        edits: remove_default_type,
+    },
 ];
 
 const CONFIGURATION_RULES: [Rule; 2] = [
@@ -44,7 +59,10 @@ const CONFIGURATION_RULES: [Rule; 2] = [
         summary: "renamed services to `executor`, `run_log_store` and `experiment_tracker`",
         edits: rename_services,
     },
-    Rule { summary: "changed the secrets provider to `type: env`", edits: rename_env_secrets },
+    Rule {
+        summary: "changed the secrets provider to `type: env`",
+        edits: rename_env_secrets,
+    },
 ];
 
 /// Options that Dagmar accepts and ignores.
@@ -57,7 +75,8 @@ const IGNORED_OPTIONS: [(&str, &str); 3] = [
 /// Whether the document has one of these top-level keys.
 pub fn has_key(text: &str, names: &[&str]) -> bool {
     with_root(text, |root| {
-        root.as_map().is_some_and(|root| names.iter().any(|name| root.get(name).is_some()))
+        root.as_map()
+            .is_some_and(|root| names.iter().any(|name| root.get(name).is_some()))
     })
 }
 
@@ -77,14 +96,20 @@ pub fn convert_pipeline(path: &str, text: &str) -> Conversion {
         compile_file(path, text, None, configuration)
     };
     let before = compile(text);
-    let mut conversion = Conversion { text: text.to_owned(), ..Conversion::default() };
+    let mut conversion = Conversion {
+        text: text.to_owned(),
+        ..Conversion::default()
+    };
     conversion.unresolved = notes(&before.diagnostics);
     if before.graph.is_some() {
         let is_equivalent = |new: &str| compile(new).graph == before.graph;
         conversion.apply_rules(&PIPELINE_RULES, &is_equivalent);
         if has_key(&conversion.text, &["dag"]) {
             let text = "kept `dag:` because the file has other top-level keys".to_owned();
-            conversion.unresolved.push(ConversionNote { lines: Vec::new(), text });
+            conversion.unresolved.push(ConversionNote {
+                lines: Vec::new(),
+                text,
+            });
         }
     }
     conversion
@@ -97,7 +122,10 @@ pub fn convert_configuration(path: &str, text: &str) -> Conversion {
         // The values come from the environment at run time.
         read_configuration(&files, &placeholders(text))
     };
-    let unchanged = Conversion { text: text.to_owned(), ..Conversion::default() };
+    let unchanged = Conversion {
+        text: text.to_owned(),
+        ..Conversion::default()
+    };
     let mut conversion = unchanged.clone();
     argo::translate(&mut conversion);
     if syntax_errors(path, &conversion.text).is_some() {
@@ -121,11 +149,16 @@ pub fn convert_configuration(path: &str, text: &str) -> Conversion {
     for (option, reason) in IGNORED_OPTIONS {
         let mut lines = Vec::new();
         with_root(text, |root| {
-            walk(root, &mut |map| lines.extend(map.get(option).map(|(key, _)| key.span.start)));
+            walk(root, &mut |map| {
+                lines.extend(map.get(option).map(|(key, _)| key.span.start))
+            });
         });
         let source = Source::new(path, text);
         if !lines.is_empty() {
-            let lines = lines.into_iter().map(|start| source.line_and_column(start).0).collect();
+            let lines = lines
+                .into_iter()
+                .map(|start| source.line_and_column(start).0)
+                .collect();
             let text = format!("`{option}` has no effect: {reason}");
             conversion.unresolved.push(ConversionNote { lines, text });
         }
@@ -137,7 +170,8 @@ impl Conversion {
     fn apply_rules(&mut self, rules: &[Rule], is_equivalent: &dyn Fn(&str) -> bool) {
         for rule in rules {
             let edits = with_root(&self.text, |root| {
-                root.as_map().map_or_else(Vec::new, |root| (rule.edits)(&self.text, root))
+                root.as_map()
+                    .map_or_else(Vec::new, |root| (rule.edits)(&self.text, root))
             });
             if edits.is_empty() {
                 continue;
@@ -145,8 +179,10 @@ impl Conversion {
             let new = apply(&self.text, edits);
             if is_equivalent(&new) {
                 self.text = new;
-                self.translated
-                    .push(ConversionNote { lines: Vec::new(), text: rule.summary.to_owned() });
+                self.translated.push(ConversionNote {
+                    lines: Vec::new(),
+                    text: rule.summary.to_owned(),
+                });
             }
         }
     }
@@ -155,9 +191,20 @@ impl Conversion {
 /// Errors and warnings with their help texts.
 fn notes(diagnostics: &Diagnostics) -> Vec<ConversionNote> {
     let note = |diagnostic: &crate::Diagnostic| {
-        let help = diagnostic.help.iter().map(|help| format!("; {help}")).collect::<String>();
-        let lines = diagnostic.location.iter().map(|location| location.line).collect();
-        ConversionNote { lines, text: format!("{}{help}", diagnostic.message) }
+        let help = diagnostic
+            .help
+            .iter()
+            .map(|help| format!("; {help}"))
+            .collect::<String>();
+        let lines = diagnostic
+            .location
+            .iter()
+            .map(|location| location.line)
+            .collect();
+        ConversionNote {
+            lines,
+            text: format!("{}{help}", diagnostic.message),
+        }
     };
     diagnostics.iter().map(note).collect()
 }
@@ -166,7 +213,9 @@ fn notes(diagnostics: &Diagnostics) -> Vec<ConversionNote> {
 pub fn with_root<T: Default>(text: &str, visit: impl FnOnce(Yaml<'_>) -> T) -> T {
     let source = Source::new("", text);
     let tree = yaml::load(text, &mut Report::new(&source));
-    tree.as_ref().map(|tree| visit(tree.root())).unwrap_or_default()
+    tree.as_ref()
+        .map(|tree| visit(tree.root()))
+        .unwrap_or_default()
 }
 
 pub fn walk<'t>(node: Yaml<'t>, visit: &mut impl FnMut(Map<'t>)) {
@@ -189,7 +238,9 @@ pub fn text_of<'t>(value: Yaml<'t>) -> &'t str {
 
 /// The mapping under `dag:`, or the root itself.
 fn pipeline_of(root: Map<'_>) -> Map<'_> {
-    root.get("dag").and_then(|(_, dag)| dag.as_map()).unwrap_or(root)
+    root.get("dag")
+        .and_then(|(_, dag)| dag.as_map())
+        .unwrap_or(root)
 }
 
 /// All mappings with `steps`: the pipeline, its sections and branches.
@@ -220,13 +271,17 @@ fn steps(root: Map<'_>) -> Vec<Map<'_>> {
 }
 
 fn replace(span: SourceSpan, new: &str) -> Edit {
-    Edit { range: span.start as usize..span.end as usize, replacement: new.to_owned() }
+    Edit {
+        range: span.start as usize..span.end as usize,
+        replacement: new.to_owned(),
+    }
 }
 
 /// Renames a key in all these mappings, unless the new name is taken.
 fn rename(maps: Vec<Map<'_>>, old: &str, new: &str) -> Vec<Edit> {
     let maps = maps.into_iter().filter(|map| map.get(new).is_none());
-    maps.filter_map(|map| Some(replace(map.get(old)?.0.span, new))).collect()
+    maps.filter_map(|map| Some(replace(map.get(old)?.0.span, new)))
+        .collect()
 }
 
 fn rename_as_is(_: &str, root: Map<'_>) -> Vec<Edit> {
@@ -239,29 +294,49 @@ fn add_python_command_type(text: &str, root: Map<'_>) -> Vec<Edit> {
     if root.get("dag").is_none() {
         return Vec::new();
     }
-    let untyped = steps(root).into_iter().filter(|step| step.get("command_type").is_none());
+    let untyped = steps(root)
+        .into_iter()
+        .filter(|step| step.get("command_type").is_none());
     let commands = untyped.filter_map(|step| step.get("command"));
     let functions = commands.filter(|(_, value)| PythonFunction::is_path(text_of(*value).trim()));
     let typed = functions.map(|(key, value)| {
-        add(text, key.span.start as usize, value.span().end as usize, "command_type: python")
+        add(
+            text,
+            key.span.start as usize,
+            value.span().end as usize,
+            "command_type: python",
+        )
     });
     typed.collect()
 }
 
 fn unwrap_dag(text: &str, root: Map<'_>) -> Vec<Edit> {
-    let others = root.iter().any(|(key, _)| !["dag", "parameters"].contains(&key.value));
-    let Some((key, dag)) = root.get("dag").filter(|_| !others) else { return Vec::new() };
+    let others = root
+        .iter()
+        .any(|(key, _)| !["dag", "parameters"].contains(&key.value));
+    let Some((key, dag)) = root.get("dag").filter(|_| !others) else {
+        return Vec::new();
+    };
     let first = dag.as_map().and_then(|dag| dag.iter().next());
     let inner = first.map(|(first, _)| first.span.start as usize);
-    inner.and_then(|inner| unwrap(text, key.span.start as usize, inner)).unwrap_or_default()
+    inner
+        .and_then(|inner| unwrap(text, key.span.start as usize, inner))
+        .unwrap_or_default()
 }
 
 fn unwrap_dag_with_its_defaults(text: &str, root: Map<'_>) -> Vec<Edit> {
     let mut edits = unwrap_dag(text, root);
     if let Some(first) = edits.first_mut() {
-        let defaults = [("import_as", "[magnus, runnable]"), ("convert_values", "true")];
-        let missing = defaults.iter().filter(|(key, _)| pipeline_of(root).get(key).is_none());
-        let lines: Vec<_> = missing.map(|(key, value)| format!("{key}: {value}\n")).collect();
+        let defaults = [
+            ("import_as", "[magnus, runnable]"),
+            ("convert_values", "true"),
+        ];
+        let missing = defaults
+            .iter()
+            .filter(|(key, _)| pipeline_of(root).get(key).is_none());
+        let lines: Vec<_> = missing
+            .map(|(key, value)| format!("{key}: {value}\n"))
+            .collect();
         first.replacement = lines.concat();
     }
     edits
@@ -294,11 +369,18 @@ fn rename_services(_: &str, root: Map<'_>) -> Vec<Edit> {
         ("run-log-store", "run_log_store"),
         ("experiment-tracker", "experiment_tracker"),
     ];
-    names.iter().flat_map(|(old, new)| rename(vec![root], old, new)).collect()
+    names
+        .iter()
+        .flat_map(|(old, new)| rename(vec![root], old, new))
+        .collect()
 }
 
 fn rename_env_secrets(_: &str, root: Map<'_>) -> Vec<Edit> {
-    let kind = root.get("secrets").and_then(|(_, secrets)| secrets.as_map()?.get("type"));
+    let kind = root
+        .get("secrets")
+        .and_then(|(_, secrets)| secrets.as_map()?.get("type"));
     let old = kind.filter(|(_, kind)| text_of(*kind).starts_with("env-secrets"));
-    old.map(|(_, kind)| replace(kind.span(), "env")).into_iter().collect()
+    old.map(|(_, kind)| replace(kind.span(), "env"))
+        .into_iter()
+        .collect()
 }

@@ -23,8 +23,10 @@ pub fn convert(path: &Path, text: &str) -> Conversion {
         convert_python(text)
     } else if has_key(text, &["dag", "steps"]) {
         convert_pipeline(&name, text)
-    } else if has_key(text, &Vec::from_iter(key_tables::CONFIGURATION.names().chain(["defaults"])))
-    {
+    } else if has_key(
+        text,
+        &Vec::from_iter(key_tables::CONFIGURATION.names().chain(["defaults"])),
+    ) {
         convert_configuration(&name, text)
     } else if let Some(unresolved) = syntax_errors(&name, text) {
         Conversion {
@@ -35,8 +37,15 @@ pub fn convert(path: &Path, text: &str) -> Conversion {
         }
     } else {
         let summary = "not a pipeline or a configuration; parameter files need no conversion";
-        let unresolved = vec![ConversionNote { lines: Vec::new(), text: summary.to_owned() }];
-        Conversion { text: text.to_owned(), unresolved, ..Conversion::default() }
+        let unresolved = vec![ConversionNote {
+            lines: Vec::new(),
+            text: summary.to_owned(),
+        }];
+        Conversion {
+            text: text.to_owned(),
+            unresolved,
+            ..Conversion::default()
+        }
     }
 }
 

@@ -24,8 +24,12 @@ pub fn convert_python(text: &str) -> Conversion {
         let start = at + line.len() - line.trim_start().len();
         at += line.len();
         let edits_before = edits.len();
-        let mut add_unresolved =
-            |text| conversion.unresolved.push(ConversionNote { lines: vec![number], text });
+        let mut add_unresolved = |text| {
+            conversion.unresolved.push(ConversionNote {
+                lines: vec![number],
+                text,
+            })
+        };
         let verb = first_word(line);
         let mut offset = start + verb.len();
         let rest = code[offset..at].split(';').next().unwrap_or_default();
@@ -43,7 +47,10 @@ pub fn convert_python(text: &str) -> Conversion {
                 if !names.unknown.is_empty() {
                     let unknown: Vec<_> =
                         names.unknown.iter().map(|name| first_word(name)).collect();
-                    add_unresolved(format!("`dagmar` does not provide `{}`", unknown.join("`, `")));
+                    add_unresolved(format!(
+                        "`dagmar` does not provide `{}`",
+                        unknown.join("`, `")
+                    ));
                 }
                 if !names.exported.is_empty() {
                     edits.push(names.import_from_dagmar(text, start, offset, module));
@@ -84,7 +91,10 @@ fn import<'a>(
     packages: &mut Vec<&'a str>,
 ) -> Result<Option<Edit>, String> {
     let (module, name) = (first_word(part), part.split_whitespace().nth(2));
-    let Some(old) = LEGACY_PACKAGES.into_iter().find(|old| is_inside(module, old)) else {
+    let Some(old) = LEGACY_PACKAGES
+        .into_iter()
+        .find(|old| is_inside(module, old))
+    else {
         return Ok(None);
     };
     let new = match (&module[old.len()..], name) {
@@ -100,7 +110,10 @@ fn import<'a>(
     };
     packages.push(name.unwrap_or(old));
     let offset = offset + part.len() - part.trim_start().len();
-    Ok(Some(Edit { range: offset..offset + module.len(), replacement: new }))
+    Ok(Some(Edit {
+        range: offset..offset + module.len(),
+        replacement: new,
+    }))
 }
 
 /// Each `NAME` of a `PACKAGE.NAME` in a line that `dagmar` does not have.
@@ -109,12 +122,16 @@ fn unknown_attributes<'a>(line: &'a str, packages: &[&str]) -> Vec<&'a str> {
     let dotted = words.filter_map(|word| word.split_once('.'));
     let legacy = dotted.filter(|(package, _)| packages.contains(package));
     let names = legacy.filter_map(|(_, rest)| rest.split('.').find(|name| *name != "sdk"));
-    names.filter(|name| !name.starts_with("__") && !is_exported(name)).collect()
+    names
+        .filter(|name| !name.starts_with("__") && !is_exported(name))
+        .collect()
 }
 
 /// Blanks out strings, comments and a byte order mark, preserving all offsets.
 fn blank_non_code(text: &str) -> String {
-    let mut code = text.replace(BYTE_ORDER_MARK, &" ".repeat(BYTE_ORDER_MARK.len())).into_bytes();
+    let mut code = text
+        .replace(BYTE_ORDER_MARK, &" ".repeat(BYTE_ORDER_MARK.len()))
+        .into_bytes();
     for offset in strings_and_comments(text).into_iter().flatten() {
         if code[offset] != b'\n' {
             code[offset] = b' ';
@@ -134,7 +151,11 @@ fn strings_and_comments(text: &str) -> Vec<Range<usize>> {
         }
         let quote = &rest[..1];
         let triple = quote.repeat(3);
-        let quote = if rest.starts_with(&triple) { &triple } else { quote };
+        let quote = if rest.starts_with(&triple) {
+            &triple
+        } else {
+            quote
+        };
         at = start + quote.len();
         while at < text.len() && !text[at..].starts_with(quote) {
             // An unterminated single-quoted string ends with its line.
@@ -142,7 +163,11 @@ fn strings_and_comments(text: &str) -> Vec<Range<usize>> {
                 break;
             }
             let length = if text[at..].starts_with('\\') { 2 } else { 1 };
-            at += text[at..].chars().take(length).map(char::len_utf8).sum::<usize>();
+            at += text[at..]
+                .chars()
+                .take(length)
+                .map(char::len_utf8)
+                .sum::<usize>();
         }
         at = (at + quote.len()).min(text.len());
         found.push(start..at);
@@ -161,34 +186,53 @@ struct ImportedNames {
 impl ImportedNames {
     /// `rest` is the result of [`blank_non_code`] after the module.
     fn parse(rest: &str) -> ImportedNames {
-        let names = rest.trim_start().strip_prefix("import").unwrap_or_default().trim_start();
+        let names = rest
+            .trim_start()
+            .strip_prefix("import")
+            .unwrap_or_default()
+            .trim_start();
         // Joining continuation lines preserves their length.
         let before = rest.len() - names.len();
         let names = names.replace("\\\n", "  ").replace("\\\r\n", "   ");
         let end = if names.starts_with('(') {
             names.find(')').map_or(names.len(), |bracket| bracket + 1)
         } else {
-            names.split(['\n', ';']).next().unwrap_or_default().trim_end().len()
+            names
+                .split(['\n', ';'])
+                .next()
+                .unwrap_or_default()
+                .trim_end()
+                .len()
         };
         let names = names[..end].trim_matches(['(', ')']).split(',');
         let names = names.map(|name| name.split_whitespace().collect::<Vec<_>>().join(" "));
         let names = names.filter(|name| !name.is_empty());
         let (exported, unknown) =
             names.partition(|name| name == "*" || is_exported(first_word(name)));
-        ImportedNames { exported, unknown, length: before + end }
+        ImportedNames {
+            exported,
+            unknown,
+            length: before + end,
+        }
     }
 
     /// Imports from `dagmar` the names that it exports. The others stay in a separate statement.
     fn import_from_dagmar(&self, text: &str, start: usize, offset: usize, module: &str) -> Edit {
         let (end, new) = (offset + module.len(), "dagmar".to_owned());
         if self.unknown.is_empty() {
-            return Edit { range: offset..end, replacement: new };
+            return Edit {
+                range: offset..end,
+                replacement: new,
+            };
         }
         let indent = &text[text[..start].rfind('\n').map_or(0, |line| line + 1)..start];
         let indent = indent.trim_start_matches(BYTE_ORDER_MARK);
         let (exported, unknown) = (self.exported.join(", "), self.unknown.join(", "));
         let new = format!("{new} import {exported}\n{indent}from {module} import {unknown}");
-        Edit { range: offset..end + self.length, replacement: new }
+        Edit {
+            range: offset..end + self.length,
+            replacement: new,
+        }
     }
 }
 
@@ -198,7 +242,12 @@ fn first_word(name: &str) -> &str {
 
 /// Whether the package exports this name: in its `__all__`, or as the module `names`.
 fn is_exported(name: &str) -> bool {
-    let all = SDK_INIT_SOURCE.split_once("__all__ = [").map_or("", |(_, rest)| rest);
+    let all = SDK_INIT_SOURCE
+        .split_once("__all__ = [")
+        .map_or("", |(_, rest)| rest);
     let all = all.split(']').next().unwrap_or_default();
-    name == "names" || all.split(',').any(|entry| entry.trim().trim_matches('"') == name)
+    name == "names"
+        || all
+            .split(',')
+            .any(|entry| entry.trim().trim_matches('"') == name)
 }

@@ -77,7 +77,12 @@ steps:
 
 #[test]
 fn a_pipeline_keeps_its_comments_and_its_meaning() {
-    let Conversion { text, translated, unresolved, .. } = convert_pipeline("p.yaml", PIPELINE);
+    let Conversion {
+        text,
+        translated,
+        unresolved,
+        ..
+    } = convert_pipeline("p.yaml", PIPELINE);
     assert_eq!(text, CONVERTED);
     assert_eq!((translated.len(), note_texts(&unresolved)), (7, vec![]));
     assert_eq!(convert_pipeline("p.yaml", CONVERTED).text, CONVERTED);
@@ -105,7 +110,10 @@ fn a_pipeline_with_errors_is_not_converted() {
     let text =
         "dag:\n  start_at: a\n  steps:\n    a: {type: as-is}\n    b: {type: task, comand: c}\n";
     let conversion = convert_pipeline("p.yaml", text);
-    assert_eq!((&*conversion.text, &conversion.translated[..]), (text, &[][..]));
+    assert_eq!(
+        (&*conversion.text, &conversion.translated[..]),
+        (text, &[][..])
+    );
     assert!(
         note_texts(&conversion.unresolved)[0].contains("comand"),
         "{:?}",
@@ -124,7 +132,12 @@ secrets:
   type: env-secrets
 pickler: {type: pickle}
 ";
-    let Conversion { text, translated, unresolved, .. } = convert_configuration("c.yaml", text);
+    let Conversion {
+        text,
+        translated,
+        unresolved,
+        ..
+    } = convert_configuration("c.yaml", text);
     let expected = "\
 run_log_store: {type: file-system} # here
 executor:
@@ -136,7 +149,12 @@ pickler: {type: pickle}
     assert_eq!(text, expected);
     assert_eq!(translated.len(), 2);
     let unresolved = note_texts(&unresolved);
-    assert!(unresolved.iter().any(|note| note.contains("dagmar run --on")), "{unresolved:?}");
+    assert!(
+        unresolved
+            .iter()
+            .any(|note| note.contains("dagmar run --on")),
+        "{unresolved:?}"
+    );
     assert!(
         unresolved.contains(&"`pickler` has no effect: objects are always pickled"),
         "{unresolved:?}"
@@ -150,7 +168,10 @@ fn invalid_yaml_is_not_mistaken_for_a_parameters_file() {
     assert_eq!(conversion.unresolved[0].lines, [1], "{conversion:?}");
     let parameters = convert(Path::new("parameters.yaml"), "x: 1\n");
     assert!(!parameters.is_unreadable);
-    assert!(note_texts(&parameters.unresolved)[0].contains("parameter files"), "{parameters:?}");
+    assert!(
+        note_texts(&parameters.unresolved)[0].contains("parameter files"),
+        "{parameters:?}"
+    );
 }
 
 #[test]
@@ -168,7 +189,11 @@ def f():
     """
     import magnus
 "#;
-    let Conversion { text: new, translated, .. } = convert_python(text);
+    let Conversion {
+        text: new,
+        translated,
+        ..
+    } = convert_python(text);
     assert_eq!(translated[0].lines, [2, 6, 12], "{new}");
 }
 
@@ -195,7 +220,12 @@ def f():
 import runnable.sdk
 import runnable.sdk as sdk
 ";
-    let Conversion { text, translated, unresolved, .. } = convert_python(text);
+    let Conversion {
+        text,
+        translated,
+        unresolved,
+        ..
+    } = convert_python(text);
     let expected = "\
 from dagmar import (
     Pipeline,  # all of it
@@ -220,6 +250,12 @@ import dagmar.sdk as sdk
 ";
     assert_eq!(text, expected);
     assert_eq!(translated[0].lines, [1, 5, 6, 7, 13, 14, 16, 18, 19]);
-    assert_eq!(unresolved.iter().map(|note| note.lines[0]).collect::<Vec<_>>(), [8, 9, 13, 14, 16]);
+    assert_eq!(
+        unresolved
+            .iter()
+            .map(|note| note.lines[0])
+            .collect::<Vec<_>>(),
+        [8, 9, 13, 14, 16]
+    );
     assert_eq!(unresolved[0].text, "`dagmar` does not provide `BaseNode`");
 }

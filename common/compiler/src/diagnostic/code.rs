@@ -283,7 +283,10 @@ impl DiagnosticCode {
 
     /// True for the warnings that are derived from the order of steps.
     pub(crate) fn is_about_order(self) -> bool {
-        matches!(self, DiagnosticCode::Unreachable | DiagnosticCode::ConflictingReturns)
+        matches!(
+            self,
+            DiagnosticCode::Unreachable | DiagnosticCode::ConflictingReturns
+        )
     }
 }
 

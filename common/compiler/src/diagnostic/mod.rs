@@ -93,7 +93,10 @@ impl Diagnostics {
 
     /// Counts the diagnostics, including those that were not kept.
     pub fn count(&self, severity: Severity) -> usize {
-        let retained = self.iter().filter(|diagnostic| diagnostic.severity == severity).count();
+        let retained = self
+            .iter()
+            .filter(|diagnostic| diagnostic.severity == severity)
+            .count();
         retained + self.omitted[severity as usize]
     }
 
@@ -232,9 +235,18 @@ impl<'a> Report<'a> {
         message: impl Into<String>,
     ) -> DiagnosticBuilder<'_, 'a> {
         let (severity, span, message) = (Severity::Error, span.into(), message.into());
-        let pending =
-            PendingDiagnostic { severity, code, message, span, notes: Vec::new(), help: None };
-        DiagnosticBuilder { report: self, pending }
+        let pending = PendingDiagnostic {
+            severity,
+            code,
+            message,
+            span,
+            notes: Vec::new(),
+            help: None,
+        };
+        DiagnosticBuilder {
+            report: self,
+            pending,
+        }
     }
 
     pub fn warning(
@@ -256,12 +268,21 @@ impl<'a> Report<'a> {
             self.omitted[pending.severity as usize] += 1;
             return;
         }
-        if !self.seen.insert((pending.code, pending.span, pending.message.clone())) {
+        if !self
+            .seen
+            .insert((pending.code, pending.span, pending.message.clone()))
+        {
             return;
         }
         let mut marks = Vec::new();
         marks.extend(pending.span.map(|span| (span, None, true)));
-        marks.extend(pending.notes.iter().cloned().map(|(span, label)| (span, Some(label), false)));
+        marks.extend(
+            pending
+                .notes
+                .iter()
+                .cloned()
+                .map(|(span, label)| (span, Some(label), false)),
+        );
         let (location, excerpts) = self.locate(pending.span, marks);
         let diagnostic = Diagnostic {
             severity: pending.severity,
@@ -271,7 +292,8 @@ impl<'a> Report<'a> {
             help: pending.help.clone(),
             excerpts,
         };
-        self.diagnostics.push((pending.span.map_or(0, |span| span.start), diagnostic));
+        self.diagnostics
+            .push((pending.span.map_or(0, |span| span.start), diagnostic));
     }
 
     /// The location of a span, mapped to the generating program if there is one.
@@ -291,13 +313,20 @@ impl<'a> Report<'a> {
             return (location, excerpts(self.source, marks));
         };
         // A coordinator must not open a file that an untrusted text names.
-        let text = if self.files.is_some() { origin.text() } else { String::new() };
+        let text = if self.files.is_some() {
+            origin.text()
+        } else {
+            String::new()
+        };
         let program = Source::new(&origin.file, &text);
         let line = program.line_range(origin.line);
         let indent = text[line.clone()].len() - text[line.clone()].trim_start().len();
         let line = SourceSpan::new(line.start + indent..line.end);
-        let location =
-            SourceLocation { file: origin.file.clone(), line: origin.line, column: indent + 1 };
+        let location = SourceLocation {
+            file: origin.file.clone(),
+            line: origin.line,
+            column: indent + 1,
+        };
         (Some(location), excerpts(&program, vec![(line, None, true)]))
     }
 
@@ -316,13 +345,25 @@ impl<'a> Report<'a> {
     pub fn has_errors(&self) -> bool {
         self.omitted[Severity::Error as usize] > 0
             || self.nested.has_errors()
-            || self.diagnostics.iter().any(|(_, diagnostic)| diagnostic.severity == Severity::Error)
+            || self
+                .diagnostics
+                .iter()
+                .any(|(_, diagnostic)| diagnostic.severity == Severity::Error)
     }
 
     pub fn finish(mut self) -> Diagnostics {
-        self.diagnostics.sort_by_key(|(offset, diagnostic)| (diagnostic.severity, *offset));
-        let diagnostics = self.diagnostics.into_iter().map(|(_, diagnostic)| diagnostic).collect();
-        Diagnostics { items: diagnostics, omitted: self.omitted }.merge(self.nested)
+        self.diagnostics
+            .sort_by_key(|(offset, diagnostic)| (diagnostic.severity, *offset));
+        let diagnostics = self
+            .diagnostics
+            .into_iter()
+            .map(|(_, diagnostic)| diagnostic)
+            .collect();
+        Diagnostics {
+            items: diagnostics,
+            omitted: self.omitted,
+        }
+        .merge(self.nested)
     }
 }
 
@@ -359,7 +400,11 @@ fn excerpts(source: &Source<'_>, marks: Vec<LabeledSpan>) -> Vec<Excerpt> {
                 excerpt.first_line = first;
                 excerpt.text = source.text[new_start..source.line_range(last).end].to_owned();
                 let range = range.start - new_start..range.end - new_start;
-                excerpt.marks.push(Mark { range, label, is_primary });
+                excerpt.marks.push(Mark {
+                    range,
+                    label,
+                    is_primary,
+                });
             }
             None => all.push(Excerpt {
                 first_line: line,
@@ -381,7 +426,10 @@ mod tests {
 
     #[test]
     fn codes_are_unique_and_in_order() {
-        let numbers: Vec<_> = DiagnosticCode::ALL.iter().map(|code| code.as_str()).collect();
+        let numbers: Vec<_> = DiagnosticCode::ALL
+            .iter()
+            .map(|code| code.as_str())
+            .collect();
         assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
     }
 
@@ -390,7 +438,11 @@ mod tests {
         let source = Source::new("f", "a\n");
         let mut report = Report::new(&source);
         for index in 0..DIAGNOSTICS_MAX + 5 {
-            report.error(DiagnosticCode::Syntax, SourceSpan::default(), format!("no {index}"));
+            report.error(
+                DiagnosticCode::Syntax,
+                SourceSpan::default(),
+                format!("no {index}"),
+            );
         }
         let diagnostics = report.finish();
         assert_eq!(diagnostics.iter().count(), DIAGNOSTICS_MAX);

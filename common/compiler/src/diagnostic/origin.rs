@@ -23,7 +23,10 @@ impl Origins {
     /// Records the origin of a mapping. A value without a line number is a user's annotation.
     pub fn add(&mut self, mapping: SourceSpan, mark: &str) {
         let named = mark.rsplit_once(':').and_then(|(file, line)| {
-            Some(Origin { file: file.to_owned(), line: line.parse().ok()? })
+            Some(Origin {
+                file: file.to_owned(),
+                line: line.parse().ok()?,
+            })
         });
         self.0.extend(named.map(|origin| (mapping, origin)));
     }
@@ -33,8 +36,10 @@ impl Origins {
     pub fn find(&self, source: &Source<'_>, span: SourceSpan) -> Option<&Origin> {
         let is_key_of = |mapping: &SourceSpan| {
             let between = source.text.get(span.end as usize..mapping.start as usize);
-            between
-                .is_some_and(|text| text.chars().all(|c| c.is_whitespace() || "\"':".contains(c)))
+            between.is_some_and(|text| {
+                text.chars()
+                    .all(|c| c.is_whitespace() || "\"':".contains(c))
+            })
         };
         let contains = |(mapping, _): &&(SourceSpan, Origin)| {
             (mapping.start..mapping.end).contains(&span.start) || is_key_of(mapping)

@@ -14,7 +14,11 @@ const WIDTH: usize = 80;
 impl Diagnostics {
     /// Renders all diagnostics and a last line that counts them; empty if there are none.
     pub fn render(&self, with_colour: bool) -> String {
-        let renderer = if with_colour { Renderer::styled() } else { Renderer::plain() };
+        let renderer = if with_colour {
+            Renderer::styled()
+        } else {
+            Renderer::plain()
+        };
         let renderer = renderer.decor_style(DecorStyle::Ascii).term_width(WIDTH);
         let mut out = String::new();
         for diagnostic in self.iter().take(SHOWN_MAX) {
@@ -23,7 +27,10 @@ impl Diagnostics {
                 Severity::Warning => "warning[E0000]: ",
             };
             let message = wrap(&diagnostic.message, head.len());
-            let help = diagnostic.help.as_ref().map(|help| wrap(help, "    = help: ".len()));
+            let help = diagnostic
+                .help
+                .as_ref()
+                .map(|help| wrap(help, "    = help: ".len()));
             let group = diagnostic.group(&message, help.as_deref());
             out.push_str(&renderer.render(&[group]));
             out.push_str("\n\n");
@@ -38,14 +45,21 @@ impl Diagnostics {
     /// The summary line: `Found 3 errors.`
     pub fn summary(&self) -> Option<String> {
         let (errors, warnings) = (self.count(Severity::Error), self.count(Severity::Warning));
-        let counts =
-            [(errors, "error"), (warnings, "warning")].into_iter().filter(|(count, _)| *count > 0);
-        let counts: Vec<_> = counts.map(|(count, noun)| format_count(count as u64, noun)).collect();
+        let counts = [(errors, "error"), (warnings, "warning")]
+            .into_iter()
+            .filter(|(count, _)| *count > 0);
+        let counts: Vec<_> = counts
+            .map(|(count, noun)| format_count(count as u64, noun))
+            .collect();
         if counts.is_empty() {
             return None;
         }
         let total = errors + warnings;
-        let shown = if total > SHOWN_MAX { format!(" ({SHOWN_MAX} shown)") } else { String::new() };
+        let shown = if total > SHOWN_MAX {
+            format!(" ({SHOWN_MAX} shown)")
+        } else {
+            String::new()
+        };
         Some(format!("Found {}{shown}.", counts.join(" and ")))
     }
 }

@@ -35,14 +35,34 @@ pub(crate) fn given_values(sources: &ParameterSources<'_>) -> BTreeMap<String, G
                 continue;
             };
             // Steps receive strings in quotes.
-            let unquoted = ParameterKind::Text.parse_variable(text).and_then(|it| it.as_text());
+            let unquoted = ParameterKind::Text
+                .parse_variable(text)
+                .and_then(|it| it.as_text());
             let (inferred, origin) = (Value::infer(text), variable.clone());
-            given.insert(name, GivenValue { inferred, text: unquoted, origin });
+            given.insert(
+                name,
+                GivenValue {
+                    inferred,
+                    text: unquoted,
+                    origin,
+                },
+            );
         }
     }
-    for (name, text) in sources.arguments.iter().filter_map(|argument| argument.split_once('=')) {
+    for (name, text) in sources
+        .arguments
+        .iter()
+        .filter_map(|argument| argument.split_once('='))
+    {
         let (inferred, text) = (Value::infer(text), Some(text.to_owned()));
-        given.insert(name.to_owned(), GivenValue { inferred, text, origin: "-p".to_owned() });
+        given.insert(
+            name.to_owned(),
+            GivenValue {
+                inferred,
+                text,
+                origin: "-p".to_owned(),
+            },
+        );
     }
     given
 }
@@ -56,12 +76,21 @@ fn from_file((file, text): (&str, &str)) -> Option<BTreeMap<String, GivenValue>>
     let mut given = BTreeMap::new();
     for (name, value) in tree.root().as_map()?.iter() {
         let exact = json.get(name.value).map(Value::from_json);
-        let Some(inferred) = exact.or_else(|| to_value(value, &mut report)) else { continue };
+        let Some(inferred) = exact.or_else(|| to_value(value, &mut report)) else {
+            continue;
+        };
         let text = match value.view() {
             View::Scalar(it) if it.is_plain && !it.is_null() => Some(it.text.to_owned()),
             _ => None,
         };
-        given.insert(name.value.to_owned(), GivenValue { inferred, text, origin: file.to_owned() });
+        given.insert(
+            name.value.to_owned(),
+            GivenValue {
+                inferred,
+                text,
+                origin: file.to_owned(),
+            },
+        );
     }
     Some(given)
 }

@@ -23,10 +23,16 @@ impl GivenData {
         let mut found = Vec::new();
         for (name, value) in values {
             let declaration = declared.iter().find(|parameter| parameter.name == **name);
-            let kind = declaration.map(|parameter| parameter.kind).unwrap_or_default();
+            let kind = declaration
+                .map(|parameter| parameter.kind)
+                .unwrap_or_default();
             let markers = named_data(kind, value);
             if !markers.is_empty() {
-                found.push(GivenData { parameter: name.clone(), value: value.clone(), markers });
+                found.push(GivenData {
+                    parameter: name.clone(),
+                    value: value.clone(),
+                    markers,
+                });
             }
         }
         found

@@ -36,7 +36,10 @@ pub struct ParameterDeclarations {
 impl ParameterDeclarations {
     /// The declarations of a compiled graph. The caller judges undeclared names.
     pub fn of_graph(graph: &dagmar_common::graph::Graph) -> Self {
-        ParameterDeclarations { parameters: graph.parameters.clone(), ..Self::default() }
+        ParameterDeclarations {
+            parameters: graph.parameters.clone(),
+            ..Self::default()
+        }
     }
 }
 
@@ -76,11 +79,21 @@ pub fn initial_values(
     declarations: &ParameterDeclarations,
     inputs: &ParameterSources<'_>,
 ) -> InitialParameters {
-    let ParameterDeclarations { parameters, locations, is_exhaustive } = declarations;
+    let ParameterDeclarations {
+        parameters,
+        locations,
+        is_exhaustive,
+    } = declarations;
     let positions = parameters.iter().enumerate();
     let positions = positions.map(|(position, parameter)| (parameter.name.as_str(), position));
     let (positions, is_exhaustive) = (positions.collect(), *is_exhaustive);
-    let declared = &DeclarationIndex { parameters, locations, is_exhaustive, positions, inputs };
+    let declared = &DeclarationIndex {
+        parameters,
+        locations,
+        is_exhaustive,
+        positions,
+        inputs,
+    };
     let (file_name, file_text) = inputs.file.unwrap_or_default();
     let source = Source::new(file_name, file_text);
     let mut report = Report::new(&source);
@@ -96,23 +109,45 @@ pub fn initial_values(
     let is_given = |name: &str| {
         let mut arguments = inputs.arguments.iter().filter_map(|it| it.split_once('='));
         arguments.any(|(given, _)| given == name)
-            || inputs.values.is_some_and(|values| values.contains_key(name))
+            || inputs
+                .values
+                .is_some_and(|values| values.contains_key(name))
     };
-    sources::from_earlier_run(inputs.inherited, &is_given, declared, &mut values, &mut report);
-    sources::from_environment(inputs.environment, &is_given, declared, &mut values, &mut report);
+    sources::from_earlier_run(
+        inputs.inherited,
+        &is_given,
+        declared,
+        &mut values,
+        &mut report,
+    );
+    sources::from_environment(
+        inputs.environment,
+        &is_given,
+        declared,
+        &mut values,
+        &mut report,
+    );
     sources::from_arguments(inputs.arguments, declared, &mut values, &mut report);
     sources::from_program(inputs.converted, declared, &mut values, &mut report);
     sources::from_program(inputs.values, declared, &mut values, &mut report);
     for Parameter { name, choices, .. } in parameters {
-        if let Some(message) = values.get(name.as_str()).and_then(|it| check_choice(choices, it)) {
-            let message =
-                format!("parameter {name} {message}{}", declared.describe_declaration(name));
+        if let Some(message) = values
+            .get(name.as_str())
+            .and_then(|it| check_choice(choices, it))
+        {
+            let message = format!(
+                "parameter {name} {message}{}",
+                declared.describe_declaration(name)
+            );
             report.error(DiagnosticCode::ParameterType, None, message);
         }
     }
     // A parameter with an invalid value is not also reported as missing.
     let had_errors = report.has_errors();
-    for parameter in parameters.iter().filter(|_| !had_errors && !inputs.allows_missing) {
+    for parameter in parameters
+        .iter()
+        .filter(|_| !had_errors && !inputs.allows_missing)
+    {
         if !parameter.is_bound && !values.contains_key(parameter.name.as_str()) {
             let name = &parameter.name;
             let message = format!(
@@ -120,7 +155,9 @@ pub fn initial_values(
                 declared.describe_declaration(name)
             );
             let help = format!("pass `-p {name}=…`, or declare a default");
-            report.error(DiagnosticCode::MissingParameter, None, message).help(help);
+            report
+                .error(DiagnosticCode::MissingParameter, None, message)
+                .help(help);
         }
     }
     let is_valid = !report.has_errors();
@@ -141,18 +178,23 @@ struct DeclarationIndex<'a> {
 
 impl<'a> DeclarationIndex<'a> {
     fn find(&self, name: &str) -> Option<&'a Parameter> {
-        self.positions.get(name).map(|position| &self.parameters[*position])
+        self.positions
+            .get(name)
+            .map(|position| &self.parameters[*position])
     }
 
     /// The parameters of a partition have no type here, because its calendar reads them.
     fn kind_of(&self, name: &str) -> ParameterKind {
-        let parameter =
-            self.find(name).filter(|it| !it.is_bound || name == SCHEDULED_TIME_PARAMETER);
+        let parameter = self
+            .find(name)
+            .filter(|it| !it.is_bound || name == SCHEDULED_TIME_PARAMETER);
         parameter.map_or(ParameterKind::Any, |parameter| parameter.kind)
     }
 
     fn is_converted(&self, name: &str) -> bool {
-        self.inputs.converted.is_some_and(|converted| converted.contains_key(name))
+        self.inputs
+            .converted
+            .is_some_and(|converted| converted.contains_key(name))
     }
 
     /// Reports a name that the pipeline does not declare. One that declares none accepts any, unless
@@ -161,7 +203,10 @@ impl<'a> DeclarationIndex<'a> {
         if !self.is_exhaustive || self.find(name).is_some() {
             return;
         }
-        let names = self.parameters.iter().map(|parameter| parameter.name.as_str());
+        let names = self
+            .parameters
+            .iter()
+            .map(|parameter| parameter.name.as_str());
         let names: Vec<&str> = names.filter(|name| !parameter::is_hidden(name)).collect();
         let suggestion = did_you_mean(name, names.iter().copied());
         let is_own = |it: &Parameter| !it.is_implicit && !parameter::is_hidden(&it.name);
@@ -174,26 +219,36 @@ impl<'a> DeclarationIndex<'a> {
                 .help_if(suggestion.or(all));
         } else if declares_any {
             let message = format!("parameter {name} is not declared in the pipeline");
-            report.warning(DiagnosticCode::UndeclaredParameter, None, message).help_if(suggestion);
+            report
+                .warning(DiagnosticCode::UndeclaredParameter, None, message)
+                .help_if(suggestion);
         }
     }
 
     /// A remark on the declaration: ` (declared pipeline.yaml:4, default 4)`
     fn describe_declaration(&self, name: &str) -> String {
-        let Some(position) = self.positions.get(name).copied() else { return String::new() };
+        let Some(position) = self.positions.get(name).copied() else {
+            return String::new();
+        };
         let location = self.locations.get(position);
         let location =
             location.map(|location| format!("declared at {}:{}", location.file, location.line));
         let default = self.parameters[position].default.as_ref();
         let default = default.map(|value| format!("default {}", sanitize(value.raw_json())));
         let details: Vec<_> = location.into_iter().chain(default).collect();
-        if details.is_empty() { String::new() } else { format!(" ({})", details.join(", ")) }
+        if details.is_empty() {
+            String::new()
+        } else {
+            format!(" ({})", details.join(", "))
+        }
     }
 
     /// `parameter n must be an integer, found "abc" (declared at pipeline.yaml:4, default 4)`
     fn mismatch(&self, name: &str, found: &str) -> String {
-        let (expected, location) =
-            (describe_kind(self.kind_of(name)), self.describe_declaration(name));
+        let (expected, location) = (
+            describe_kind(self.kind_of(name)),
+            self.describe_declaration(name),
+        );
         format!("parameter {name} must be {expected}, found {found}{location}")
     }
 }

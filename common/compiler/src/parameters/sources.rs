@@ -24,7 +24,9 @@ pub(super) fn from_file(
     values: &mut Values,
     report: &mut Report<'_>,
 ) {
-    let Some(tree) = yaml::load(source.text, report) else { return };
+    let Some(tree) = yaml::load(source.text, report) else {
+        return;
+    };
     let root = tree.root();
     let map = match root.view() {
         View::Map(map) => map,
@@ -50,7 +52,9 @@ pub(super) fn from_file(
             continue;
         }
         let exact = json.get(name.value).map(Value::from_json);
-        let Some(found) = exact.or_else(|| to_value(value, report)) else { continue };
+        let Some(found) = exact.or_else(|| to_value(value, report)) else {
+            continue;
+        };
         let typed = read_typed(declared.kind_of(name.value), value, found.clone());
         if let Some(typed) = typed {
             values.insert(name.value.into(), typed);
@@ -92,7 +96,9 @@ pub(super) fn from_earlier_run(
                 let message = declared.mismatch(name, &sanitize(recorded.raw_json()));
                 let help =
                     format!("the value comes from the earlier run; replace it with `-p {name}=…`");
-                report.error(DiagnosticCode::ParameterType, None, message).help(help);
+                report
+                    .error(DiagnosticCode::ParameterType, None, message)
+                    .help(help);
             }
         }
     }
@@ -105,7 +111,9 @@ fn report_untrusted_upload(name: &str, report: &mut Report<'_>) {
          the environment may not do"
     );
     let help = format!("pass the value yourself, with `-p {name}=…`");
-    report.error(DiagnosticCode::ParameterType, None, message).help(help);
+    report
+        .error(DiagnosticCode::ParameterType, None, message)
+        .help(help);
 }
 
 /// Reads `DAGMAR_PRM_name`, and the variables of Magnus and runnable, whose names are lowercased.
@@ -124,7 +132,10 @@ pub(super) fn from_environment(
             let name = name.filter(|name| parameter::is_name(name) && !declared.is_converted(name));
             let Some(name) = name else { continue };
             let kind = declared.kind_of(&name);
-            match kind.parse_variable(text).or_else(|| parse_input(kind, text)) {
+            match kind
+                .parse_variable(text)
+                .or_else(|| parse_input(kind, text))
+            {
                 Some(value) if has_markers(&value) => {
                     if !is_given(&name) {
                         report_untrusted_upload(&name, report);
@@ -136,7 +147,9 @@ pub(super) fn from_environment(
                 None => {
                     let message = declared.mismatch(&name, &format!("\"{}\"", sanitize(text)));
                     let help = format!("the value comes from the environment variable {variable}");
-                    report.error(DiagnosticCode::ParameterType, None, message).help(help);
+                    report
+                        .error(DiagnosticCode::ParameterType, None, message)
+                        .help(help);
                 }
             }
         }
@@ -157,7 +170,9 @@ pub(super) fn from_arguments(
             let message = format!("-p {}: expected name=value", sanitize(argument));
             let help = (pair.is_none() && parameter::is_name(argument))
                 .then(|| format!("for example, `-p {argument}=1`"));
-            report.error(DiagnosticCode::ParameterArgument, None, message).help_if(help);
+            report
+                .error(DiagnosticCode::ParameterArgument, None, message)
+                .help_if(help);
             continue;
         };
         if let Some(first) = seen.insert(name, text) {
@@ -167,7 +182,10 @@ pub(super) fn from_arguments(
             continue;
         }
         if parameter::is_hidden(name) {
-            let message = format!("-p {}: names that start with `_` are reserved", sanitize(name));
+            let message = format!(
+                "-p {}: names that start with `_` are reserved",
+                sanitize(name)
+            );
             report.error(DiagnosticCode::ParameterArgument, None, message);
             continue;
         }

@@ -24,9 +24,14 @@ fn initial(
 ) -> InitialParameters {
     let compiled = compile("pipeline.yaml", pipeline);
     assert!(compiled.graph.is_some(), "compiles");
-    let environment: Vec<_> =
-        environment.iter().map(|(name, text)| (name.to_string(), text.to_string())).collect();
-    let arguments: Vec<_> = arguments.iter().map(|argument| argument.to_string()).collect();
+    let environment: Vec<_> = environment
+        .iter()
+        .map(|(name, text)| (name.to_string(), text.to_string()))
+        .collect();
+    let arguments: Vec<_> = arguments
+        .iter()
+        .map(|argument| argument.to_string())
+        .collect();
     let sources = ParameterSources {
         file: (!file.is_empty()).then_some(("values.yaml", file)),
         environment: &environment,
@@ -40,9 +45,13 @@ fn initial(
 #[track_caller]
 fn check(file: &str, environment: &[(&str, &str)], arguments: &[&str], expected: &[&str]) {
     let initial = initial(PIPELINE, file, environment, arguments);
-    let Some(values) = initial.values else { panic!("{}", initial.diagnostics.render(false)) };
-    let found: Vec<_> =
-        values.iter().map(|(name, value)| format!("{name}={}", value.raw_json())).collect();
+    let Some(values) = initial.values else {
+        panic!("{}", initial.diagnostics.render(false))
+    };
+    let found: Vec<_> = values
+        .iter()
+        .map(|(name, value)| format!("{name}={}", value.raw_json()))
+        .collect();
     assert_eq!(found, expected);
 }
 
@@ -62,8 +71,11 @@ fn assert_rejected(
         .map(|diagnostic| {
             let location = diagnostic.location.as_ref();
             let location = location.map(|at| format!("{}:{}:{} ", at.file, at.line, at.column));
-            let help =
-                diagnostic.help.as_ref().map(|help| format!(" ({help})")).unwrap_or_default();
+            let help = diagnostic
+                .help
+                .as_ref()
+                .map(|help| format!(" ({help})"))
+                .unwrap_or_default();
             format!(
                 "{}{} {}{help}",
                 location.unwrap_or_default(),
@@ -75,7 +87,14 @@ fn assert_rejected(
     assert_eq!(found, expected);
 }
 
-const REST: [&str; 6] = ["flag=false", "free=null", "list=[1]", "n=4", "name=\"x\"", "rate=0.5"];
+const REST: [&str; 6] = [
+    "flag=false",
+    "free=null",
+    "list=[1]",
+    "n=4",
+    "name=\"x\"",
+    "rate=0.5",
+];
 
 #[test]
 fn precedence_is_defaults_then_file_then_environment_then_arguments() {
@@ -93,7 +112,11 @@ fn precedence_is_defaults_then_file_then_environment_then_arguments() {
 
 #[test]
 fn magnus_variables_give_lowercase_names() {
-    let environment = [("MAGNUS_PRM_NAME", "m"), ("RUNNABLE_PRM_NAME", "r"), ("MAGNUS_PRM_N", "1")];
+    let environment = [
+        ("MAGNUS_PRM_NAME", "m"),
+        ("RUNNABLE_PRM_NAME", "r"),
+        ("MAGNUS_PRM_N", "1"),
+    ];
     let mut expected = REST;
     expected[3] = "n=1";
     expected[4] = "name=\"r\"";
@@ -109,7 +132,13 @@ fn texts_are_read_by_the_declared_type() {
     check(
         "",
         &[("RUNNABLE_PRM_flag", "True")],
-        &["name=1.10", "rate=3", "n=100000000000000000000001", "list=[\"a\",2]", "free=7"],
+        &[
+            "name=1.10",
+            "rate=3",
+            "n=100000000000000000000001",
+            "list=[\"a\",2]",
+            "free=7",
+        ],
         &[
             "flag=true",
             "free=7",
@@ -123,7 +152,14 @@ fn texts_are_read_by_the_declared_type() {
         "",
         &[],
         &["name=", "free=a=b", "rate=1e-7"],
-        &["flag=false", "free=\"a=b\"", "list=[1]", "n=4", "name=\"\"", "rate=1e-7"],
+        &[
+            "flag=false",
+            "free=\"a=b\"",
+            "list=[1]",
+            "n=4",
+            "name=\"\"",
+            "rate=1e-7",
+        ],
     );
 }
 
@@ -134,11 +170,32 @@ fn texts_and_numbers_keep_their_digits() {
         check(file, environment, arguments, &expected);
     };
     let file = "name: 1.10\nfree: 12e4567\nrate: 2.50\n";
-    check(file, &[], &[], "free=\"12e4567\"", "name=\"1.10\"", "rate=2.50");
+    check(
+        file,
+        &[],
+        &[],
+        "free=\"12e4567\"",
+        "name=\"1.10\"",
+        "rate=2.50",
+    );
     let environment = [("DAGMAR_PRM_name", "\"1.10\""), ("MAGNUS_PRM_free", "1.10")];
-    check("", &environment, &["rate=1e5"], "free=1.10", "name=\"1.10\"", "rate=1e5");
+    check(
+        "",
+        &environment,
+        &["rate=1e5"],
+        "free=1.10",
+        "name=\"1.10\"",
+        "rate=1e5",
+    );
     let arguments = ["name=\"1.10\"", "free=12e4567", "rate=0.90"];
-    check("", &[], &arguments, "free=\"12e4567\"", r#"name="\"1.10\"""#, "rate=0.90");
+    check(
+        "",
+        &[],
+        &arguments,
+        "free=\"12e4567\"",
+        r#"name="\"1.10\"""#,
+        "rate=0.90",
+    );
 }
 
 #[test]
@@ -164,8 +221,10 @@ fn a_type_mismatch_names_both_types_and_the_declaration() {
         "",
         &[],
         &["n=abc", "name=x"],
-        &["E0131 parameter n must be an integer, found \"abc\" (declared at pipeline.yaml:2, \
-           default 4)"],
+        &[
+            "E0131 parameter n must be an integer, found \"abc\" (declared at pipeline.yaml:2, \
+           default 4)",
+        ],
     );
     assert_rejected(
         "",
@@ -214,8 +273,10 @@ fn a_declared_parameter_without_a_default_must_be_given() {
         "",
         &[],
         &[],
-        &["E0133 missing value for parameter name (declared at pipeline.yaml:3) (pass `-p \
-             name=…`, or declare a default)"],
+        &[
+            "E0133 missing value for parameter name (declared at pipeline.yaml:3) (pass `-p \
+             name=…`, or declare a default)",
+        ],
     );
 }
 
@@ -237,11 +298,19 @@ Found 1 warning.
 
 #[test]
 fn a_parameters_file_in_json_is_read_as_json() {
-    let value =
-        |file| initial("steps: {a: {type: stub}}\n", file, &[], &[]).values.unwrap()[0].1.clone();
+    let value = |file| {
+        initial("steps: {a: {type: stub}}\n", file, &[], &[])
+            .values
+            .unwrap()[0]
+            .1
+            .clone()
+    };
     assert_eq!(value(r#"{"a": 1e5}"#).raw_json(), "1e+5");
     assert_eq!(value(r#"{"a": 1.10}"#).raw_json(), "1.10");
-    assert_eq!(value(r#"{"a": [1e5, "1e5"]}"#).raw_json(), r#"[1e+5, "1e5"]"#);
+    assert_eq!(
+        value(r#"{"a": [1e5, "1e5"]}"#).raw_json(),
+        r#"[1e+5, "1e5"]"#
+    );
     assert_eq!(value("a: 1e5\n").raw_json(), r#""1e5""#);
 }
 
@@ -251,8 +320,10 @@ fn a_parameters_file_that_is_not_a_mapping_is_rejected() {
         "- 1\n",
         &[],
         &[],
-        &["values.yaml:1:1 E0104 a parameters file must be a mapping of names to values, found a \
-           list"],
+        &[
+            "values.yaml:1:1 E0104 a parameters file must be a mapping of names to values, found a \
+           list",
+        ],
     );
     assert_rejected(
         "a: 1\na: 2\n\"b c\": 1\n",
@@ -271,9 +342,15 @@ fn values_are_checked_even_if_the_pipeline_has_errors() {
     let compiled = compile("pipeline.yaml", text);
     assert!(compiled.graph.is_none());
     let arguments = ["n=abc".to_owned(), "m=1".to_owned(), "o".to_owned()];
-    let sources = ParameterSources { arguments: &arguments, ..ParameterSources::default() };
+    let sources = ParameterSources {
+        arguments: &arguments,
+        ..ParameterSources::default()
+    };
     let found = initial_values(&compiled.declarations.unwrap(), &sources).diagnostics;
-    let codes: Vec<_> = found.iter().map(|diagnostic| diagnostic.code.as_str()).collect();
+    let codes: Vec<_> = found
+        .iter()
+        .map(|diagnostic| diagnostic.code.as_str())
+        .collect();
     // Parameters that may be declared in an unreadable part are not reported as undeclared.
     assert_eq!(codes, ["E0131", "E0132"]);
     assert!(compile("pipeline.yaml", "steps: [").declarations.is_none());
@@ -291,11 +368,17 @@ fn a_recorded_value_never_becomes_a_local_path() {
         let text = format!("parameters: {{x: {declaration}}}\nsteps: {{a: {{type: stub}}}}");
         let declarations = compile("pipeline.yaml", &text).declarations.unwrap();
         let inherited = [("x".into(), Value::from_raw_json(recorded))];
-        let sources = ParameterSources { inherited: &inherited, ..ParameterSources::default() };
+        let sources = ParameterSources {
+            inherited: &inherited,
+            ..ParameterSources::default()
+        };
 
         let initial = initial_values(&declarations, &sources);
         let messages = initial.diagnostics.render(false);
         assert!(initial.values.is_none(), "{declaration} {recorded}");
-        assert!(messages.contains("names a local file"), "{declaration} {recorded}: {messages}");
+        assert!(
+            messages.contains("names a local file"),
+            "{declaration} {recorded}: {messages}"
+        );
     }
 }

@@ -20,8 +20,9 @@ fn violation(root: &Json, schema: &Json, value: &Json, location: &str) -> Option
         let found = match keyword.as_str() {
             "$ref" => {
                 let path = rule.as_str().and_then(|path| path.strip_prefix('#'));
-                let target =
-                    path.and_then(|path| root.pointer(path)).expect("the reference resolves");
+                let target = path
+                    .and_then(|path| root.pointer(path))
+                    .expect("the reference resolves");
                 violation(root, target, value, location)
             }
             "type" => {
@@ -47,20 +48,28 @@ fn violation(root: &Json, schema: &Json, value: &Json, location: &str) -> Option
                 let key = keys.find(|key| !fields.contains_key(*key))?;
                 Some(format!("{location} has no {key}"))
             }),
-            "allOf" => {
-                rule.as_array()?.iter().find_map(|schema| violation(root, schema, value, location))
-            }
+            "allOf" => rule
+                .as_array()?
+                .iter()
+                .find_map(|schema| violation(root, schema, value, location)),
             "anyOf" => {
-                let is_any = rule.as_array().is_some_and(|all| all.iter().any(is_satisfied));
+                let is_any = rule
+                    .as_array()
+                    .is_some_and(|all| all.iter().any(is_satisfied));
                 (!is_any).then(|| format!("{location} fits nothing"))
             }
             "if" => {
-                let branch =
-                    if is_satisfied(rule) { schema.get("then") } else { schema.get("else") };
+                let branch = if is_satisfied(rule) {
+                    schema.get("then")
+                } else {
+                    schema.get("else")
+                };
                 branch.and_then(|branch| violation(root, branch, value, location))
             }
             "items" => value.as_array().and_then(|items| {
-                items.iter().find_map(|item| violation(root, rule, item, &format!("{location}[]")))
+                items
+                    .iter()
+                    .find_map(|item| violation(root, rule, item, &format!("{location}[]")))
             }),
             "properties" => properties(root, schema, value, location),
             "then"
@@ -80,7 +89,11 @@ fn violation(root: &Json, schema: &Json, value: &Json, location: &str) -> Option
     // A mapping with user-defined keys has no `properties`.
     let has_free_keys =
         !schema.contains_key("properties") && schema.contains_key("additionalProperties");
-    if has_free_keys { properties(root, schema, value, location) } else { None }
+    if has_free_keys {
+        properties(root, schema, value, location)
+    } else {
+        None
+    }
 }
 
 fn has_type(value: &Json, name: &str) -> bool {
@@ -117,7 +130,9 @@ fn check(text: &str) -> Option<String> {
     let source = Source::new("p.yaml", text);
     let mut report = Report::new(&source);
     let tree = yaml::load(text, &mut report).expect("valid YAML");
-    let value = yaml::to_value(tree.root(), &mut report).expect("a JSON value").to_json();
+    let value = yaml::to_value(tree.root(), &mut report)
+        .expect("a JSON value")
+        .to_json();
     let schema = schema();
     violation(&schema, &schema, &value, "file")
 }
@@ -127,8 +142,9 @@ fn every_example_fits_the_schema() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
     let entries = std::fs::read_dir(dir).expect("list the examples").flatten();
     let mut count = 0;
-    for path in
-        entries.map(|entry| entry.path()).filter(|path| path.extension() == Some("yaml".as_ref()))
+    for path in entries
+        .map(|entry| entry.path())
+        .filter(|path| path.extension() == Some("yaml".as_ref()))
     {
         let text = std::fs::read_to_string(&path).expect("read the example");
         assert_eq!(check(&text), None, "{}", path.display());
@@ -143,14 +159,23 @@ fn invalid_pipelines_violate_the_schema() {
     fn assert_rejected(text: &str, expected: &str) {
         let found = check(text).unwrap_or_default();
         assert!(found.contains(expected), "{found}");
-        assert!(crate::lint("p.yaml", text).has_errors(), "the compiler accepts {text}");
+        assert!(
+            crate::lint("p.yaml", text).has_errors(),
+            "the compiler accepts {text}"
+        );
     }
-    assert_rejected("steps: {a: {command: x, retrys: 3}}", "file.steps.a.retrys is not allowed");
+    assert_rejected(
+        "steps: {a: {command: x, retrys: 3}}",
+        "file.steps.a.retrys is not allowed",
+    );
     assert_rejected(
         "dag: {steps: {a: {command: x, retrys: 3}}}",
         "file.dag.steps.a.retrys is not allowed",
     );
-    assert_rejected("steps: {a: {type: map, iterate_on: l, iterate_as: i}}", "has no branch");
+    assert_rejected(
+        "steps: {a: {type: map, iterate_on: l, iterate_as: i}}",
+        "has no branch",
+    );
     assert_rejected(
         "steps: {a: {command: x, needs: b}, b: {command: x}}",
         "file.steps.a.needs is no",

@@ -40,10 +40,19 @@ pub(super) fn read_entry(
 ) -> Option<StepArgument> {
     warn_about_literals(key, entry.value, true, report);
     let value = to_value(entry.value, report)?;
-    let (name, text) = (entry.key.value.to_owned(), value.as_text().unwrap_or_default());
+    let (name, text) = (
+        entry.key.value.to_owned(),
+        value.as_text().unwrap_or_default(),
+    );
     Some(match (source_in(&text), text.strip_prefix("$$")) {
-        (Some(from), _) => StepArgument::Parameter { name, from: from.to_owned() },
-        (None, Some(rest)) => StepArgument::Value { name, value: Value::text(&format!("${rest}")) },
+        (Some(from), _) => StepArgument::Parameter {
+            name,
+            from: from.to_owned(),
+        },
+        (None, Some(rest)) => StepArgument::Value {
+            name,
+            value: Value::text(&format!("${rest}")),
+        },
         (None, None) => StepArgument::Value { name, value },
     })
 }
@@ -53,8 +62,9 @@ fn warn_about_literals(key: &str, yaml: Yaml<'_>, is_whole_value: bool, report: 
     match yaml.view() {
         View::Scalar(scalar) => {
             let text = scalar.text;
-            let starts_with_name =
-                text.strip_prefix('$').is_some_and(|it| it.starts_with(char::is_alphabetic));
+            let starts_with_name = text
+                .strip_prefix('$')
+                .is_some_and(|it| it.starts_with(char::is_alphabetic));
             let is_handled =
                 is_whole_value && (source_in(text).is_some() || text.starts_with("$$"));
             if !is_handled && (starts_with_name || Template(text).placeholders().next().is_some()) {
@@ -69,10 +79,12 @@ fn warn_about_literals(key: &str, yaml: Yaml<'_>, is_whole_value: bool, report: 
                     ));
             }
         }
-        View::List(list) => list.iter().for_each(|it| warn_about_literals(key, it, false, report)),
-        View::Map(map) => {
-            map.iter().for_each(|(_, it)| warn_about_literals(key, it, false, report))
-        }
+        View::List(list) => list
+            .iter()
+            .for_each(|it| warn_about_literals(key, it, false, report)),
+        View::Map(map) => map
+            .iter()
+            .for_each(|(_, it)| warn_about_literals(key, it, false, report)),
         View::Invalid => {}
     }
 }
@@ -80,7 +92,9 @@ fn warn_about_literals(key: &str, yaml: Yaml<'_>, is_whole_value: bool, report: 
 /// The name in `$name` or `${name}`, if that is the whole text.
 fn source_in(text: &str) -> Option<&str> {
     let rest = text.strip_prefix('$')?;
-    let braced = rest.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
+    let braced = rest
+        .strip_prefix('{')
+        .and_then(|rest| rest.strip_suffix('}'));
     Some(braced.unwrap_or(rest)).filter(|name| is_reference_name(name))
 }
 
@@ -119,7 +133,9 @@ pub(super) fn references(
 fn locate<'t>(yaml: Yaml<'t>, depth: u32, spans: &mut HashMap<&'t str, SourceSpan>) {
     match yaml.view() {
         View::Scalar(scalar) => {
-            let names = Template(scalar.text).placeholders().map(|placeholder| placeholder.name());
+            let names = Template(scalar.text)
+                .placeholders()
+                .map(|placeholder| placeholder.name());
             for name in names.chain(source_in(scalar.text)) {
                 spans.entry(name).or_insert(scalar.span);
             }

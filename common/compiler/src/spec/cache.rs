@@ -9,8 +9,13 @@ use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::View;
 
 /// Variables that differ between steps with the same cache key.
-const UNKEYED_VARIABLES: [&str; 5] =
-    ["DAGMAR_RUN", "DAGMAR_TAG", "DAGMAR_STEP", "DAGMAR_ITEM", "DAGMAR_SCHEDULED_TIME"];
+const UNKEYED_VARIABLES: [&str; 5] = [
+    "DAGMAR_RUN",
+    "DAGMAR_TAG",
+    "DAGMAR_STEP",
+    "DAGMAR_ITEM",
+    "DAGMAR_SCHEDULED_TIME",
+];
 
 /// Overrides inherited settings with the keys of a file or a step.
 pub(super) fn read(fields: &Fields<'_>, settings: &mut CacheDefaults, report: &mut Report<'_>) {
@@ -18,8 +23,12 @@ pub(super) fn read(fields: &Fields<'_>, settings: &mut CacheDefaults, report: &m
     if let Some(field) = cache {
         settings.cache = read_policy(field, settings.cache.take().unwrap_or_default(), report);
     }
-    let Some(trace) = fields.get("trace") else { return };
-    let Some(is_traced) = trace.boolean(report) else { return };
+    let Some(trace) = fields.get("trace") else {
+        return;
+    };
+    let Some(is_traced) = trace.boolean(report) else {
+        return;
+    };
     settings.trace = is_traced;
     // The cache depends on traces, so a step that opts out of tracing leaves both.
     if !is_traced
@@ -53,7 +62,9 @@ pub(super) fn apply(
         let message = "`cache` cannot be combined with `idempotent: false`";
         let help =
             "a cache hit would skip the step's side effects; use `trace: true` to record its files";
-        report.error(DiagnosticCode::SynonymousKeys, cache.key.span, message).help(help);
+        report
+            .error(DiagnosticCode::SynonymousKeys, cache.key.span, message)
+            .help(help);
     }
 }
 
@@ -80,10 +91,14 @@ fn read_policy(
     {
         policy.ignores_network = network.value == "ignore";
         if !policy.ignores_network {
-            let message =
-                format!("`network` must be `ignore`, found {}", describe_value(field.value));
+            let message = format!(
+                "`network` must be `ignore`, found {}",
+                describe_value(field.value)
+            );
             let help = "without `network`, a step that uses the network is not cached";
-            report.error(DiagnosticCode::WrongType, network.span, message).help(help);
+            report
+                .error(DiagnosticCode::WrongType, network.span, message)
+                .help(help);
         }
     }
     if let Some(field) = fields.get("ttl") {
@@ -93,15 +108,25 @@ fn read_policy(
 }
 
 fn read_ignored_variables(field: Field<'_>, patterns: &mut Vec<String>, report: &mut Report<'_>) {
-    let Some(list) = field.list(report) else { return };
+    let Some(list) = field.list(report) else {
+        return;
+    };
     for value in list.iter() {
-        let Some(pattern) = (Field { key: field.key, value }).text(report) else { continue };
+        let Some(pattern) = (Field {
+            key: field.key,
+            value,
+        })
+        .text(report) else {
+            continue;
+        };
         if CachePolicy::is_variable_pattern(pattern.value) {
             patterns.push(pattern.value.to_owned());
         } else {
             let message = format!("invalid variable name `{}`", sanitize(pattern.value));
             let help = "for example, `BUILD_ID` or `CI_*`";
-            report.error(DiagnosticCode::Variable, pattern.span, message).help(help);
+            report
+                .error(DiagnosticCode::Variable, pattern.span, message)
+                .help(help);
         }
     }
     patterns.sort_unstable();
@@ -109,7 +134,9 @@ fn read_ignored_variables(field: Field<'_>, patterns: &mut Vec<String>, report: 
     if patterns.len() > IGNORED_VARIABLES_MAX {
         let message = format!("`ignore_env` has more than {IGNORED_VARIABLES_MAX} entries");
         let help = "use patterns such as `CI_*`";
-        report.error(DiagnosticCode::TooLarge, field.key.span, message).help(help);
+        report
+            .error(DiagnosticCode::TooLarge, field.key.span, message)
+            .help(help);
     }
 }
 
@@ -120,11 +147,15 @@ fn warn_of_unkeyed_variables(function: &Function, fields: &Fields<'_>, report: &
         _ => return,
     };
     let is_used = |name: &&str| texts.iter().any(|text| expands(text, name));
-    let Some(name) = UNKEYED_VARIABLES.into_iter().find(is_used) else { return };
+    let Some(name) = UNKEYED_VARIABLES.into_iter().find(is_used) else {
+        return;
+    };
     let message = format!("the step is cached, but `${name}` is not part of its cache key");
     let help = "a hit may reuse a result with another value; use a parameter, or `cache: false`";
     let span = fields.get("command").map(Field::span);
-    report.warning(DiagnosticCode::UnkeyedVariable, span, message).help(help);
+    report
+        .warning(DiagnosticCode::UnkeyedVariable, span, message)
+        .help(help);
 }
 
 /// Whether a script contains `$name` or `${name}`.

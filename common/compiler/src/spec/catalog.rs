@@ -15,16 +15,22 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
         let message = "`catalog` must be a mapping, found a list";
         let help =
             "use `put: [a.csv]` to store artifacts and `get: [a.csv]` to fetch them in later steps";
-        report.error(DiagnosticCode::WrongType, field.span(), message).help(help);
+        report
+            .error(DiagnosticCode::WrongType, field.span(), message)
+            .help(help);
         return Catalog::default();
     }
-    let Some(map) = field.map(report) else { return Catalog::default() };
+    let Some(map) = field.map(report) else {
+        return Catalog::default();
+    };
     let fields = Fields::read(map, key_tables::CATALOG, "`catalog`", report);
     let step_dir = fields.text("compute_data_folder", report);
     let configuration = report.configuration.clone();
     // The variables of a configuration are already substituted.
     let configured_dir = configuration.data_folder.as_deref().map(Template::escape);
-    let base_dir = step_dir.map(|step_dir| step_dir.value).or(configured_dir.as_deref());
+    let base_dir = step_dir
+        .map(|step_dir| step_dir.value)
+        .or(configured_dir.as_deref());
     let mut patterns = |key: &str| {
         let field = fields.get(key);
         field.map_or_else(Vec::new, |field| read_patterns(field, base_dir, report))
@@ -36,7 +42,13 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
         return Catalog::default();
     }
     let (is_optional, is_hash_only) = (optional == Some(true), store_copy == Some(false));
-    Catalog { get, put, is_optional, is_hash_only, ..Catalog::default() }
+    Catalog {
+        get,
+        put,
+        is_optional,
+        is_hash_only,
+        ..Catalog::default()
+    }
 }
 
 /// Reads a list of patterns of files.
@@ -47,21 +59,40 @@ pub(crate) fn patterns(field: Field<'_>, report: &mut Report<'_>) -> Vec<String>
 /// Reads a list of patterns, which are relative to `base_dir` if there is one.
 fn read_patterns(field: Field<'_>, base_dir: Option<&str>, report: &mut Report<'_>) -> Vec<String> {
     if let View::Scalar(scalar) = field.value.view() {
-        let message = format!("`{}` must be a list, found {}", field.key.value, scalar.kind());
-        let example = if scalar.is_null() { "data/*.csv" } else { scalar.text };
+        let message = format!(
+            "`{}` must be a list, found {}",
+            field.key.value,
+            scalar.kind()
+        );
+        let example = if scalar.is_null() {
+            "data/*.csv"
+        } else {
+            scalar.text
+        };
         let help = format!("use `{}: [\"{}\"]`", field.key.value, sanitize(example));
-        report.error(DiagnosticCode::WrongType, field.span(), message).help(help);
+        report
+            .error(DiagnosticCode::WrongType, field.span(), message)
+            .help(help);
         return Vec::new();
     }
-    let Some(list) = field.list(report) else { return Vec::new() };
-    let items = list.iter().map(|value| Field { key: field.key, value });
-    let patterns: Vec<_> = items.filter_map(|item| read_pattern(item, base_dir, report)).collect();
+    let Some(list) = field.list(report) else {
+        return Vec::new();
+    };
+    let items = list.iter().map(|value| Field {
+        key: field.key,
+        value,
+    });
+    let patterns: Vec<_> = items
+        .filter_map(|item| read_pattern(item, base_dir, report))
+        .collect();
     if !artifact::can_compile_all(&patterns) {
         let key = field.key.value;
         let message =
             format!("`{key}` has more than {WILDCARD_PATTERNS_MAX} patterns with wildcards");
         let help = "name the directory that contains the files";
-        report.error(DiagnosticCode::TooLarge, field.span(), message).help(help);
+        report
+            .error(DiagnosticCode::TooLarge, field.span(), message)
+            .help(help);
     }
     patterns
 }
@@ -85,6 +116,8 @@ pub(super) fn read_pattern(
     let message = format!("invalid path pattern `{}`: {reason}", sanitize(&pattern));
     let help = "use paths relative to the step's working directory, such as `data/*.csv`, \
                 `models` or `**/*.json`";
-    report.error(DiagnosticCode::CatalogPath, text.span, message).help(help);
+    report
+        .error(DiagnosticCode::CatalogPath, text.span, message)
+        .help(help);
     None
 }

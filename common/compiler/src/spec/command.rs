@@ -23,7 +23,9 @@ pub(crate) fn read(
         let message = format!("step `{}` is missing `command`", sanitize(name.value));
         if !step.has_misspelling_of("command") {
             let help = "for a step that does nothing, use `type: stub`";
-            report.error(DiagnosticCode::MissingKey, name.span, message).help(help);
+            report
+                .error(DiagnosticCode::MissingKey, name.span, message)
+                .help(help);
         }
         return None;
     };
@@ -42,10 +44,14 @@ pub(crate) fn read(
     }
     let interpreter = step.get("python").filter(|field| names_interpreter(*field));
     for key in interpreter.into_iter().chain(step.get("warm")) {
-        let message =
-            format!("`{}` applies only to Python functions, not to shell commands", key.key.value);
+        let message = format!(
+            "`{}` applies only to Python functions, not to shell commands",
+            key.key.value
+        );
         let help = "add `command_type: python`, or put the interpreter in `command`";
-        report.error(DiagnosticCode::SynonymousKeys, key.key.span, message).help(help);
+        report
+            .error(DiagnosticCode::SynonymousKeys, key.key.span, message)
+            .help(help);
     }
     let command = read_command(field, &defaults.shell, report)?;
     if let (TaskCommand::Argv(_), Some(shell)) = (&command, step.get("shell")) {
@@ -84,19 +90,28 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<CommandType> {
     if key_tables::PLANNED_COMMAND_TYPES.contains(&name) {
         let message = format!("`command_type: {name}` is not supported yet");
         let help = "expected one of: shell, python, notebook";
-        report.error(DiagnosticCode::NotImplemented, kind.span, message).help(help);
+        report
+            .error(DiagnosticCode::NotImplemented, kind.span, message)
+            .help(help);
         return None;
     }
     let message = format!("unknown command type `{}`", sanitize(name));
-    let known = key_tables::PLANNED_COMMAND_TYPES.iter().copied().chain(COMMAND_TYPES);
+    let known = key_tables::PLANNED_COMMAND_TYPES
+        .iter()
+        .copied()
+        .chain(COMMAND_TYPES);
     let help = did_you_mean(name, known).unwrap_or("use `command_type: shell`".to_owned());
-    report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
+    report
+        .error(DiagnosticCode::UnknownType, kind.span, message)
+        .help(help);
     None
 }
 
 /// Whether the command looks like `package.module.function` rather than a program.
 fn is_function_path(field: Field<'_>) -> bool {
-    let View::Scalar(scalar) = field.value.view() else { return false };
+    let View::Scalar(scalar) = field.value.view() else {
+        return false;
+    };
     PythonFunction::is_path(scalar.text.trim())
 }
 
@@ -112,7 +127,9 @@ pub(super) fn read_reducer(
     if !(is_function || is_lambda(path)) || path.len() > COMMAND_ARGUMENT_BYTES_MAX {
         let message = format!("invalid Python function `{}`", sanitize(path));
         let help = "use `max`, `statistics.mean`, `module.function` or `\"lambda *x: sum(x)\"`";
-        report.error(DiagnosticCode::Command, text.span, message).help(help);
+        report
+            .error(DiagnosticCode::Command, text.span, message)
+            .help(help);
         return None;
     }
     Some(python(path, defaults, true))
@@ -153,7 +170,9 @@ fn read_function(
     };
     if !is_function || path.len() > COMMAND_ARGUMENT_BYTES_MAX {
         let message = format!("invalid Python function `{}`", sanitize(path));
-        report.error(DiagnosticCode::Command, text.span, message).help(help);
+        report
+            .error(DiagnosticCode::Command, text.span, message)
+            .help(help);
         return None;
     }
     if let Some(shell) = step.get("shell") {
@@ -162,7 +181,10 @@ fn read_function(
     }
     // Magnus's lambdas set parameters by returning a dictionary.
     if kind == CommandType::Lambda && defaults.conversion == ValueConversion::Text {
-        let defaults = Defaults { conversion: ValueConversion::All, ..defaults.clone() };
+        let defaults = Defaults {
+            conversion: ValueConversion::All,
+            ..defaults.clone()
+        };
         return Some(python(path, &defaults, false));
     }
     Some(python(path, defaults, false))
@@ -176,7 +198,11 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
         View::Invalid => None,
         View::Map(_) => field.reject("a string or a list of arguments", report),
         View::Scalar(scalar) if scalar.is_null() || scalar.text.trim().is_empty() => {
-            reject(field.span(), format!("`{}` must not be empty", field.key.value), report);
+            reject(
+                field.span(),
+                format!("`{}` must not be empty", field.key.value),
+                report,
+            );
             None
         }
         View::Scalar(scalar) => {
@@ -185,7 +211,10 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
                 return None;
             }
             foreign_templates::check(scalar, foreign_templates::Usage::Script, report);
-            Some(TaskCommand::Script { text: scalar.text.to_owned(), shell: shell.clone() })
+            Some(TaskCommand::Script {
+                text: scalar.text.to_owned(),
+                shell: shell.clone(),
+            })
         }
         View::List(list) => {
             let mut argv = Vec::new();
@@ -216,7 +245,11 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
                 }
             }
             if list.is_empty() || is_valid && argv[0].is_empty() {
-                reject(field.span(), "`command` must name a program".to_owned(), report);
+                reject(
+                    field.span(),
+                    "`command` must name a program".to_owned(),
+                    report,
+                );
                 return None;
             }
             let bytes: usize = argv.iter().map(String::len).sum();

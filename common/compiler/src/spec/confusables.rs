@@ -34,7 +34,12 @@ pub(crate) fn check<'t>(
 
 /// Writes characters outside ASCII as code points.
 fn escape_non_ascii(name: &str) -> String {
-    let escape =
-        |c: char| if c.is_ascii() { c.to_string() } else { c.escape_unicode().to_string() };
+    let escape = |c: char| {
+        if c.is_ascii() {
+            c.to_string()
+        } else {
+            c.escape_unicode().to_string()
+        }
+    };
     sanitize(&name.chars().map(escape).collect::<String>())
 }

@@ -55,7 +55,10 @@ impl Defaults<'_> {
     /// Returns these defaults for the tasks of a branch with this time limit.
     pub fn with_time_limit(&self, limit: Option<Span>) -> Self {
         let time_limit = min_time_limit(self.time_limit, limit);
-        Defaults { time_limit, ..self.clone() }
+        Defaults {
+            time_limit,
+            ..self.clone()
+        }
     }
 
     /// Returns these defaults overridden by the keys of a step or a file.
@@ -64,7 +67,10 @@ impl Defaults<'_> {
         if let Some(field) = fields.get("env") {
             read_env(field, &mut merged.environment.env, report);
         }
-        if let Some(path) = fields.get("working_dir").and_then(|field| read_path(field, report)) {
+        if let Some(path) = fields
+            .get("working_dir")
+            .and_then(|field| read_path(field, report))
+        {
             merged.environment.working_dir = Some(path);
         }
         if let Some(field) = fields.get("container") {
@@ -77,17 +83,28 @@ impl Defaults<'_> {
                 _ => (read_path(field, report).or(merged.python), None),
             };
         }
-        if let Some(names) = fields.get("import_as").and_then(|field| read_names(field, report)) {
+        if let Some(names) = fields
+            .get("import_as")
+            .and_then(|field| read_names(field, report))
+        {
             merged.import_as = names;
         }
-        if let Some(warm) = fields.get("warm").and_then(|field| read_warm(field, report)) {
+        if let Some(warm) = fields
+            .get("warm")
+            .and_then(|field| read_warm(field, report))
+        {
             merged.cold_start = !warm;
         }
-        if let Some(converts) = fields.get("convert_values").and_then(|field| field.boolean(report))
+        if let Some(converts) = fields
+            .get("convert_values")
+            .and_then(|field| field.boolean(report))
         {
             merged.conversion = ValueConversion::from_key(Some(converts));
         }
-        if let Some(shell) = fields.get("shell").and_then(|field| read_shell(field, report)) {
+        if let Some(shell) = fields
+            .get("shell")
+            .and_then(|field| read_shell(field, report))
+        {
             merged.shell = shell;
         }
         if let Some(field) = fields.get("pool") {
@@ -110,7 +127,9 @@ fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Repo
             let message = format!("`env` cannot set `{}`", sanitize(name.value));
             let help = "variable names cannot contain `=`, and Dagmar's own variables and \
                         parameters are reserved";
-            report.error(DiagnosticCode::Variable, name.span, message).help(help);
+            report
+                .error(DiagnosticCode::Variable, name.span, message)
+                .help(help);
             continue;
         }
         let text = match value.view() {
@@ -133,7 +152,10 @@ fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Repo
             Err(index) => env.insert(index, (name.value.to_owned(), text)),
         }
     }
-    let bytes: usize = env.iter().map(|(name, value)| name.len() + value.len()).sum();
+    let bytes: usize = env
+        .iter()
+        .map(|(name, value)| name.len() + value.len())
+        .sum();
     if bytes > ENV_BYTES_MAX {
         let message = format!("`env` must be at most {ENV_BYTES_MAX} bytes (got {bytes})");
         report.error(DiagnosticCode::Variable, field.key.span, message);
@@ -143,7 +165,10 @@ fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Repo
 pub(super) fn read_path(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let path = field.text(report)?;
     if path.value.is_empty() || path.value.contains('\0') {
-        let message = format!("`{}` must not be empty or contain a NUL character", field.key.value);
+        let message = format!(
+            "`{}` must not be empty or contain a NUL character",
+            field.key.value
+        );
         report.error(DiagnosticCode::Command, field.span(), message);
         return None;
     }
@@ -161,7 +186,9 @@ fn read_image(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     if !is_image(image.value) {
         let message = format!("invalid image name `{}`", sanitize(image.value));
         let help = "for example, `python:3.12-slim` or `registry.example.com/team/tool:4`";
-        report.error(DiagnosticCode::Command, image.span, message).help(help);
+        report
+            .error(DiagnosticCode::Command, image.span, message)
+            .help(help);
         return None;
     }
     Some(image.value.to_owned())
@@ -179,7 +206,9 @@ fn read_warm(field: Field<'_>, report: &mut Report<'_>) -> Option<bool> {
     if let View::List(_) = field.value.view() {
         let message = "`warm` must be true or false, found a list";
         let help = "to load a module once for many calls, set `reuse: true` on the step";
-        report.error(DiagnosticCode::WrongType, field.key.span, message).help(help);
+        report
+            .error(DiagnosticCode::WrongType, field.key.span, message)
+            .help(help);
         return None;
     }
     field.boolean(report)
@@ -193,10 +222,16 @@ fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Option<Vec<String>> 
     };
     let mut names = Vec::new();
     for value in items {
-        let name = Field { key: field.key, value }.text(report)?;
+        let name = Field {
+            key: field.key,
+            value,
+        }
+        .text(report)?;
         if !PythonFunction::is_identifier(name.value) {
             let message = format!("invalid Python module name `{}`", sanitize(name.value));
-            report.error(DiagnosticCode::Command, name.span, message).help("for example, `magnus`");
+            report
+                .error(DiagnosticCode::Command, name.span, message)
+                .help("for example, `magnus`");
             return None;
         }
         names.push(name.value.to_owned());
@@ -222,7 +257,9 @@ fn read_shell(field: Field<'_>, report: &mut Report<'_>) -> Option<Shell> {
         other => {
             let message = format!("unknown shell `{}`", sanitize(other));
             let help = "use sh, bash, sh-last-line, or a list such as `[zsh, -ec]`";
-            report.error(DiagnosticCode::Command, name.span, message).help(help);
+            report
+                .error(DiagnosticCode::Command, name.span, message)
+                .help(help);
             None
         }
     }

@@ -23,12 +23,20 @@ impl Field<'_> {
             Some(Span(0)) => format!("`{key}` must be greater than 0"),
             Some(_) => {
                 let days = TIME_LIMIT_MAX.0 / DAY_MICROS;
-                format!("`{key}` must be at most {days} days, found {}", describe_value(self.value))
+                format!(
+                    "`{key}` must be at most {days} days, found {}",
+                    describe_value(self.value)
+                )
             }
-            None => format!("`{key}` must be a duration, found {}", describe_value(self.value)),
+            None => format!(
+                "`{key}` must be a duration, found {}",
+                describe_value(self.value)
+            ),
         };
         let help = "for example, `90s`, `5m`, `2h`, `1d` or `500ms`; a plain number means seconds";
-        report.error(DiagnosticCode::Duration, self.span(), message).help(help);
+        report
+            .error(DiagnosticCode::Duration, self.span(), message)
+            .help(help);
         None
     }
 }

@@ -37,7 +37,10 @@ impl<'t> Fields<'t> {
     /// True if an unknown key was reported that probably stands for `name`, which then need not be
     /// reported as missing.
     pub fn has_misspelling_of(&self, name: &str) -> bool {
-        let rejected = self.map.iter().filter(|(key, _)| is_rejected(key.value, &self.keys));
+        let rejected = self
+            .map
+            .iter()
+            .filter(|(key, _)| is_rejected(key.value, &self.keys));
         let mut suggestions =
             rejected.filter_map(|(key, _)| Suggestion::find(key.value, &self.keys));
         suggestions.any(|it| it.replacement() == Some(name) || it.changes_type(&self.keys))
@@ -93,9 +96,10 @@ impl<'t> Field<'t> {
     pub fn text(self, report: &mut Report<'_>) -> Option<Spanned<&'t str>> {
         let key = self.key.value;
         match self.value.view() {
-            View::Scalar(scalar) if !scalar.is_null() => {
-                Some(Spanned { value: scalar.text, span: scalar.span })
-            }
+            View::Scalar(scalar) if !scalar.is_null() => Some(Spanned {
+                value: scalar.text,
+                span: scalar.span,
+            }),
             View::Invalid => None,
             View::Scalar(_) => {
                 let message = format!("`{key}` has no value");
@@ -120,12 +124,19 @@ impl<'t> Field<'t> {
 
     /// Reads a list of scalars as text; stops at the first error.
     pub fn texts(self, report: &mut Report<'_>) -> Option<Vec<String>> {
-        let items = self.list(report)?.iter().map(|value| Field { key: self.key, value });
-        items.map(|item| Some(item.text(report)?.value.to_owned())).collect()
+        let items = self.list(report)?.iter().map(|value| Field {
+            key: self.key,
+            value,
+        });
+        items
+            .map(|item| Some(item.text(report)?.value.to_owned()))
+            .collect()
     }
 
     pub fn map(self, report: &mut Report<'_>) -> Option<Map<'t>> {
-        self.value.as_map().or_else(|| self.reject("a mapping", report))
+        self.value
+            .as_map()
+            .or_else(|| self.reject("a mapping", report))
     }
 
     pub fn boolean(self, report: &mut Report<'_>) -> Option<bool> {
@@ -170,7 +181,11 @@ impl<'t> Field<'t> {
     /// The position of the value, or of its key if the value is empty.
     pub fn span(self) -> SourceSpan {
         let span = self.value.span();
-        if span.start == span.end { self.key.span } else { span }
+        if span.start == span.end {
+            self.key.span
+        } else {
+            span
+        }
     }
 }
 

@@ -23,7 +23,11 @@ impl ForeignKey {
 
     /// The YAML examples in the advice.
     pub(crate) fn examples(&self) -> impl Iterator<Item = &'static str> + use<> {
-        self.advice.split('`').skip(1).step_by(2).filter(|span| span.contains(": "))
+        self.advice
+            .split('`')
+            .skip(1)
+            .step_by(2)
+            .filter(|span| span.contains(": "))
     }
 
     /// The key of Dagmar that replaces these words, if there is one.
@@ -43,9 +47,13 @@ impl ForeignKey {
 /// The entries for a word. Case, `_` and `-` are ignored, so `dependsOn` finds `depends_on`.
 pub(crate) fn lookup(word: &str) -> impl Iterator<Item = &'static ForeignKey> {
     fn letters(word: &str) -> impl Iterator<Item = u8> {
-        word.bytes().filter(|byte| !b"_-".contains(byte)).map(|byte| byte.to_ascii_lowercase())
+        word.bytes()
+            .filter(|byte| !b"_-".contains(byte))
+            .map(|byte| byte.to_ascii_lowercase())
     }
-    FOREIGN_KEYS.iter().filter(move |entry| entry.words().any(|it| letters(it).eq(letters(word))))
+    FOREIGN_KEYS
+        .iter()
+        .filter(move |entry| entry.words().any(|it| letters(it).eq(letters(word))))
 }
 
 const fn entry(
@@ -53,7 +61,11 @@ const fn entry(
     tables: &'static [&'static Keys],
     advice: &'static str,
 ) -> ForeignKey {
-    ForeignKey { words, tables, advice }
+    ForeignKey {
+        words,
+        tables,
+        advice,
+    }
 }
 
 /// If a word has no entry for the mapping in which it appears, its first entry is used.
@@ -70,7 +82,11 @@ pub const FOREIGN_KEYS: &[ForeignKey] = &[
         "write `needs: [extract]` with the names of steps; input files go under `get` in a task's \
          `catalog`",
     ),
-    entry("downstream then on_success", &[&STEP], "write `next: report`"),
+    entry(
+        "downstream then on_success",
+        &[&STEP],
+        "write `next: report`",
+    ),
     entry(
         "if condition precondition preconditions rules only except",
         &[&STEP],
@@ -102,14 +118,22 @@ pub const FOREIGN_KEYS: &[ForeignKey] = &[
         &[&STEP],
         "write `description: Load the orders`; the name of a step is its key under `steps`",
     ),
-    entry("desc doc doc_md", &[&STEP, &PIPELINE], "write `description: Load the orders`"),
+    entry(
+        "desc doc doc_md",
+        &[&STEP, &PIPELINE],
+        "write `description: Load the orders`",
+    ),
     // Commands
     entry(
         "run script cmd commands bash_command before_script uses",
         &[&TASK],
         "write `command: ./train.sh`",
     ),
-    entry("args entrypoint", &[&TASK], "write `command: [python, train.py, --fast]`"),
+    entry(
+        "args entrypoint",
+        &[&TASK],
+        "write `command: [python, train.py, --fast]`",
+    ),
     entry(
         "python_callable function",
         &[&TASK],
@@ -121,8 +145,16 @@ pub const FOREIGN_KEYS: &[ForeignKey] = &[
         "write `command: ./train.sh`; a task has one command, which can be a script of several \
          lines",
     ),
-    entry("environment variables env_vars", &[&TASK, &PIPELINE], "write `env: {LOG_LEVEL: debug}`"),
-    entry("image docker_image docker", &[&TASK, &PIPELINE], "write `container: python:3.12-slim`"),
+    entry(
+        "environment variables env_vars",
+        &[&TASK, &PIPELINE],
+        "write `env: {LOG_LEVEL: debug}`",
+    ),
+    entry(
+        "image docker_image docker",
+        &[&TASK, &PIPELINE],
+        "write `container: python:3.12-slim`",
+    ),
     entry(
         "working_directory workdir wdir cwd dir",
         &[&TASK, &PIPELINE],
@@ -150,9 +182,21 @@ pub const FOREIGN_KEYS: &[ForeignKey] = &[
         &[&TASK],
         "write `returns: [rows]` for values, or `catalog: {put: [model.pkl]}` for files",
     ),
-    entry("metrics", &[&TASK], "write `returns: [{name: accuracy, kind: metric}]`"),
-    entry("paths outs outputs", &[&CATALOG], "write `put: [model.pkl]`"),
-    entry("memoize cache_key_fn cache_policy", &[&TASK], "write `cache: true`"),
+    entry(
+        "metrics",
+        &[&TASK],
+        "write `returns: [{name: accuracy, kind: metric}]`",
+    ),
+    entry(
+        "paths outs outputs",
+        &[&CATALOG],
+        "write `put: [model.pkl]`",
+    ),
+    entry(
+        "memoize cache_key_fn cache_policy",
+        &[&TASK],
+        "write `cache: true`",
+    ),
     entry("cache_expiration", &[&TASK], "write `cache: {ttl: 1d}`"),
     entry(
         "reads",
@@ -200,7 +244,11 @@ pub const FOREIGN_KEYS: &[ForeignKey] = &[
         &[&MAP],
         "write `iterate_on: cities`, with the name of a parameter that holds the list",
     ),
-    entry("do steps", &[&MAP, &LOOP], "write `branch: {steps: {fit: {command: ./fit.sh}}}`"),
+    entry(
+        "do steps",
+        &[&MAP, &LOOP],
+        "write `branch: {steps: {fit: {command: ./fit.sh}}}`",
+    ),
     entry(
         "concurrency parallelism max_active_tasks max_active_steps max_active_tis_per_dag",
         &[&MAP, &PARALLEL],
@@ -250,15 +298,27 @@ pub const FOREIGN_KEYS: &[ForeignKey] = &[
         &[&PIPELINE],
         "write `on: {schedule: {cron: 0 6 * * *, time_zone: Europe/Oslo}}`",
     ),
-    entry("timezone tz", &[&SCHEDULE], "write `time_zone: Europe/Oslo`"),
+    entry(
+        "timezone tz",
+        &[&SCHEDULE],
+        "write `time_zone: Europe/Oslo`",
+    ),
     entry(
         "start_date partitions partitions_def",
         &[&PIPELINE],
         "write `partition: {day: {every: day, from: 2026-10-01}}`, and run past days with `dagmar \
          backfill`",
     ),
-    entry("catchup", &[&PIPELINE], "write `on: {schedule: {cron: 0 6 * * *, catch_up: 7d}}`"),
+    entry(
+        "catchup",
+        &[&PIPELINE],
+        "write `on: {schedule: {cron: 0 6 * * *, catch_up: 7d}}`",
+    ),
     entry("max_active_runs", &[&PIPELINE], "write `max_runs: 1`"),
     entry("sla", &[&PIPELINE], "write `deadline: 4h`"),
-    entry("tags", &[&PIPELINE], "tag a run with `dagmar run --tag TAG`"),
+    entry(
+        "tags",
+        &[&PIPELINE],
+        "tag a run with `dagmar run --tag TAG`",
+    ),
 ];

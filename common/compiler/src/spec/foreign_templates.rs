@@ -17,13 +17,25 @@ const TIMES: &[(&str, &str)] = &[
     ("ds", "$day"),
     ("ds_nodash", "$(date -d $day +%Y%m%d)"),
     ("prev_ds yesterday_ds", "$(date -d \"$day -1 day\" +%F)"),
-    ("prev_ds_nodash yesterday_ds_nodash", "$(date -d \"$day -1 day\" +%Y%m%d)"),
-    ("next_ds tomorrow_ds macros.", "$(date -d \"$day +1 day\" +%F)"),
+    (
+        "prev_ds_nodash yesterday_ds_nodash",
+        "$(date -d \"$day -1 day\" +%Y%m%d)",
+    ),
+    (
+        "next_ds tomorrow_ds macros.",
+        "$(date -d \"$day +1 day\" +%F)",
+    ),
     ("next_ds_nodash", "$(date -d \"$day +1 day\" +%Y%m%d)"),
     ("ts_nodash", "$(date -d $day_start +%Y%m%dT%H%M%S)"),
-    ("ts logical_date execution_date data_interval_start", "$day_start"),
+    (
+        "ts logical_date execution_date data_interval_start",
+        "$day_start",
+    ),
     ("data_interval_end", "$day_end"),
-    ("workflow.scheduledTime workflow.creationTimestamp", "$DAGMAR_SCHEDULED_TIME"),
+    (
+        "workflow.scheduledTime workflow.creationTimestamp",
+        "$DAGMAR_SCHEDULED_TIME",
+    ),
 ];
 
 /// Other names with their advice; the first match counts. A name that ends with a dot is a
@@ -33,19 +45,37 @@ const VALUES: &[(&str, &str)] = &[
         "params. dag_run.conf. inputs.parameters. workflow.parameters. var.value. var.json.",
         PARAMETER,
     ),
-    ("run_id dag_run. workflow.name workflow.uid", "write `$DAGMAR_RUN` for the id of the run"),
-    ("ti.try_number task_instance.try_number", "write `$DAGMAR_ATTEMPT`"),
-    ("task.task_id ti.task_id task_instance.task_id", "write `$DAGMAR_STEP`"),
+    (
+        "run_id dag_run. workflow.name workflow.uid",
+        "write `$DAGMAR_RUN` for the id of the run",
+    ),
+    (
+        "ti.try_number task_instance.try_number",
+        "write `$DAGMAR_ATTEMPT`",
+    ),
+    (
+        "task.task_id ti.task_id task_instance.task_id",
+        "write `$DAGMAR_STEP`",
+    ),
     ("ti.xcom_pull task_instance.xcom_pull steps. tasks.", OUTPUT),
-    ("conn.", "list the credential under `secrets`, and read it as an environment variable"),
+    (
+        "conn.",
+        "list the credential under `secrets`, and read it as an environment variable",
+    ),
     ("item", ITEM),
-    ("ti. task_instance. dag. workflow. inputs.artifacts.", ENVIRONMENT),
+    (
+        "ti. task_instance. dag. workflow. inputs.artifacts.",
+        ENVIRONMENT,
+    ),
 ];
 
 /// The same for `${{ … }}` of GitHub Actions.
 const ACTIONS_VALUES: &[(&str, &str)] = &[
     ("inputs. vars. github.event.inputs.", PARAMETER),
-    ("secrets.", "add `secrets: [NAME]` to the step and write `$NAME`"),
+    (
+        "secrets.",
+        "add `secrets: [NAME]` to the step and write `$NAME`",
+    ),
     ("env.", "write `$NAME`"),
     ("matrix.", ITEM),
     ("needs. steps.", OUTPUT),
@@ -83,33 +113,41 @@ pub(super) fn check(scalar: Scalar<'_>, usage: Usage, report: &mut Report<'_>) {
         // Escapes and folded lines make the value differ from its source.
         let start = scalar.span.start as usize;
         let written = report.source.text.get(start..scalar.span.end as usize);
-        let offset = written.and_then(|written| written.find(template)).map(|at| start + at);
+        let offset = written
+            .and_then(|written| written.find(template))
+            .map(|at| start + at);
         let span = offset.map_or(scalar.span, |at| SourceSpan::new(at..at + template.len()));
-        let message =
-            format!("`{}` is not expanded: it is a template of another tool", sanitize(template));
-        report.warning(DiagnosticCode::ForeignTemplate, span, message).help(help);
+        let message = format!(
+            "`{}` is not expanded: it is a template of another tool",
+            sanitize(template)
+        );
+        report
+            .warning(DiagnosticCode::ForeignTemplate, span, message)
+            .help(help);
     }
 }
 
 /// The templates in a line, each with its advice.
 fn templates(line: &str) -> impl Iterator<Item = (&str, String)> {
     let escapes_from = python_format_start(line).unwrap_or(line.len());
-    line[..escapes_from].match_indices("{{").filter_map(move |(open, _)| {
-        let mut pairs = line.as_bytes()[open..].windows(2).take(TEMPLATE_BYTES_MAX);
-        let close = open + pairs.position(|pair| pair == b"}}")?;
-        let expression = line[open + 2..close].trim_start_matches('-').trim();
-        let before = &line[..open];
-        if is_sed_pattern(before) {
-            return None;
-        }
-        if before.ends_with('$')
-            && let Some(advice) = value_advice(ACTIONS_VALUES, expression)
-        {
-            return Some((&line[open - 1..close + 2], advice));
-        }
-        let advice = time_advice(expression).or_else(|| value_advice(VALUES, expression))?;
-        Some((&line[open..close + 2], advice))
-    })
+    line[..escapes_from]
+        .match_indices("{{")
+        .filter_map(move |(open, _)| {
+            let mut pairs = line.as_bytes()[open..].windows(2).take(TEMPLATE_BYTES_MAX);
+            let close = open + pairs.position(|pair| pair == b"}}")?;
+            let expression = line[open + 2..close].trim_start_matches('-').trim();
+            let before = &line[..open];
+            if is_sed_pattern(before) {
+                return None;
+            }
+            if before.ends_with('$')
+                && let Some(advice) = value_advice(ACTIONS_VALUES, expression)
+            {
+                return Some((&line[open - 1..close + 2], advice));
+            }
+            let advice = time_advice(expression).or_else(|| value_advice(VALUES, expression))?;
+            Some((&line[open..close + 2], advice))
+        })
 }
 
 /// The offset from which `{{` may be an escaped brace in a Python format string.
@@ -119,25 +157,35 @@ fn python_format_start(line: &str) -> Option<usize> {
     }
     line.match_indices('f').map(|(at, _)| at).find(|at| {
         (*at == 0 || line[..*at].ends_with([' ', '(', '=', ',']))
-            && line[at + 1..].trim_start_matches('\\').starts_with(['"', '\''])
+            && line[at + 1..]
+                .trim_start_matches('\\')
+                .starts_with(['"', '\''])
     })
 }
 
 /// True after the `s/` of sed, with which a command fills in a template itself.
 fn is_sed_pattern(before: &str) -> bool {
-    let command = before.strip_suffix(['/', '|', '#']).and_then(|rest| rest.strip_suffix('s'));
+    let command = before
+        .strip_suffix(['/', '|', '#'])
+        .and_then(|rest| rest.strip_suffix('s'));
     command.is_some_and(|rest| rest.ends_with([' ', '"', '\'', ';']))
 }
 
 fn time_advice(expression: &str) -> Option<String> {
-    let (_, ours) = TIMES.iter().find(|(names, _)| strip_name(names, expression).is_some())?;
-    Some(format!("write `{ours}`; `partition: {{day: …}}` gives each run its date"))
+    let (_, ours) = TIMES
+        .iter()
+        .find(|(names, _)| strip_name(names, expression).is_some())?;
+    Some(format!(
+        "write `{ours}`; `partition: {{day: …}}` gives each run its date"
+    ))
 }
 
 fn value_advice(table: &[(&str, &str)], expression: &str) -> Option<String> {
     table.iter().find_map(|(names, advice)| {
         let rest = strip_name(names, expression)?;
-        let member = rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next()?;
+        let member = rest
+            .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+            .next()?;
         // `get` is the method of a dictionary, not a member.
         let is_member = !member.is_empty() && member != "get";
         Some(advice.replace("NAME", if is_member { member } else { "NAME" }))
@@ -146,17 +194,22 @@ fn value_advice(table: &[(&str, &str)], expression: &str) -> Option<String> {
 
 /// If the expression starts with one of the names, returns the rest of it.
 fn strip_name<'e>(names: &str, expression: &'e str) -> Option<&'e str> {
-    names.split(' ').find_map(|name| match name.strip_suffix('.') {
-        Some(namespace) => {
-            let rest = expression.strip_prefix(namespace)?;
-            [".", "['", "[\""].iter().find_map(|access| rest.strip_prefix(access))
-        }
-        None => {
-            let rest = expression.strip_prefix(name)?;
-            // Unlike an assignment or an increment in awk.
-            let continues =
-                [".", "(", "|", " |", " + ", " - "].iter().any(|it| rest.starts_with(it));
-            (rest.is_empty() || continues).then_some(rest)
-        }
-    })
+    names
+        .split(' ')
+        .find_map(|name| match name.strip_suffix('.') {
+            Some(namespace) => {
+                let rest = expression.strip_prefix(namespace)?;
+                [".", "['", "[\""]
+                    .iter()
+                    .find_map(|access| rest.strip_prefix(access))
+            }
+            None => {
+                let rest = expression.strip_prefix(name)?;
+                // Unlike an assignment or an increment in awk.
+                let continues = [".", "(", "|", " |", " + ", " - "]
+                    .iter()
+                    .any(|it| rest.starts_with(it));
+                (rest.is_empty() || continues).then_some(rest)
+            }
+        })
 }

@@ -22,8 +22,9 @@ const MAGNUS: &str = "magnus";
 /// Modules beyond this number are not read.
 const MODULES_MAX: usize = 1_000;
 /// Standard login variables, which are never meant as secrets.
-const LOGIN_VARIABLES: [&str; 9] =
-    ["HOME", "LANG", "LOGNAME", "PATH", "PWD", "SHELL", "TERM", "TMPDIR", "USER"];
+const LOGIN_VARIABLES: [&str; 9] = [
+    "HOME", "LANG", "LOGNAME", "PATH", "PWD", "SHELL", "TERM", "TMPDIR", "USER",
+];
 
 /// Names of secrets, and patterns of files.
 #[derive(Clone, Debug, Default)]
@@ -40,12 +41,20 @@ pub(super) fn read(
 ) -> ImplicitRequests {
     let (environment, source) = (&defaults.environment, &defaults.secrets);
     let is_magnus = |names: &[String]| names.iter().any(|name| name == MAGNUS);
-    let Function::Process(command) = function else { return ImplicitRequests::default() };
+    let Function::Process(command) = function else {
+        return ImplicitRequests::default();
+    };
     let working_dir = Path::new(environment.working_dir.as_deref().unwrap_or_default());
-    let python_path = environment.env.iter().filter(|(name, _)| name == PYTHON_PATH_VARIABLE);
-    let python_path =
-        python_path.flat_map(|(_, paths)| paths.split(':')).map(|path| working_dir.join(path));
-    let dirs: Vec<PathBuf> = std::iter::once(working_dir.to_owned()).chain(python_path).collect();
+    let python_path = environment
+        .env
+        .iter()
+        .filter(|(name, _)| name == PYTHON_PATH_VARIABLE);
+    let python_path = python_path
+        .flat_map(|(_, paths)| paths.split(':'))
+        .map(|path| working_dir.join(path));
+    let dirs: Vec<PathBuf> = std::iter::once(working_dir.to_owned())
+        .chain(python_path)
+        .collect();
     let first = match command {
         _ if report.files.is_none() => None,
         TaskCommand::Python(function) if is_magnus(&function.import_as) => {
@@ -57,17 +66,30 @@ pub(super) fn read(
         }
         _ => None,
     };
-    let Some(first) = first else { return ImplicitRequests::default() };
+    let Some(first) = first else {
+        return ImplicitRequests::default();
+    };
     if let Some(cached) = report.implicit_requests.get(&first) {
         return cached.clone();
     }
     let mut requests = ImplicitRequests::default();
-    let (mut seen, mut queue) = (BTreeSet::from([first.clone()]), VecDeque::from([first.clone()]));
+    let (mut seen, mut queue) = (
+        BTreeSet::from([first.clone()]),
+        VecDeque::from([first.clone()]),
+    );
     while let Some(path) = queue.pop_front() {
-        let Ok(mut text) = read_file(&path) else { continue };
-        if path.extension().is_some_and(|extension| extension == "ipynb") {
+        let Ok(mut text) = read_file(&path) else {
+            continue;
+        };
+        if path
+            .extension()
+            .is_some_and(|extension| extension == "ipynb")
+        {
             // Each line of a cell is a JSON string.
-            text = text.replace("\\\"", "'").replace("\\n", "\n").replace('"', "\n");
+            text = text
+                .replace("\\\"", "'")
+                .replace("\\n", "\n")
+                .replace('"', "\n");
         }
         requests.add(&text, source);
         for name in imports(&text) {
@@ -92,7 +114,9 @@ impl ImplicitRequests {
         for name in calls(text, "get_secret", "secret_name") {
             match name {
                 Some(name) => self.secrets.extend(
-                    Some(name).filter(|candidate| is_env_name(candidate)).map(str::to_owned),
+                    Some(name)
+                        .filter(|candidate| is_env_name(candidate))
+                        .map(str::to_owned),
                 ),
                 // The code computes the name, usually from string literals near the call. Querying
                 // an external source for each of them would be slow.
@@ -134,9 +158,14 @@ fn calls<'t>(text: &'t str, function: &str, argument: &str) -> Vec<Option<&'t st
 }
 
 fn literal<'t>(text: &'t str, argument: &str) -> Option<&'t str> {
-    let named = text.strip_prefix(argument).and_then(|rest| rest.trim_start().strip_prefix('='));
+    let named = text
+        .strip_prefix(argument)
+        .and_then(|rest| rest.trim_start().strip_prefix('='));
     let text = named.unwrap_or(text).trim_start();
-    let quote = text.chars().next().filter(|first| ['"', '\''].contains(first))?;
+    let quote = text
+        .chars()
+        .next()
+        .filter(|first| ['"', '\''].contains(first))?;
     let (inside, rest) = text[1..].split_once(quote)?;
     let is_valid = rest.trim_start().starts_with([',', ')']) && !inside.contains(['\\', '\n']);
     is_valid.then_some(inside)
@@ -149,21 +178,27 @@ fn imports(text: &str) -> Vec<String> {
         let rest = text[start..].trim_start_matches([' ', '\t']);
         start += line.len();
         let first_words = |names: &str, prefix: &str| -> Vec<String> {
-            let names = names.split(',').filter_map(|name| name.split_whitespace().next());
+            let names = names
+                .split(',')
+                .filter_map(|name| name.split_whitespace().next());
             names.map(|name| format!("{prefix}{name}")).collect()
         };
         if let Some(names) = rest.strip_prefix("import ") {
             found.extend(first_words(names.lines().next().unwrap_or_default(), ""));
-        } else if let Some((module, rest)) =
-            rest.strip_prefix("from ").and_then(|rest| rest.trim_start().split_once(' '))
+        } else if let Some((module, rest)) = rest
+            .strip_prefix("from ")
+            .and_then(|rest| rest.trim_start().split_once(' '))
             && let Some(names) = rest.trim_start().strip_prefix("import ")
         {
             let names = match names.strip_prefix('(') {
                 Some(names) => names.split(')').next(),
                 None => names.lines().next(),
             };
-            let prefix =
-                if module.ends_with('.') { module.to_owned() } else { format!("{module}.") };
+            let prefix = if module.ends_with('.') {
+                module.to_owned()
+            } else {
+                format!("{module}.")
+            };
             found.extend(first_words(names.unwrap_or_default(), &prefix));
         }
     }
@@ -215,19 +250,31 @@ mod tests {
 
     #[test]
     fn string_literals_in_calls_count_as_requests() {
-        check("x = get_secret('A') + magnus.get_secret( secret_name = \"B\" )", &["A", "B"], &[]);
+        check(
+            "x = get_secret('A') + magnus.get_secret( secret_name = \"B\" )",
+            &["A", "B"],
+            &[],
+        );
         check(
             "get_from_catalog('**/*'); get_from_catalog(name=\"a.csv\", x)",
             &[],
             &["**/*", "a.csv"],
         );
-        check("from magnus import get_secret, get_from_catalog\nprint('A')", &[], &[]);
+        check(
+            "from magnus import get_secret, get_from_catalog\nprint('A')",
+            &[],
+            &[],
+        );
         check("forget_secret('A')", &[], &[]);
         // A computed name or pattern can be anything.
         check("get_from_catalog(f'{x}.csv')", &[], &["**"]);
         check("get_from_catalog('a' + x)", &[], &["**"]);
         check("from magnus import get_from_catalog as get", &[], &["**"]);
-        check("for name in ['A', 'B C', 'HOME']: get_secret(name)", &["A"], &[]);
+        check(
+            "for name in ['A', 'B C', 'HOME']: get_secret(name)",
+            &["A"],
+            &[],
+        );
     }
 
     #[test]
@@ -242,7 +289,11 @@ mod tests {
         let mut defaults = Defaults::magnus();
         defaults.environment.working_dir = Some(dir.display().to_string());
         let import_as = defaults.import_as.clone();
-        let notebook = Notebook { path: "n.ipynb".to_owned(), import_as, ..Notebook::default() };
+        let notebook = Notebook {
+            path: "n.ipynb".to_owned(),
+            import_as,
+            ..Notebook::default()
+        };
         let source = Source::new("p.yaml", "");
         let mut report = Report::new(&source);
         report.files = Some(FileStack::of("p.yaml"));

@@ -45,11 +45,21 @@ pub(super) fn read<'t>(
     };
     let iterate_as = iterate_as.and_then(|field| read_parameter_name(field, report));
     let iterate_as = iterate_as.map(|name| name.value.to_owned());
-    let glob = fields.text("glob", report).and_then(|glob| check_glob(glob, report));
+    let glob = fields
+        .text("glob", report)
+        .and_then(|glob| check_glob(glob, report));
     let batch = batch.and_then(|field| field.unsigned(1, u32::MAX.into(), report));
     let batch = batch.map(|size| size as u32);
     // After an error in one of the optional keys, the errors in the branch are still reported.
-    Some((MapItems { source: source?, glob, batch, iterate_as }, sources))
+    Some((
+        MapItems {
+            source: source?,
+            glob,
+            batch,
+            iterate_as,
+        },
+        sources,
+    ))
 }
 
 fn read_matrix<'t>(
@@ -65,7 +75,10 @@ fn read_matrix<'t>(
     let dimensions = keys.iter().map(|(key, value)| {
         let is_name = check_parameter_name(key, report);
         let values = read_values(Field { key, value }, sources, report)?;
-        is_name.then(|| Dimension { key: key.value.to_owned(), values })
+        is_name.then(|| Dimension {
+            key: key.value.to_owned(),
+            values,
+        })
     });
     // All keys are read, so that all errors are reported.
     dimensions.collect::<Vec<_>>().into_iter().collect()
@@ -79,7 +92,10 @@ fn read_values<'t>(
     match field.value.view() {
         View::List(_) => to_value(field.value, report).map(DimensionValues::List),
         View::Scalar(scalar) if scalar.text.starts_with('$') => {
-            let name = Spanned { value: &scalar.text[1..], span: scalar.span };
+            let name = Spanned {
+                value: &scalar.text[1..],
+                span: scalar.span,
+            };
             sources.push(name);
             check_parameter_name(name, report)
                 .then(|| DimensionValues::Parameter(name.value.to_owned()))
@@ -92,7 +108,9 @@ fn check_glob(glob: Spanned<&str>, report: &mut Report<'_>) -> Option<String> {
     if let Err(reason) = PathPattern::validate(glob.value) {
         let message = format!("invalid path pattern `{}`: {reason}", sanitize(glob.value));
         let help = "use a pattern relative to the directory, such as `*.csv` or `**/*.jpg`";
-        report.error(DiagnosticCode::CatalogPath, glob.span, message).help(help);
+        report
+            .error(DiagnosticCode::CatalogPath, glob.span, message)
+            .help(help);
         return None;
     }
     Some(glob.value.to_owned())
@@ -102,14 +120,18 @@ fn check_glob(glob: Spanned<&str>, report: &mut Report<'_>) -> Option<String> {
 pub(super) fn reject_duplicate_names(fields: &Fields<'_>, report: &mut Report<'_>) {
     let matrix = fields.get("matrix").and_then(|field| field.value.as_map());
     let keys = matrix.into_iter().flat_map(|keys| keys.iter());
-    let mut seen: HashMap<_, _> =
-        keys.map(|(key, _)| (key.value, ("a key of `matrix`", key.span))).collect();
+    let mut seen: HashMap<_, _> = keys
+        .map(|(key, _)| (key.value, ("a key of `matrix`", key.span)))
+        .collect();
     for (key, owner) in [("iterate_as", "`iterate_as`"), ("index_as", "`index_as`")] {
         let Some(View::Scalar(name)) = fields.non_empty(key).map(|field| field.value.view()) else {
             continue;
         };
         if let Some((first, span)) = seen.insert(name.text, (owner, name.span)) {
-            let message = format!("{first} and {owner} are both set to `{}`", sanitize(name.text));
+            let message = format!(
+                "{first} and {owner} are both set to `{}`",
+                sanitize(name.text)
+            );
             report
                 .error(DiagnosticCode::Declaration, name.span, message)
                 .note(span, "also used here")
@@ -127,14 +149,19 @@ pub(super) fn read_allowance(
         if let Some(name) = name.filter(|_| !fields.has_misspelling_of("allow_failures")) {
             let message = "`failures_as` needs `allow_failures`";
             let help = "add `allow_failures: all`, or the number of items that may fail";
-            report.error(DiagnosticCode::MissingKey, name.key.span, message).help(help);
+            report
+                .error(DiagnosticCode::MissingKey, name.key.span, message)
+                .help(help);
         }
         return None;
     };
     let max = match field.value.view() {
         View::Invalid => return None,
         View::Scalar(scalar) if scalar.text == "all" => Some(None),
-        View::Scalar(scalar) => scalar.unsigned().and_then(|max| u32::try_from(max).ok()).map(Some),
+        View::Scalar(scalar) => scalar
+            .unsigned()
+            .and_then(|max| u32::try_from(max).ok())
+            .map(Some),
         View::List(_) | View::Map(_) => None,
     };
     if max.is_none() {
@@ -144,5 +171,8 @@ pub(super) fn read_allowance(
     }
     let name = name.and_then(|field| read_parameter_name(field, report));
     let name = name.map_or(FailureAllowance::DEFAULT_FAILURES_AS, |name| name.value);
-    Some(FailureAllowance { max: max?, failures_as: name.to_owned() })
+    Some(FailureAllowance {
+        max: max?,
+        failures_as: name.to_owned(),
+    })
 }

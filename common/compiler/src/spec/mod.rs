@@ -186,14 +186,19 @@ impl<'t> StepSpec<'t> {
 
     /// True for a finalizer: its condition calls `failure()` or `always()`.
     pub fn is_finalizer(&self) -> bool {
-        let references = self.condition.as_ref().map(|condition| &condition.references);
+        let references = self
+            .condition
+            .as_ref()
+            .map(|condition| &condition.references);
         references.is_some_and(|references| references.calls_failure || references.calls_always)
     }
 
     /// The steps whose states its condition refers to.
     pub fn states(&self) -> impl Iterator<Item = &str> {
         let condition = self.condition.iter();
-        condition.flat_map(|condition| &condition.references.steps).map(String::as_str)
+        condition
+            .flat_map(|condition| &condition.references.steps)
+            .map(String::as_str)
     }
 }
 

@@ -18,17 +18,25 @@ pub(crate) fn read(
     report: &mut Report<'_>,
 ) -> Option<Function> {
     let path = field.text(report)?;
-    let stem = path.value.trim().strip_suffix(SUFFIX).filter(|stem| !stem.is_empty());
+    let stem = path
+        .value
+        .trim()
+        .strip_suffix(SUFFIX)
+        .filter(|stem| !stem.is_empty());
     let Some(stem) = stem.filter(|stem| stem.len() < COMMAND_ARGUMENT_BYTES_MAX / 2) else {
         let message = format!("invalid notebook path `{}`", sanitize(path.value));
         let help = "the path must end with `.ipynb`";
-        report.error(DiagnosticCode::Command, path.span, message).help(help);
+        report
+            .error(DiagnosticCode::Command, path.span, message)
+            .help(help);
         return None;
     };
     let mut text = |key: &str| step.text(key, report);
     let (output, tag) = (text("notebook_output_path"), text("output_cell_tag"));
-    let output_path =
-        output.map_or_else(|| format!("{stem}_out{SUFFIX}"), |configured| configured.value.into());
+    let output_path = output.map_or_else(
+        || format!("{stem}_out{SUFFIX}"),
+        |configured| configured.value.into(),
+    );
     // The executed notebook is stored like any other artifact.
     if let Err(reason) = PathPattern::validate(&output_path) {
         let message = format!(

@@ -71,7 +71,9 @@ pub(crate) fn parse_input(kind: ParameterKind, text: &str) -> Option<Value> {
         return kind.parse(text);
     }
     // The values of an earlier run, and those from the API, come as JSON.
-    let json = Value::parse(text).ok().filter(|_| text.starts_with(['{', '"']));
+    let json = Value::parse(text)
+        .ok()
+        .filter(|_| text.starts_with(['{', '"']));
     Some(json.unwrap_or_else(|| Value::text(text))).filter(|value| accepts_input(kind, value))
 }
 
@@ -88,7 +90,9 @@ pub(crate) fn read_typed(kind: ParameterKind, yaml: Yaml<'_>, value: Value) -> O
 }
 
 pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<ParameterSpec<'t>> {
-    let Some(map) = field.map(report) else { return Vec::new() };
+    let Some(map) = field.map(report) else {
+        return Vec::new();
+    };
     let mut parameters = Vec::with_capacity(map.len());
     for (name, value) in map.iter() {
         check_templates(value, report);
@@ -102,7 +106,9 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
             );
             let help = format!("read it from `DAGMAR_PRM_{}` or from the file", name.value);
             let help = format!("{help} `$DAGMAR_PARAMETERS`");
-            report.warning(DiagnosticCode::HiddenParameter, name.span, message).help(help);
+            report
+                .warning(DiagnosticCode::HiddenParameter, name.span, message)
+                .help(help);
         }
         parameters.extend(match value.view() {
             View::Map(map) if is_declaration(map) || is_misspelled(map) => {
@@ -126,7 +132,9 @@ pub(super) fn check_parameter_name(name: Spanned<&str>, report: &mut Report<'_>)
     let is_name = parameter::is_name(name.value);
     if !is_name {
         let message = format!("invalid parameter name `{}`", sanitize(name.value));
-        report.error(DiagnosticCode::Declaration, name.span, message).help(parameter::NAME_RULE);
+        report
+            .error(DiagnosticCode::Declaration, name.span, message)
+            .help(parameter::NAME_RULE);
     }
     is_name
 }
@@ -147,11 +155,13 @@ fn is_declaration(map: Map<'_>) -> bool {
 
 /// True if a mapping has almost the keys of a declaration, which suggests a typo.
 fn is_misspelled(map: Map<'_>) -> bool {
-    map.iter().any(|(key, value)| match nearest(key.value, key_tables::PARAMETER.names()) {
-        Some("type") => is_kind(value),
-        Some("default") => true,
-        _ => false,
-    })
+    map.iter().any(
+        |(key, value)| match nearest(key.value, key_tables::PARAMETER.names()) {
+            Some("type") => is_kind(value),
+            Some("default") => true,
+            _ => false,
+        },
+    )
 }
 
 fn check_templates(default: Yaml<'_>, report: &mut Report<'_>) {
@@ -181,13 +191,18 @@ fn read_declaration<'t>(
         None if fields.has_misspelling_of("default") => return None,
         None => None,
     };
-    let choices = fields.get("choices").map_or(Some(Vec::new()), |it| read_choices(it, report))?;
+    let choices = fields
+        .get("choices")
+        .map_or(Some(Vec::new()), |it| read_choices(it, report))?;
     let kind = match (fields.get("type"), &default) {
         (Some(field), _) => read_kind(field, report)?,
         (None, Some((_, value))) => ParameterKind::of(value),
         (None, None) => {
             let mut kinds = choices.iter().map(|(_, value)| ParameterKind::of(value));
-            kinds.next().filter(|first| kinds.all(|kind| kind == *first)).unwrap_or_default()
+            kinds
+                .next()
+                .filter(|first| kinds.all(|kind| kind == *first))
+                .unwrap_or_default()
         }
     };
     let choices = choices.into_iter().map(|(yaml, value)| {
@@ -209,15 +224,21 @@ fn read_declaration<'t>(
             let typed = read_typed(kind, field.value, value);
             if typed.is_none() {
                 let is_time = matches!(kind, ParameterKind::Date | ParameterKind::DateTime);
-                let found =
-                    if is_time { describe_value(field.value) } else { field.value.kind().into() };
+                let found = if is_time {
+                    describe_value(field.value)
+                } else {
+                    field.value.kind().into()
+                };
                 let (name, expected) = (name.value, describe_kind(kind));
                 let message =
                     format!("the default of parameter {name} must be {expected}, found {found}");
                 report.error(DiagnosticCode::ParameterType, field.span(), message);
                 return None;
             }
-            if let Some(message) = typed.as_ref().and_then(|value| check_choice(&choices, value)) {
+            if let Some(message) = typed
+                .as_ref()
+                .and_then(|value| check_choice(&choices, value))
+            {
                 let message = format!("the default of parameter {} {message}", name.value);
                 report.error(DiagnosticCode::ParameterType, field.span(), message);
                 return None;
@@ -242,7 +263,9 @@ fn read_choices<'t>(field: Field<'t>, report: &mut Report<'_>) -> Option<Vec<(Ya
         report.error(DiagnosticCode::Empty, field.key.span, "`choices` is empty");
         return None;
     }
-    list.iter().map(|yaml| Some((yaml, to_value(yaml, report)?))).collect()
+    list.iter()
+        .map(|yaml| Some((yaml, to_value(yaml, report)?)))
+        .collect()
 }
 
 /// The end of a message, if `choices` does not allow the value: `must be one of a, b, found "c"`.
@@ -258,8 +281,15 @@ pub(crate) fn check_choice(choices: &[Value], value: &Value) -> Option<String> {
     if choices.is_empty() || choices.iter().any(is_same) {
         return None;
     }
-    let all: Vec<String> = choices.iter().map(|choice| sanitize(&choice.unquoted())).collect();
-    Some(format!("must be one of {}, found {}", all.join(", "), sanitize(value.raw_json())))
+    let all: Vec<String> = choices
+        .iter()
+        .map(|choice| sanitize(&choice.unquoted()))
+        .collect();
+    Some(format!(
+        "must be one of {}, found {}",
+        all.join(", "),
+        sanitize(value.raw_json())
+    ))
 }
 
 pub(super) fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<ParameterKind> {
@@ -271,6 +301,8 @@ pub(super) fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<Par
     let help = did_you_mean(word.value, KINDS.iter().map(|(known, _)| *known));
     let all =
         "expected one of: any, boolean, integer, number, text, date, datetime, list, object, file, dir".to_owned();
-    report.error(DiagnosticCode::Declaration, word.span, message).help(help.unwrap_or(all));
+    report
+        .error(DiagnosticCode::Declaration, word.span, message)
+        .help(help.unwrap_or(all));
     None
 }

@@ -25,15 +25,23 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
             return None;
         }
     };
-    if top.iter().all(|(key, _)| key_tables::CONFIGURATION.has(key.value)) {
+    if top
+        .iter()
+        .all(|(key, _)| key_tables::CONFIGURATION.has(key.value))
+    {
         let message = "this file is a configuration, not a pipeline";
         let help = "pass it with `dagmar run PIPELINE -c FILE`";
-        report.error(DiagnosticCode::WrongType, top.span, message).help(help);
+        report
+            .error(DiagnosticCode::WrongType, top.span, message)
+            .help(help);
         return None;
     }
     let Some((key, value)) = top.get("dag") else {
         let fields = Fields::read(top, key_tables::PIPELINE, "a pipeline", report);
-        let start = SourceSpan { start: top.span.start, end: top.span.start };
+        let start = SourceSpan {
+            start: top.span.start,
+            end: top.span.start,
+        };
         return read_pipeline(start, &fields, fields.get("parameters"), false, report);
     };
     warn_beside_dag(top, report);
@@ -58,11 +66,16 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
 pub(crate) fn report_empty(report: &mut Report<'_>) {
     let message = "the pipeline is empty: missing `steps`";
     let help = "for example, `steps: {hello: {command: echo hello}}`";
-    report.error(DiagnosticCode::Empty, SourceSpan::default(), message).help(help);
+    report
+        .error(DiagnosticCode::Empty, SourceSpan::default(), message)
+        .help(help);
 }
 
 fn reject_root<T>(root: Yaml<'_>, report: &mut Report<'_>) -> Option<T> {
-    let message = format!("a pipeline must be a mapping with `steps`, found {}", root.kind());
+    let message = format!(
+        "a pipeline must be a mapping with `steps`, found {}",
+        root.kind()
+    );
     report.error(DiagnosticCode::WrongType, root.span(), message);
     None
 }
@@ -81,28 +94,54 @@ fn read_pipeline<'t>(
     let (name, description) = (text("name"), text("description"));
     let limit = fields.either("time_limit", "max_time", report);
     let time_limit = limit.and_then(|field| field.duration(report));
-    let parameters = parameters.map(|field| parameter::read(field, report)).unwrap_or_default();
+    let parameters = parameters
+        .map(|field| parameter::read(field, report))
+        .unwrap_or_default();
     let settings = settings::read(fields, &name, &parameters, report);
-    let result = fields.get("result").and_then(|field| result::read(field, report));
+    let result = fields
+        .get("result")
+        .and_then(|field| result::read(field, report));
     let sections = fields.get("sections").and_then(|field| field.map(report));
     let defaults = if is_magnus {
         Defaults::magnus()
     } else {
-        Defaults { conversion: report.value_defaults.conversion, ..Defaults::default() }
+        Defaults {
+            conversion: report.value_defaults.conversion,
+            ..Defaults::default()
+        }
     };
     let own_secrets = fields.get("secrets");
     if let Some(own_secrets) = own_secrets.filter(|_| report.is_dynamic) {
         let message = "a generated section cannot set its own secrets provider";
         let help = "remove `secrets`, or move it to the pipeline file";
-        report.error(DiagnosticCode::UnknownKey, own_secrets.key.span, message).help(help);
+        report
+            .error(DiagnosticCode::UnknownKey, own_secrets.key.span, message)
+            .help(help);
     }
     let own_secrets = own_secrets.and_then(|field| secrets::read_source(field, report));
-    let secrets = report.configuration.secrets().or(own_secrets).unwrap_or_default();
+    let secrets = report
+        .configuration
+        .secrets()
+        .or(own_secrets)
+        .unwrap_or_default();
     let caching = report.cache_defaults.clone();
-    let defaults =
-        Defaults { sections, secrets, caching, ..defaults }.with_overrides(fields, report);
+    let defaults = Defaults {
+        sections,
+        secrets,
+        caching,
+        ..defaults
+    }
+    .with_overrides(fields, report);
     let root = read_section(span, fields, &defaults, report)?;
-    Some(PipelineSpec { name, description, parameters, time_limit, settings, result, root })
+    Some(PipelineSpec {
+        name,
+        description,
+        parameters,
+        time_limit,
+        settings,
+        result,
+        root,
+    })
 }
 
 /// Reads a section. A missing `steps` is reported at `span`.
@@ -125,7 +164,9 @@ pub(crate) fn read_section<'t>(
         View::List(_) => {
             let message = "`steps` must be a mapping of names to steps, found a list";
             let help = "write each step as `NAME: {command: …}`, without a leading dash";
-            report.error(DiagnosticCode::WrongType, field.key.span, message).help(help);
+            report
+                .error(DiagnosticCode::WrongType, field.key.span, message)
+                .help(help);
             return None;
         }
         View::Map(_) => {
@@ -156,7 +197,12 @@ pub(crate) fn read_section<'t>(
         steps.push(step::read(name, value, defaults, report));
     }
     confusables::check(steps.iter().map(|step| step.name), report);
-    Some(SectionSpec { span: field.key.span, start_at, steps, fail_fast: fail_fast == Some(true) })
+    Some(SectionSpec {
+        span: field.key.span,
+        start_at,
+        steps,
+        fail_fast: fail_fast == Some(true),
+    })
 }
 
 /// Warns about an annotation (`x-…`) among the steps that looks like a step.
@@ -164,12 +210,16 @@ fn warn_of_step_like_annotation(name: Spanned<&str>, value: Yaml<'_>, report: &m
     if matches!(value.view(), View::Map(_)) && !value.has_anchor() {
         let message = format!("`{}` is an annotation, not a step", sanitize(name.value));
         let help = "keys that start with `x-` are ignored; rename the step to run it";
-        report.warning(DiagnosticCode::StepLikeAnnotation, name.span, message).help(help);
+        report
+            .warning(DiagnosticCode::StepLikeAnnotation, name.span, message)
+            .help(help);
     }
 }
 
 fn check_name(name: Spanned<&str>, report: &mut Report<'_>) {
-    let Err(error) = check_step_name(name.value) else { return };
+    let Err(error) = check_step_name(name.value) else {
+        return;
+    };
     let text = sanitize(name.value);
     let (message, help) = match error {
         StepNameError::Empty => ("a step name must not be empty".to_owned(), None),
@@ -185,14 +235,22 @@ fn check_name(name: Spanned<&str>, report: &mut Report<'_>) {
         ),
         StepNameError::Control(c) => {
             let number = c as u32;
-            (format!("the control character U+{number:04X} is not allowed in a name"), None)
+            (
+                format!("the control character U+{number:04X} is not allowed in a name"),
+                None,
+            )
         }
         StepNameError::Bidirectional(c) => {
             let number = c as u32;
-            (format!("the bidirectional control U+{number:04X} is not allowed in a name"), None)
+            (
+                format!("the bidirectional control U+{number:04X} is not allowed in a name"),
+                None,
+            )
         }
     };
-    report.error(DiagnosticCode::StepName, name.span, message).help_if(help);
+    report
+        .error(DiagnosticCode::StepName, name.span, message)
+        .help_if(help);
 }
 
 /// Warns about keys next to `dag` that resemble keys of the language. Others are allowed, since
@@ -210,6 +268,8 @@ fn warn_beside_dag(top: Map<'_>, report: &mut Report<'_>) {
             None => continue,
         };
         let message = format!("`{}` is ignored outside `dag`", sanitize(name));
-        report.warning(DiagnosticCode::KeyOutsideDag, key.span, message).help(help);
+        report
+            .warning(DiagnosticCode::KeyOutsideDag, key.span, message)
+            .help(help);
     }
 }

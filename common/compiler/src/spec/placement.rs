@@ -60,7 +60,9 @@ pub(crate) fn read_amounts(
             _ => field.unsigned(0, u64::from(u32::MAX), report),
         };
         // An amount of zero is not a requirement.
-        let Some(amount) = amount.filter(|amount| *amount > 0) else { continue };
+        let Some(amount) = amount.filter(|amount| *amount > 0) else {
+            continue;
+        };
         warn_if_unschedulable(field, amount, report);
         placement.amounts.push((name.to_owned(), amount));
     }
@@ -74,12 +76,16 @@ fn check_resource_name(field: Field<'_>, report: &mut Report<'_>) -> bool {
     if let Some((_, suggestion)) = RESOURCE_ALIASES.iter().find(|(word, _)| *word == lower) {
         let message = format!("unknown key `{}` in `resources`", sanitize(name));
         let help = format!("did you mean `{suggestion}`?");
-        report.error(DiagnosticCode::UnknownKey, field.key.span, message).help(help);
+        report
+            .error(DiagnosticCode::UnknownKey, field.key.span, message)
+            .help(help);
         return false;
     }
     if !is_resource_name(name) {
         let message = format!("invalid resource name `{}`", sanitize(name));
-        report.error(DiagnosticCode::UnknownKey, field.key.span, message).help(RESOURCE_NAME_RULE);
+        report
+            .error(DiagnosticCode::UnknownKey, field.key.span, message)
+            .help(RESOURCE_NAME_RULE);
         return false;
     }
     true
@@ -88,8 +94,10 @@ fn check_resource_name(field: Field<'_>, report: &mut Report<'_>) -> bool {
 /// Warns if the pipeline runs locally and this machine has less than `amount`.
 fn warn_if_unschedulable(field: Field<'_>, amount: u64, report: &mut Report<'_>) {
     let name = field.key.value;
-    let Some(available) =
-        report.capacity.as_ref().map(|capacity| amount_of(&capacity.amounts, name))
+    let Some(available) = report
+        .capacity
+        .as_ref()
+        .map(|capacity| amount_of(&capacity.amounts, name))
     else {
         return;
     };
@@ -97,7 +105,9 @@ fn warn_if_unschedulable(field: Field<'_>, amount: u64, report: &mut Report<'_>)
         let (requested, available) = (format_amount(name, amount), format_amount(name, available));
         let message = format!("the step requests {requested}, but this machine has {available}");
         let help = "the step will wait indefinitely; lower the request";
-        report.warning(DiagnosticCode::ExceedsCapacity, field.span(), message).help(help);
+        report
+            .warning(DiagnosticCode::ExceedsCapacity, field.span(), message)
+            .help(help);
     }
 }
 
@@ -111,7 +121,9 @@ fn read_memory(field: Field<'_>, report: &mut Report<'_>) -> Option<u64> {
         let found = describe_value(field.value);
         let message = format!("`memory` must be a size such as `4GB`, found {found}");
         let help = "use MB, GB or TB, or MiB, GiB or TiB for powers of 1024";
-        report.error(DiagnosticCode::Number, field.span(), message).help(help);
+        report
+            .error(DiagnosticCode::Number, field.span(), message)
+            .help(help);
     }
     bytes
 }
@@ -120,14 +132,20 @@ fn read_priority(field: Field<'_>, report: &mut Report<'_>) -> Option<i32> {
     let View::Scalar(scalar) = field.value.view() else {
         return field.reject("an integer", report);
     };
-    let number = scalar.text.parse().ok().filter(|number: &i32| number.abs() <= PRIORITY_MAX);
+    let number = scalar
+        .text
+        .parse()
+        .ok()
+        .filter(|number: &i32| number.abs() <= PRIORITY_MAX);
     if number.is_none() {
         let found = describe_value(field.value);
         let message = format!(
             "`priority` must be an integer from -{PRIORITY_MAX} to {PRIORITY_MAX}, found {found}"
         );
         let help = "higher priorities run first";
-        report.error(DiagnosticCode::Number, field.span(), message).help(help);
+        report
+            .error(DiagnosticCode::Number, field.span(), message)
+            .help(help);
     }
     number
 }
@@ -135,13 +153,19 @@ fn read_priority(field: Field<'_>, report: &mut Report<'_>) -> Option<i32> {
 fn read_labels(field: Field<'_>, placement: &mut Placement, report: &mut Report<'_>) {
     let Some(map) = field.map(report) else { return };
     for (key, value) in map.iter() {
-        let Some(text) = Field { key, value }.text(report) else { continue };
+        let Some(text) = Field { key, value }.text(report) else {
+            continue;
+        };
         if !is_resource_name(key.value) || !graph::is_label_value(text.value) {
             let message = format!("invalid label name `{}`", sanitize(key.value));
-            report.error(DiagnosticCode::UnknownKey, key.span, message).help(RESOURCE_NAME_RULE);
+            report
+                .error(DiagnosticCode::UnknownKey, key.span, message)
+                .help(RESOURCE_NAME_RULE);
             continue;
         }
-        placement.requires.push((key.value.to_owned(), text.value.to_owned()));
+        placement
+            .requires
+            .push((key.value.to_owned(), text.value.to_owned()));
     }
     placement.requires.sort();
 }

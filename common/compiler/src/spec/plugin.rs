@@ -16,11 +16,15 @@ pub(crate) fn is_plugin(kind: Spanned<&str>) -> bool {
 pub(crate) fn options<'t>(block: Field<'t>, report: &mut Report<'_>) -> Vec<Field<'t>> {
     let mut fields = |field: Field<'t>| {
         let entries = field.map(report).into_iter().flat_map(|map| map.iter());
-        entries.map(|(key, value)| Field { key, value }).collect::<Vec<_>>()
+        entries
+            .map(|(key, value)| Field { key, value })
+            .collect::<Vec<_>>()
     };
     let mut options = fields(block);
-    let config =
-        options.iter().copied().find(|field| field.key.value == "config" && !field.is_empty());
+    let config = options
+        .iter()
+        .copied()
+        .find(|field| field.key.value == "config" && !field.is_empty());
     options.retain(|field| !["type", "config"].contains(&field.key.value));
     options.extend(config.into_iter().flat_map(fields));
     options
@@ -39,7 +43,9 @@ pub(crate) fn read(
     let plugin = Plugin::new(kind.value.strip_prefix(Plugin::PREFIX)?, &config.into());
     let reject = |reason: &_| {
         let message = format!("invalid plugin `{}`", sanitize(kind.value));
-        report.error(DiagnosticCode::UnknownType, kind.span, message).help(format!("{reason}"));
+        report
+            .error(DiagnosticCode::UnknownType, kind.span, message)
+            .help(format!("{reason}"));
     };
     plugin.inspect_err(reject).ok()
 }

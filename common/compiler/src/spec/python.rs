@@ -22,7 +22,9 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEn
         if !PythonEnvironment::is_version(version.value) {
             let message = format!("invalid Python version `{}`", sanitize(version.value));
             let help = "quote the version, as in `version: \"3.12\"`";
-            report.error(DiagnosticCode::Command, version.span, message).help(help);
+            report
+                .error(DiagnosticCode::Command, version.span, message)
+                .help(help);
             return None;
         }
         environment.version = version.value.to_owned();
@@ -39,13 +41,17 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEn
         if let Some((name, export)) = FOREIGN_LOCKFILES.iter().find(|(other, _)| *other == name) {
             let message = format!("cannot install packages from `{name}`");
             let help = format!("run `{export}`, and set `lockfile: requirements.txt`");
-            report.error(DiagnosticCode::Command, field.key.span, message).help(help);
+            report
+                .error(DiagnosticCode::Command, field.key.span, message)
+                .help(help);
             return None;
         }
         if let Some(other) = fields.get("requirements") {
             let message = "`requirements` and `lockfile` cannot be combined";
             let help = "remove `requirements`: the lockfile already lists all packages";
-            report.error(DiagnosticCode::SynonymousKeys, other.key.span, message).help(help);
+            report
+                .error(DiagnosticCode::SynonymousKeys, other.key.span, message)
+                .help(help);
         }
     }
     Some(environment)

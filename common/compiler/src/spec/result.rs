@@ -22,14 +22,22 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<ResultSp
     match arguments::read_entry("result", field, report)? {
         StepArgument::Parameter { from, .. } => Some(ResultSpec {
             value: run_result::parameter(&from),
-            reference: Some(Spanned { value: from, span: field.value.span() }),
+            reference: Some(Spanned {
+                value: from,
+                span: field.value.span(),
+            }),
         }),
         StepArgument::Value { value, .. } if value.raw_json().len() > RESULT_BYTES_MAX => {
             let message = format!("`result` is larger than {} MiB", RESULT_BYTES_MAX >> 20);
             let help = "let a step compute the value, and refer to its output";
-            report.error(DiagnosticCode::TooLarge, field.key.span, message).help(help);
+            report
+                .error(DiagnosticCode::TooLarge, field.key.span, message)
+                .help(help);
             None
         }
-        StepArgument::Value { value, .. } => Some(ResultSpec { value, reference: None }),
+        StepArgument::Value { value, .. } => Some(ResultSpec {
+            value,
+            reference: None,
+        }),
     }
 }

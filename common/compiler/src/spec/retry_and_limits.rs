@@ -11,7 +11,9 @@ use crate::yaml::View;
 
 /// Returns a task that has the step's policy, and defaults for everything else.
 pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Task {
-    let mutex = step.get("mutex").and_then(|field| read_pool_name(field, "mutex", report));
+    let mutex = step
+        .get("mutex")
+        .and_then(|field| read_pool_name(field, "mutex", report));
     if let (Some(mutex), Some(pool)) = (step.get("mutex"), step.get("pool")) {
         report
             .error(
@@ -22,7 +24,10 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Task {
             .note(mutex.key.span, "is a pool with one slot")
             .help("remove one of them");
     }
-    let mut task = Task { mutex, ..Task::default() };
+    let mut task = Task {
+        mutex,
+        ..Task::default()
+    };
     let retry = step.get("retry");
     let nested = retry.and_then(|retry| read_retry(retry, &mut task, report));
     if let Some(attempts) = step.get("max_attempts") {
@@ -61,7 +66,9 @@ pub(super) fn read_pool_name(
     let name = field.text(report)?;
     if !graph::is_pool_name(name.value) {
         let message = format!("invalid {key} name `{}`", sanitize(name.value));
-        report.error(DiagnosticCode::MutexName, name.span, message).help(graph::POOL_NAME_RULE);
+        report
+            .error(DiagnosticCode::MutexName, name.span, message)
+            .help(graph::POOL_NAME_RULE);
         return None;
     }
     Some(name.value.to_owned())
@@ -80,8 +87,12 @@ fn read_retry<'t>(retry: Field<'t>, task: &mut Task, report: &mut Report<'_>) ->
         return retry.reject("a number or a mapping", report);
     };
     let fields = Fields::read(map, key_tables::RETRY, "`retry`", report);
-    task.backoff = fields.get("backoff").and_then(|backoff| read_backoff(backoff, report));
-    task.retry_on = fields.get("on").map_or_else(Vec::new, |on| read_exit_codes(on, report));
+    task.backoff = fields
+        .get("backoff")
+        .and_then(|backoff| read_backoff(backoff, report));
+    task.retry_on = fields
+        .get("on")
+        .map_or_else(Vec::new, |on| read_exit_codes(on, report));
     let attempts = fields.get("max_attempts");
     if let Some(number) = attempts.and_then(|attempts| read_attempts(attempts, report)) {
         task.max_attempts = number;
@@ -92,11 +103,17 @@ fn read_retry<'t>(retry: Field<'t>, task: &mut Task, report: &mut Report<'_>) ->
 /// Reads the retryable exit codes.
 fn read_exit_codes(field: Field<'_>, report: &mut Report<'_>) -> Vec<u8> {
     let list = field.list(report);
-    let codes = list.into_iter().flat_map(|list| list.iter()).filter_map(|value| {
-        Field { key: field.key, value }
+    let codes = list
+        .into_iter()
+        .flat_map(|list| list.iter())
+        .filter_map(|value| {
+            Field {
+                key: field.key,
+                value,
+            }
             .unsigned(1, u64::from(u8::MAX), report)
             .map(|code| code as u8)
-    });
+        });
     let mut codes: Vec<u8> = codes.collect();
     codes.sort_unstable();
     codes.dedup();
@@ -104,14 +121,19 @@ fn read_exit_codes(field: Field<'_>, report: &mut Report<'_>) -> Vec<u8> {
 }
 
 fn read_attempts(field: Field<'_>, report: &mut Report<'_>) -> Option<u32> {
-    field.unsigned(1, u64::from(ATTEMPTS_MAX), report).map(|number| number as u32)
+    field
+        .unsigned(1, u64::from(ATTEMPTS_MAX), report)
+        .map(|number| number as u32)
 }
 
 /// Reads `5s`, which doubles up to a default, or `{first: 5s, most: 1m}`.
 fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
     let View::Map(map) = field.value.view() else {
         let initial = field.duration(report)?;
-        return Some(Backoff { initial, max: BACKOFF_CAP_DEFAULT.max(initial) });
+        return Some(Backoff {
+            initial,
+            max: BACKOFF_CAP_DEFAULT.max(initial),
+        });
     };
     let fields = Fields::read(map, key_tables::BACKOFF, "`backoff`", report);
     let Some(initial) = fields.get("first") else {
@@ -123,7 +145,10 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
     };
     let initial = initial.duration(report);
     let Some(field) = fields.get("most") else {
-        return initial.map(|initial| Backoff { initial, max: BACKOFF_CAP_DEFAULT.max(initial) });
+        return initial.map(|initial| Backoff {
+            initial,
+            max: BACKOFF_CAP_DEFAULT.max(initial),
+        });
     };
     let (max, initial) = (field.duration(report)?, initial?);
     if max < initial {
@@ -138,7 +163,9 @@ fn read_resources(field: Field<'_>, task: &mut Task, report: &mut Report<'_>) {
     let Some(map) = field.map(report) else { return };
     let fields = Fields::read(map, key_tables::RESOURCES, "`resources`", report);
     placement::read_amounts(&fields, &mut task.placement, report);
-    let Some(cpus) = fields.get("cpus") else { return };
+    let Some(cpus) = fields.get("cpus") else {
+        return;
+    };
     let millis = match cpus.value.view() {
         View::Invalid => return,
         View::Scalar(scalar) => parse_cpus(scalar.text),
@@ -154,7 +181,9 @@ fn read_resources(field: Field<'_>, task: &mut Task, report: &mut Report<'_>) {
                 let message =
                     format!("the step requests {requested}, but this machine has {capacity}");
                 let help = format!("the step will wait indefinitely; request at most {capacity}");
-                report.warning(DiagnosticCode::ExceedsCapacity, cpus.span(), message).help(help);
+                report
+                    .warning(DiagnosticCode::ExceedsCapacity, cpus.span(), message)
+                    .help(help);
             }
         }
         _ => {
@@ -162,7 +191,9 @@ fn read_resources(field: Field<'_>, task: &mut Task, report: &mut Report<'_>) {
             let found = describe_value(cpus.value);
             let message = format!("`cpus` must be a number from 0.001 to {max}, found {found}");
             let help = "for example, `2`, or `0.5` for half a CPU";
-            report.error(DiagnosticCode::Number, cpus.span(), message).help(help);
+            report
+                .error(DiagnosticCode::Number, cpus.span(), message)
+                .help(help);
         }
     }
 }

@@ -14,11 +14,18 @@ use crate::suggest::did_you_mean;
 use crate::yaml::View;
 
 pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Vec<Return> {
-    let Some(list) = field.list(report) else { return Vec::new() };
+    let Some(list) = field.list(report) else {
+        return Vec::new();
+    };
     let (mut returns, mut first_seen) = (Vec::new(), HashMap::new());
     for item in list.iter() {
-        let item = Field { key: field.key, value: item };
-        let Some((name, value)) = read_return(item, report) else { continue };
+        let item = Field {
+            key: field.key,
+            value: item,
+        };
+        let Some((name, value)) = read_return(item, report) else {
+            continue;
+        };
         if check_name(name, &mut first_seen, report) {
             returns.push(value);
         }
@@ -34,16 +41,23 @@ pub(crate) fn check_objects(
     report: &mut Report<'_>,
 ) {
     let Some(field) = field else { return };
-    for Return { name, .. } in returns.iter().filter(|value| value.kind == ReturnKind::Object) {
+    for Return { name, .. } in returns
+        .iter()
+        .filter(|value| value.kind == ReturnKind::Object)
+    {
         let is_python = matches!(
             function,
             Function::Process(TaskCommand::Python(_) | TaskCommand::Notebook(_))
         );
         if !is_python {
-            let message =
-                format!("a shell command cannot return the Python object `{}`", sanitize(name));
+            let message = format!(
+                "a shell command cannot return the Python object `{}`",
+                sanitize(name)
+            );
             let help = "write it to a file and list the file under `catalog`";
-            report.error(DiagnosticCode::WrongType, field.key.span, message).help(help);
+            report
+                .error(DiagnosticCode::WrongType, field.key.span, message)
+                .help(help);
         } else if !PythonFunction::is_identifier(name) {
             let message = format!("invalid Python argument name `{}`", sanitize(name));
             report.error(DiagnosticCode::Declaration, field.key.span, message);
@@ -54,11 +68,14 @@ pub(crate) fn check_objects(
 /// Reads `rows`, or `{name: rows, kind: json, type: integer}`.
 fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<&'t str>, Return)> {
     let View::Map(map) = item.value.view() else {
-        return item.text(report).map(|name| (name, Return::named(name.value)));
+        return item
+            .text(report)
+            .map(|name| (name, Return::named(name.value)));
     };
     let fields = Fields::read(map, key_tables::RETURN, "`returns`", report);
-    let kind =
-        fields.get("kind").map_or(Some(ReturnKind::default()), |kind| read_kind(kind, report));
+    let kind = fields
+        .get("kind")
+        .map_or(Some(ReturnKind::default()), |kind| read_kind(kind, report));
     let Some(name) = fields.get("name") else {
         if !fields.has_misspelling_of("name") {
             report.error(
@@ -87,19 +104,33 @@ fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<
         None => ParameterKind::Any,
     };
     let name = name.text(report)?;
-    Some((name, Return { kind: kind?, declared_type, ..Return::named(name.value) }))
+    Some((
+        name,
+        Return {
+            kind: kind?,
+            declared_type,
+            ..Return::named(name.value)
+        },
+    ))
 }
 
 fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<ReturnKind> {
     let kind = field.text(report)?;
-    let known = [ReturnKind::Value, ReturnKind::Json, ReturnKind::Metric, ReturnKind::Object];
+    let known = [
+        ReturnKind::Value,
+        ReturnKind::Json,
+        ReturnKind::Metric,
+        ReturnKind::Object,
+    ];
     if let Some(known) = known.into_iter().find(|known| known.as_str() == kind.value) {
         return Some(known);
     }
     let message = format!("unknown kind `{}`", sanitize(kind.value));
     let help = did_you_mean(kind.value, known.map(ReturnKind::as_str));
     let help = help.unwrap_or_else(|| "omit `kind` to pass on any value".to_owned());
-    report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
+    report
+        .error(DiagnosticCode::UnknownType, kind.span, message)
+        .help(help);
     None
 }
 

@@ -7,11 +7,15 @@ use crate::diagnostic::{DiagnosticCode, Report};
 
 /// Checks a task that has `reuse: true`.
 pub(super) fn check(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
-    let Some(reuse) = fields.get("reuse") else { return };
+    let Some(reuse) = fields.get("reuse") else {
+        return;
+    };
     if task.resident_function().is_none() {
         let message = "`reuse` applies only to Python functions";
         let help = "remove `reuse`, or move the code into a function with `command_type: python`";
-        report.error(DiagnosticCode::SynonymousKeys, reuse.key.span, message).help(help);
+        report
+            .error(DiagnosticCode::SynonymousKeys, reuse.key.span, message)
+            .help(help);
         return;
     }
     let (key, help) = match task.mutex {
@@ -29,14 +33,20 @@ pub(super) fn check(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
         let message = format!("`reuse` cannot be combined with `{key}`");
         report
             .error(DiagnosticCode::SynonymousKeys, reuse.key.span, message)
-            .note(conflict.key.span, "requires the process to end with its attempt")
+            .note(
+                conflict.key.span,
+                "requires the process to end with its attempt",
+            )
             .help(help);
     }
 }
 
 /// Warns if the worker does not start the process itself, which the configuration also decides.
 pub(super) fn warn_if_ineffective(task: &Task, fields: &Fields<'_>, report: &mut Report<'_>) {
-    let Some(reuse) = fields.get("reuse").filter(|_| task.resident_function().is_some()) else {
+    let Some(reuse) = fields
+        .get("reuse")
+        .filter(|_| task.resident_function().is_some())
+    else {
         return;
     };
     // An export has one notice for all of its steps.
@@ -49,5 +59,7 @@ pub(super) fn warn_if_ineffective(task: &Task, fields: &Fields<'_>, report: &mut
         (None, None) => return,
     };
     let help = "each attempt starts a new process; use `batch` on the map to do more work in each";
-    report.warning(DiagnosticCode::IneffectiveReuse, reuse.key.span, message).help(help);
+    report
+        .warning(DiagnosticCode::IneffectiveReuse, reuse.key.span, message)
+        .help(help);
 }

@@ -17,14 +17,24 @@ const KNOWN_TYPES: &str = "env, dotenv, files, command, aws-secrets-manager, exe
 
 /// Reads the names of a step's secrets.
 pub(crate) fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Vec<String> {
-    let Some(list) = field.list(report) else { return Vec::new() };
+    let Some(list) = field.list(report) else {
+        return Vec::new();
+    };
     let mut names = Vec::new();
     for value in list.iter() {
-        let Some(name) = (Field { key: field.key, value }).text(report) else { continue };
+        let Some(name) = (Field {
+            key: field.key,
+            value,
+        })
+        .text(report) else {
+            continue;
+        };
         if !is_env_name(name.value) {
             let message = format!("invalid secret name `{}`", sanitize(name.value));
             let help = "use a valid environment variable name, such as `API_TOKEN`";
-            report.error(DiagnosticCode::Variable, name.span, message).help(help);
+            report
+                .error(DiagnosticCode::Variable, name.span, message)
+                .help(help);
             continue;
         }
         names.push(name.value.to_owned());
@@ -40,9 +50,23 @@ pub(super) fn of_task(
     on_demand: BTreeSet<String>,
     source: &SecretSource,
 ) -> Secrets {
-    let on_demand = on_demand.into_iter().filter(|name| !names.contains(name)).collect();
-    let secrets = Secrets { names, on_demand, ..Secrets::default() };
-    if secrets.is_empty() { secrets } else { Secrets { source: source.clone(), ..secrets } }
+    let on_demand = on_demand
+        .into_iter()
+        .filter(|name| !names.contains(name))
+        .collect();
+    let secrets = Secrets {
+        names,
+        on_demand,
+        ..Secrets::default()
+    };
+    if secrets.is_empty() {
+        secrets
+    } else {
+        Secrets {
+            source: source.clone(),
+            ..secrets
+        }
+    }
 }
 
 /// Reads `{type: dotenv, location: .env}`. As in Magnus, the options may be nested in `config`.
@@ -50,13 +74,18 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
     if let View::List(_) = field.value.view() {
         let message = "top-level `secrets` must select a provider, such as `{type: dotenv}`";
         let help = "list secret names in the steps that use them";
-        report.error(DiagnosticCode::WrongType, field.key.span, message).help(help);
+        report
+            .error(DiagnosticCode::WrongType, field.key.span, message)
+            .help(help);
         return None;
     }
     let map = field.map(report)?;
     if let Some((_, value)) = map.get("type")
         && let View::Scalar(scalar) = value.view()
-        && let kind = (Spanned { value: scalar.text, span: scalar.span })
+        && let kind = (Spanned {
+            value: scalar.text,
+            span: scalar.span,
+        })
         && plugin::is_plugin(kind)
     {
         let options = plugin::options(field, report);
@@ -70,7 +99,11 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
     let Some(kind) = outer.get("type") else {
         if !outer.has_misspelling_of("type") {
             report
-                .error(DiagnosticCode::MissingKey, field.key.span, "`secrets` is missing `type`")
+                .error(
+                    DiagnosticCode::MissingKey,
+                    field.key.span,
+                    "`secrets` is missing `type`",
+                )
                 .help(KNOWN_TYPES);
         }
         return None;
@@ -78,7 +111,9 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
     let kind = kind.text(report)?;
     let mut text = |key: &str| {
         let field = inner.get(key).or(outer.get(key));
-        field.and_then(|field| field.text(report)).map(|text| text.value.to_owned())
+        field
+            .and_then(|field| field.text(report))
+            .map(|text| text.value.to_owned())
     };
     match kind.value {
         "env" | "env-secrets" | "env-secrets-manager" | "do-nothing" => {
@@ -86,27 +121,39 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
             let (prefix, suffix) = (prefix.unwrap_or_default(), suffix.unwrap_or_default());
             Some(SecretSource::Environment { prefix, suffix })
         }
-        "dotenv" => Some(SecretSource::Dotenv { file: text("location").unwrap_or(".env".into()) }),
-        "files" => Some(SecretSource::Files { folder: text("location").unwrap_or_default() }),
+        "dotenv" => Some(SecretSource::Dotenv {
+            file: text("location").unwrap_or(".env".into()),
+        }),
+        "files" => Some(SecretSource::Files {
+            folder: text("location").unwrap_or_default(),
+        }),
         "command" => match text("command") {
             Some(text) => Some(SecretSource::Command { text }),
             None => {
                 let message = "`secrets` is missing `command`";
                 let help = "for example, `command: pass show app/$DAGMAR_SECRET`";
-                report.error(DiagnosticCode::MissingKey, kind.span, message).help(help);
+                report
+                    .error(DiagnosticCode::MissingKey, kind.span, message)
+                    .help(help);
                 None
             }
         },
         "aws-secrets-manager" | "aws" => {
             let mut text = |key: &str| text(key).unwrap_or_default();
             let (region, prefix, location) = (text("region"), text("prefix"), text("location"));
-            Some(SecretSource::Aws { region, prefix, location })
+            Some(SecretSource::Aws {
+                region,
+                prefix,
+                location,
+            })
         }
         _ => {
             let message = format!("unknown secrets provider `{}`", sanitize(kind.value));
             let help = did_you_mean(kind.value, TYPES);
             let help = help.unwrap_or_else(|| format!("expected one of: {KNOWN_TYPES}"));
-            report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
+            report
+                .error(DiagnosticCode::UnknownType, kind.span, message)
+                .help(help);
             None
         }
     }

@@ -38,7 +38,9 @@ pub(super) fn read(
         for field in KEYS.into_iter().filter_map(|key| fields.get(key)) {
             let message = format!("a generated section cannot have `{}`", field.key.value);
             let help = "move it to the pipeline file";
-            report.error(DiagnosticCode::UnknownKey, field.key.span, message).help(help);
+            report
+                .error(DiagnosticCode::UnknownKey, field.key.span, message)
+                .help(help);
         }
         return PipelineSettings::default();
     }
@@ -49,14 +51,23 @@ pub(super) fn read(
     let partition = fields.get("partition");
     let partition_name = partition.and_then(|field| field.value.as_map()?.iter().next());
     let partition_name = partition_name.map(|(name, _)| name.value);
-    let triggers = fields.get("on").and_then(|on| triggers(on, name, partition_name, report));
-    let max_runs = fields.get("max_runs").and_then(|it| it.unsigned(1, MAX_RUNS_MAX, report));
+    let triggers = fields
+        .get("on")
+        .and_then(|on| triggers(on, name, partition_name, report));
+    let max_runs = fields
+        .get("max_runs")
+        .and_then(|it| it.unsigned(1, MAX_RUNS_MAX, report));
     let settings = PipelineSettings {
         partition: partition.and_then(|field| partitioning(field, report)),
         triggers: triggers.unwrap_or_default(),
         max_runs: max_runs.map(|count| count as u32),
-        deadline: fields.get("deadline").and_then(|field| field.duration(report)),
-        notify: fields.get("notify").map(|field| alert_rules(field, report)).unwrap_or_default(),
+        deadline: fields
+            .get("deadline")
+            .and_then(|field| field.duration(report)),
+        notify: fields
+            .get("notify")
+            .map(|field| alert_rules(field, report))
+            .unwrap_or_default(),
     };
     for parameter in parameters.iter().filter(|it| settings.binds(it.name.value)) {
         check_bound_parameter(parameter, report);
@@ -67,7 +78,13 @@ pub(super) fn read(
 /// A pipeline may declare a parameter that gets its value from logical time, if the value fits.
 fn check_bound_parameter(parameter: &ParameterSpec<'_>, report: &mut Report<'_>) {
     use ParameterKind::{Any, Date, DateTime, Text};
-    let ParameterSpec { name, kind, default, choices, .. } = parameter;
+    let ParameterSpec {
+        name,
+        kind,
+        default,
+        choices,
+        ..
+    } = parameter;
     let is_of_schedule = name.value == SCHEDULED_TIME_PARAMETER;
     let fits = matches!(kind, Any | Text | DateTime) || *kind == Date && !is_of_schedule;
     let conflict = if !fits {
@@ -82,30 +99,49 @@ fn check_bound_parameter(parameter: &ParameterSpec<'_>, report: &mut Report<'_>)
     let (source, help) = if is_of_schedule {
         ("on.schedule", "declare it as `{type: datetime}`")
     } else {
-        ("partition", "remove the declaration; `partition` declares the parameter")
+        (
+            "partition",
+            "remove the declaration; `partition` declares the parameter",
+        )
     };
-    let message =
-        format!("parameter {} gets its value from `{source}`, so it cannot {conflict}", name.value);
-    report.error(DiagnosticCode::Declaration, name.span, message).help(help);
+    let message = format!(
+        "parameter {} gets its value from `{source}`, so it cannot {conflict}",
+        name.value
+    );
+    report
+        .error(DiagnosticCode::Declaration, name.span, message)
+        .help(help);
 }
 
 fn partitioning(field: Field<'_>, report: &mut Report<'_>) -> Option<Partitioning> {
     const EXAMPLE: &str = "for example, `partition: {day: {every: day, from: 2026-10-01}}`";
-    let entries = field.value.as_map().map(|map| map.iter().collect::<Vec<_>>());
+    let entries = field
+        .value
+        .as_map()
+        .map(|map| map.iter().collect::<Vec<_>>());
     let entry = match entries.as_deref() {
         Some(&[(key, value)]) if value.as_map().is_some() => Field { key, value },
         _ if matches!(field.value.view(), View::Invalid) => return None,
         _ => {
             let message = "`partition` must map one parameter name to its `every` and `from`";
-            report.error(DiagnosticCode::Partition, field.span(), message).help(EXAMPLE);
+            report
+                .error(DiagnosticCode::Partition, field.span(), message)
+                .help(EXAMPLE);
             return None;
         }
     };
-    let fields = Fields::read(entry.map(report)?, key_tables::PARTITION, "a partition", report);
+    let fields = Fields::read(
+        entry.map(report)?,
+        key_tables::PARTITION,
+        "a partition",
+        report,
+    );
     let period = required(entry, &fields, "every", EXAMPLE, report)
         .and_then(|every| keyword(every, &Period::ALL, Period::as_str, report));
     let from = required(entry, &fields, "from", EXAMPLE, report).and_then(|it| it.text(report));
-    let zone = fields.get("time_zone").map_or(Some("UTC".to_owned()), |it| time_zone(it, report));
+    let zone = fields
+        .get("time_zone")
+        .map_or(Some("UTC".to_owned()), |it| time_zone(it, report));
     let name = entry.key.value;
     let mut partitioning = Partitioning {
         name: name.to_owned(),
@@ -122,7 +158,9 @@ fn partitioning(field: Field<'_>, report: &mut Report<'_>) -> Option<Partitionin
     {
         let message = format!("`{}` cannot be the name of a partition", sanitize(name));
         let help = "steps get it as a variable, so use a name such as `day`";
-        report.error(DiagnosticCode::Partition, entry.key.span, message).help(help);
+        report
+            .error(DiagnosticCode::Partition, entry.key.span, message)
+            .help(help);
         return None;
     }
     partitioning.first = first_partition(&Calendar::new(&partitioning).ok()?, from?, report)?;
@@ -137,7 +175,10 @@ fn first_partition(
     if let Ok(number) = calendar.parse(from.value) {
         return Some(number);
     }
-    let (text, period) = (sanitize(from.value), calendar.partitioning().period.as_str());
+    let (text, period) = (
+        sanitize(from.value),
+        calendar.partitioning().period.as_str(),
+    );
     let (message, help) = match calendar.parse_range(from.value) {
         Ok(range) => (
             format!("`{text}` is not the start of its {period}"),
@@ -148,7 +189,9 @@ fn first_partition(
             "for example, `from: 2026-06-01`".to_owned(),
         ),
     };
-    report.error(DiagnosticCode::Partition, from.span, message).help(help);
+    report
+        .error(DiagnosticCode::Partition, from.span, message)
+        .help(help);
     None
 }
 
@@ -162,11 +205,17 @@ fn triggers(
         return on.reject("a mapping with `schedule`, `success` or `objects`", report);
     };
     let fields = Fields::read(map, key_tables::TRIGGERS, "`on`", report);
-    let success = fields.get("success").map(|field| upstream(field, pipeline, report));
+    let success = fields
+        .get("success")
+        .map(|field| upstream(field, pipeline, report));
     Some(Triggers {
-        schedule: fields.get("schedule").and_then(|field| schedule_trigger(field, report)),
+        schedule: fields
+            .get("schedule")
+            .and_then(|field| schedule_trigger(field, report)),
         success: success.unwrap_or_default(),
-        objects: fields.get("objects").and_then(|field| object_trigger(field, partition, report)),
+        objects: fields
+            .get("objects")
+            .and_then(|field| object_trigger(field, partition, report)),
     })
 }
 
@@ -178,21 +227,31 @@ fn schedule_trigger(field: Field<'_>, report: &mut Report<'_>) -> Option<Schedul
     let catch_up = option("catch_up").and_then(|field| field.duration(report));
     let cron = cron?;
     if let Err(error) = cron.value.parse::<CronExpression>() {
-        report.error(DiagnosticCode::Schedule, cron.span, error.to_string()).help(EXAMPLE);
+        report
+            .error(DiagnosticCode::Schedule, cron.span, error.to_string())
+            .help(EXAMPLE);
         return None;
     }
     let cron = cron.value.split_whitespace().collect::<Vec<_>>().join(" ");
-    Some(ScheduleTrigger { cron, time_zone, catch_up })
+    Some(ScheduleTrigger {
+        cron,
+        time_zone,
+        catch_up,
+    })
 }
 
 fn upstream(field: Field<'_>, pipeline: &str, report: &mut Report<'_>) -> Vec<String> {
     let mut names = Vec::new();
     for item in one_or_more(field, report) {
-        let Some(name) = checked_name(item, "pipeline", report) else { continue };
+        let Some(name) = checked_name(item, "pipeline", report) else {
+            continue;
+        };
         if name == pipeline {
             let message = format!("pipeline `{name}` cannot be triggered by its own success");
             let help = "name the pipelines that must succeed before this one starts";
-            report.error(DiagnosticCode::Trigger, item.span(), message).help(help);
+            report
+                .error(DiagnosticCode::Trigger, item.span(), message)
+                .help(help);
         }
         names.push(name);
     }
@@ -209,38 +268,61 @@ fn object_trigger(
     const EXAMPLE: &str = "for example, `s3://bucket/incoming/` or `file:///srv/incoming/`";
     let (url, fields) = short_or_long(field, key_tables::OBJECTS, "prefix", EXAMPLE, report);
     let every = fields.and_then(|fields| fields.get("every"));
-    let poll_interval = every.and_then(|it| it.duration(report)).unwrap_or(POLL_INTERVAL_DEFAULT);
+    let poll_interval = every
+        .and_then(|it| it.duration(report))
+        .unwrap_or(POLL_INTERVAL_DEFAULT);
     if let Some(every) = every.filter(|_| poll_interval < POLL_INTERVAL_MIN) {
-        report.error(DiagnosticCode::Duration, every.span(), "`every` must be at least 1s");
+        report.error(
+            DiagnosticCode::Duration,
+            every.span(),
+            "`every` must be at least 1s",
+        );
     }
     let url = url?;
-    let path = OBJECT_SCHEMES.iter().find_map(|scheme| url.value.strip_prefix(scheme));
+    let path = OBJECT_SCHEMES
+        .iter()
+        .find_map(|scheme| url.value.strip_prefix(scheme));
     if path.is_none_or(|path| path.is_empty() || path.starts_with('/')) {
         let message = format!(
             "`{}` is not an `s3://`, `gs://`, `az://` or `file:///` URL",
             sanitize(url.value)
         );
-        report.error(DiagnosticCode::Trigger, url.span, message).help(EXAMPLE);
+        report
+            .error(DiagnosticCode::Trigger, url.span, message)
+            .help(EXAMPLE);
         return None;
     }
     let placeholder = partition.map(|name| format!("${{{name}}}"));
-    let rest = placeholder.as_ref().map(|placeholder| url.value.replacen(placeholder, "", 1));
+    let rest = placeholder
+        .as_ref()
+        .map(|placeholder| url.value.replacen(placeholder, "", 1));
     if rest.as_deref().unwrap_or(url.value).contains("${") {
         let (message, help) = match placeholder {
-            Some(it) => (format!("the prefix can only contain `{it}`, and only once"), None),
+            Some(it) => (
+                format!("the prefix can only contain `{it}`, and only once"),
+                None,
+            ),
             None => (
                 "the prefix can only have a placeholder if the pipeline has a `partition`".into(),
                 Some("remove it; each run gets the URL of its object as `$object`".to_owned()),
             ),
         };
-        report.error(DiagnosticCode::Trigger, url.span, message).help_if(help);
+        report
+            .error(DiagnosticCode::Trigger, url.span, message)
+            .help_if(help);
         return None;
     }
-    Some(ObjectTrigger { url: url.value.to_owned(), poll_interval })
+    Some(ObjectTrigger {
+        url: url.value.to_owned(),
+        poll_interval,
+    })
 }
 
 fn alert_rules(field: Field<'_>, report: &mut Report<'_>) -> Vec<AlertRule> {
-    one_or_more(field, report).into_iter().filter_map(|item| alert_rule(item, report)).collect()
+    one_or_more(field, report)
+        .into_iter()
+        .filter_map(|item| alert_rule(item, report))
+        .collect()
 }
 
 fn alert_rule(field: Field<'_>, report: &mut Report<'_>) -> Option<AlertRule> {
@@ -256,7 +338,10 @@ fn alert_rule(field: Field<'_>, report: &mut Report<'_>) -> Option<AlertRule> {
     let mut events: Vec<AlertEvent> = events.collect();
     events.sort();
     events.dedup();
-    Some(AlertRule { events, notifier: notifier? })
+    Some(AlertRule {
+        events,
+        notifier: notifier?,
+    })
 }
 
 /// Reads a text, or a mapping that has the text under `key`.
@@ -268,7 +353,10 @@ fn short_or_long<'t>(
     report: &mut Report<'_>,
 ) -> (Option<Spanned<&'t str>>, Option<Fields<'t>>) {
     let owner = format!("`{}`", field.key.value);
-    let fields = field.value.as_map().map(|map| Fields::read(map, keys, &owner, report));
+    let fields = field
+        .value
+        .as_map()
+        .map(|map| Fields::read(map, keys, &owner, report));
     let main = fields.map_or(Some(field), |it| required(field, &it, key, example, report));
     let text = main.and_then(|main| main.text(report));
     if let Some(text) = text.filter(|text| text.value.len() > TEXT_BYTES_MAX) {
@@ -289,18 +377,32 @@ fn required<'t>(
     let field = fields.get(key);
     if field.is_none() && !fields.has_misspelling_of(key) {
         let message = format!("`{}` is missing `{key}`", sanitize(owner.key.value));
-        report.error(DiagnosticCode::MissingKey, owner.span(), message).help(example);
+        report
+            .error(DiagnosticCode::MissingKey, owner.span(), message)
+            .help(example);
     }
     field
 }
 
 /// The items of a list, or the value itself.
 fn one_or_more<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Field<'t>> {
-    let View::List(list) = field.value.view() else { return vec![field] };
-    let items: Vec<_> = list.iter().map(|value| Field { key: field.key, value }).collect();
+    let View::List(list) = field.value.view() else {
+        return vec![field];
+    };
+    let items: Vec<_> = list
+        .iter()
+        .map(|value| Field {
+            key: field.key,
+            value,
+        })
+        .collect();
     let key = field.key.value;
     if items.is_empty() {
-        report.error(DiagnosticCode::Empty, field.key.span, format!("`{key}` is empty"));
+        report.error(
+            DiagnosticCode::Empty,
+            field.key.span,
+            format!("`{key}` is empty"),
+        );
     } else if items.len() > SETTINGS_ENTRIES_MAX {
         let message = format!("`{key}` must have at most {SETTINGS_ENTRIES_MAX} entries");
         report.error(DiagnosticCode::TooLarge, field.key.span, message);
@@ -319,9 +421,14 @@ fn keyword<T: Copy>(
     if found.is_none() {
         let words: Vec<&str> = all.iter().copied().map(word_of).collect();
         let (key, found) = (field.key.value, sanitize(text.value));
-        let message = format!("`{key}` must be one of {}, found `{found}`", words.join(", "));
+        let message = format!(
+            "`{key}` must be one of {}, found `{found}`",
+            words.join(", ")
+        );
         let help = did_you_mean(text.value, words.iter().copied());
-        report.error(DiagnosticCode::WrongType, text.span, message).help_if(help);
+        report
+            .error(DiagnosticCode::WrongType, text.span, message)
+            .help_if(help);
     }
     found
 }
@@ -331,7 +438,9 @@ fn checked_name(field: Field<'_>, what: &str, report: &mut Report<'_>) -> Option
     let name = field.text(report)?;
     if !is_pipeline_name(name.value) {
         let message = format!("invalid {what} name `{}`", sanitize(name.value));
-        report.error(DiagnosticCode::Trigger, name.span, message).help(PIPELINE_NAME_RULE);
+        report
+            .error(DiagnosticCode::Trigger, name.span, message)
+            .help(PIPELINE_NAME_RULE);
         return None;
     }
     Some(name.value.to_owned())
@@ -345,7 +454,9 @@ fn time_zone(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     if name.is_none() {
         let message = format!("unknown time zone `{}`", sanitize(text.value));
         let help = "use an IANA name such as `Europe/Oslo` or `UTC`";
-        report.error(DiagnosticCode::Schedule, text.span, message).help(help);
+        report
+            .error(DiagnosticCode::Schedule, text.span, message)
+            .help(help);
     }
     name
 }

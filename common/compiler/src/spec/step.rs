@@ -28,18 +28,25 @@ pub(crate) fn read<'t>(
             let (step, found) = (sanitize(name.value), value.kind());
             let message = format!("step `{step}` must be a mapping, found {found}");
             let help = "for example, `{command: echo hello}`";
-            report.error(DiagnosticCode::WrongType, name.span, message).help(help);
+            report
+                .error(DiagnosticCode::WrongType, name.span, message)
+                .help(help);
         }
         return StepSpec::new(name, StepKind::Invalid);
     };
     // The type is looked up first, because it decides which keys are allowed.
     let kind = map.get("type");
-    let kind = kind.map_or(Some("task"), |(key, value)| read_type(Field { key, value }, report));
+    let kind = kind.map_or(Some("task"), |(key, value)| {
+        read_type(Field { key, value }, report)
+    });
     let (keys, owner) = keys_of(kind);
     let fields = Fields::read(map, keys, owner, report);
     let reference = |key: &str, report: &mut Report<'_>| {
         let is_read = kind != Some("success") && kind != Some("fail");
-        fields.get(key).filter(|_| is_read).and_then(|field| field.text(report))
+        fields
+            .get(key)
+            .filter(|_| is_read)
+            .and_then(|field| field.text(report))
     };
     let mut step = StepSpec {
         name,
@@ -65,7 +72,12 @@ pub(crate) fn read<'t>(
             Some("success") => StepKind::Success,
             Some("fail") => StepKind::Fail,
             Some(kind) => {
-                let step = composite::CompositeReader { name, kind, fields: &fields, defaults };
+                let step = composite::CompositeReader {
+                    name,
+                    kind,
+                    fields: &fields,
+                    defaults,
+                };
                 composite::read(&step, report)
             }
             None => StepKind::Invalid,
@@ -85,14 +97,20 @@ pub(crate) fn read<'t>(
 fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<&'static str> {
     let kind = field.text(report)?;
     // Magnus once called a stub `as-is`.
-    let name = if kind.value == "as-is" { "stub" } else { kind.value };
+    let name = if kind.value == "as-is" {
+        "stub"
+    } else {
+        kind.value
+    };
     if let Some(known) = key_tables::TYPES.iter().find(|known| **known == name) {
         return Some(known);
     }
     let message = format!("unknown step type `{}`", sanitize(name));
     let help = did_you_mean(name, key_tables::TYPES.iter().copied());
     let help = help.unwrap_or_else(|| format!("expected one of: {}", key_tables::TYPES.join(", ")));
-    report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
+    report
+        .error(DiagnosticCode::UnknownType, kind.span, message)
+        .help(help);
     None
 }
 
@@ -128,7 +146,9 @@ fn read_description<'t>(fields: &Fields<'t>, report: &mut Report<'_>) -> Option<
 
 /// Reads `enabled` and `when`; a disabled step needs no other condition.
 fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<ConditionSpec>> {
-    let when = fields.get("when").and_then(|field| Some((field, field.text(report)?)));
+    let when = fields
+        .get("when")
+        .and_then(|field| Some((field, field.text(report)?)));
     let parsed = when.and_then(|(field, text)| match condition::parse(text.value) {
         Ok(parsed) => Some(ConditionSpec {
             span: field.key.span,
@@ -137,7 +157,11 @@ fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<Co
         }),
         Err(reason) => {
             report
-                .error(DiagnosticCode::Condition, text.span, format!("invalid `when`: {reason}"))
+                .error(
+                    DiagnosticCode::Condition,
+                    text.span,
+                    format!("invalid `when`: {reason}"),
+                )
                 .help("for example, `when: params.n > 3` or `when: failure()`");
             None
         }
@@ -162,7 +186,10 @@ fn reject_finalizer(condition: &ConditionSpec, report: &mut Report<'_>) {
 }
 
 fn read_needs<'t>(field: Field<'t>, report: &mut Report<'_>) -> NeedsSpec<'t> {
-    let mut needs = NeedsSpec { key: field.key.span, names: Vec::new() };
+    let mut needs = NeedsSpec {
+        key: field.key.span,
+        names: Vec::new(),
+    };
     if let View::Scalar(scalar) = field.value.view() {
         let message = format!("`needs` must be a list, found {}", scalar.kind());
         let help = if scalar.is_null() {
@@ -170,15 +197,25 @@ fn read_needs<'t>(field: Field<'t>, report: &mut Report<'_>) -> NeedsSpec<'t> {
         } else {
             format!("use `needs: [{}]`", sanitize(scalar.text))
         };
-        report.error(DiagnosticCode::WrongType, field.span(), message).help(help);
+        report
+            .error(DiagnosticCode::WrongType, field.span(), message)
+            .help(help);
         return needs;
     }
-    let Some(list) = field.list(report) else { return needs };
+    let Some(list) = field.list(report) else {
+        return needs;
+    };
     for item in list.iter() {
-        let name = Field { key: field.key, value: item };
+        let name = Field {
+            key: field.key,
+            value: item,
+        };
         match item.view() {
             View::Scalar(scalar) if !scalar.is_null() => {
-                needs.names.push(Spanned { value: scalar.text, span: scalar.span });
+                needs.names.push(Spanned {
+                    value: scalar.text,
+                    span: scalar.span,
+                });
             }
             _ => {
                 name.reject::<()>("a list of step names", report);
@@ -197,29 +234,46 @@ pub(super) fn read_task<'t>(
     let mut policy = retry_and_limits::read(fields, report);
     wait::read_poll_policy(fields, &mut policy, report);
     let is_resident = fields.get("reuse").and_then(|field| field.boolean(report)) == Some(true);
-    let settings = Defaults { is_resident, ..defaults.with_overrides(fields, report) };
-    let returns = fields.get("returns").map(|field| returns::read(field, report));
+    let settings = Defaults {
+        is_resident,
+        ..defaults.with_overrides(fields, report)
+    };
+    let returns = fields
+        .get("returns")
+        .map(|field| returns::read(field, report));
     let returns = returns.unwrap_or_default();
-    let catalog = fields.get("catalog").map(|field| catalog::read(field, report));
+    let catalog = fields
+        .get("catalog")
+        .map(|field| catalog::read(field, report));
     let mut catalog = catalog.unwrap_or_default();
-    let names = fields.get("secrets").map(|field| secrets::read_names(field, report));
+    let names = fields
+        .get("secrets")
+        .map(|field| secrets::read_names(field, report));
     let names = names.unwrap_or_default();
     let Some(function) = command::read(name, fields, &settings, report) else {
         return StepKind::Invalid;
     };
     let requests = magnus_requests::read(&function, &settings, report);
-    catalog.requested = requests.files.iter().map(|name| Template::escape(name)).collect();
+    catalog.requested = requests
+        .files
+        .iter()
+        .map(|name| Template::escape(name))
+        .collect();
     let secrets = secrets::of_task(names, requests.secrets, &settings.secrets);
     if let Function::Process(TaskCommand::Notebook(notebook)) = &function {
         catalog.put.push(Template::escape(&notebook.output_path));
     }
     returns::check_objects(&returns, fields.get("returns"), &function, report);
     let patterns = |key: &str, report: &mut Report<'_>| {
-        fields.get(key).map_or_else(Vec::new, |field| catalog::patterns(field, report))
+        fields
+            .get(key)
+            .map_or_else(Vec::new, |field| catalog::patterns(field, report))
     };
     let mut environment = settings.environment;
     // A container uses the Python of its image.
-    environment.python.take_if(|_| environment.container.is_some());
+    environment
+        .python
+        .take_if(|_| environment.container.is_some());
     let mut task = Task {
         function,
         arguments: arguments::read(fields, report),

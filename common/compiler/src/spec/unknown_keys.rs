@@ -31,8 +31,10 @@ impl Suggestion {
         }
         let similar = nearest(name, keys.names());
         // `branches` in a map is more likely a misspelt `branch` than a misplaced key.
-        let is_required =
-            |name: &&str| keys.get(name).is_some_and(|key| key.presence == Presence::Required);
+        let is_required = |name: &&str| {
+            keys.get(name)
+                .is_some_and(|key| key.presence == Presence::Required)
+        };
         let misspelling = similar.filter(is_required).map(Suggestion::Misspelling);
         misspelling
             .or_else(|| Suggestion::find_elsewhere(name, keys))
@@ -41,13 +43,21 @@ impl Suggestion {
 
     /// Looks in the mappings that are easily confused: steps, branches and the top level.
     fn find_elsewhere(name: &str, keys: &Keys) -> Option<Suggestion> {
-        let is_outline =
-            |keys: &Keys| [&PIPELINE, &SECTION, &STEP].iter().any(|it| keys.includes(it));
+        let is_outline = |keys: &Keys| {
+            [&PIPELINE, &SECTION, &STEP]
+                .iter()
+                .any(|it| keys.includes(it))
+        };
         if !is_outline(keys) {
             return None;
         }
-        let mut tables = [&STEP].into_iter().chain(STEP_TABLES).chain([&PIPELINE, &CONFIGURATION]);
-        let misplaced = tables.find(|table| table.has(name)).map(Suggestion::Misplaced);
+        let mut tables = [&STEP]
+            .into_iter()
+            .chain(STEP_TABLES)
+            .chain([&PIPELINE, &CONFIGURATION]);
+        let misplaced = tables
+            .find(|table| table.has(name))
+            .map(Suggestion::Misplaced);
         misplaced.or_else(|| {
             let mut entries = foreign_keys::lookup(name);
             let entry = entries.find(|entry| entry.tables.iter().all(|table| is_outline(table)));
@@ -91,7 +101,9 @@ pub(super) fn reject(key: Spanned<&str>, keys: &Keys, owner: &str, report: &mut 
     if keys.planned.contains(&name) {
         let message = format!("`{name}` is not supported yet");
         let help = Suggestion::find_elsewhere(name, keys).map(|suggestion| suggestion.help(name));
-        report.error(DiagnosticCode::NotImplemented, key.span, message).help_if(help);
+        report
+            .error(DiagnosticCode::NotImplemented, key.span, message)
+            .help_if(help);
         return;
     }
     if keys.allows_unknown {
@@ -104,14 +116,20 @@ pub(super) fn reject(key: Spanned<&str>, keys: &Keys, owner: &str, report: &mut 
     }
     let help = match Suggestion::find(name, keys) {
         Some(suggestion) => {
-            report.lacks_edges |=
-                suggestion.replacement().is_some_and(|it| EDGE_KEYS.contains(&it));
+            report.lacks_edges |= suggestion
+                .replacement()
+                .is_some_and(|it| EDGE_KEYS.contains(&it));
             suggestion.help(name)
         }
         None => {
             let names: Vec<_> = keys.all().map(|key| key.name).collect();
-            format!("expected one of {}; custom keys must start with `x-`", names.join(", "))
+            format!(
+                "expected one of {}; custom keys must start with `x-`",
+                names.join(", ")
+            )
         }
     };
-    report.error(DiagnosticCode::UnknownKey, key.span, message).help(help);
+    report
+        .error(DiagnosticCode::UnknownKey, key.span, message)
+        .help(help);
 }

@@ -18,13 +18,21 @@ use crate::yaml::View;
 const EVENT_KEYS: [&str; 3] = ["for", "at", "until"];
 
 pub(super) fn read_approval<'t>(fields: &Fields<'t>, report: &mut Report<'_>) -> StepKind<'t> {
-    let message = fields.get("message").and_then(|field| read_template(field, report));
+    let message = fields
+        .get("message")
+        .and_then(|field| read_template(field, report));
     StepKind::Wait(Box::new(Wait::Approval {
         message: message.unwrap_or_default().to_owned(),
-        show: fields.get("show").map_or_else(Vec::new, |field| read_show(field, report)),
-        timeout: fields.get("timeout").and_then(|field| field.duration(report)),
+        show: fields
+            .get("show")
+            .map_or_else(Vec::new, |field| read_show(field, report)),
+        timeout: fields
+            .get("timeout")
+            .and_then(|field| field.duration(report)),
         approvers: Approvers {
-            role: fields.get("role").and_then(|field| read_role(field, report)),
+            role: fields
+                .get("role")
+                .and_then(|field| read_role(field, report)),
             second_person: fields.boolean("second_person", report).unwrap_or(false),
         },
     }))
@@ -37,14 +45,18 @@ fn read_role(field: Field<'_>, report: &mut Report<'_>) -> Option<Role> {
 
 fn read_show(field: Field<'_>, report: &mut Report<'_>) -> Vec<String> {
     if let View::Scalar(_) = field.value.view() {
-        return catalog::read_pattern(field, None, report).into_iter().collect();
+        return catalog::read_pattern(field, None, report)
+            .into_iter()
+            .collect();
     }
     let patterns = catalog::patterns(field, report);
     if patterns.len() > SHOWN_FILES_MAX {
         let count = patterns.len();
         let message = format!("`show` has {count} entries, but the limit is {SHOWN_FILES_MAX}");
         let help = "show the files that matter most, or one report that contains the others";
-        report.error(DiagnosticCode::TooLarge, field.span(), message).help(help);
+        report
+            .error(DiagnosticCode::TooLarge, field.span(), message)
+            .help(help);
     }
     patterns
 }
@@ -55,16 +67,25 @@ pub(super) fn read_wait<'t>(
     defaults: &Defaults<'t>,
     report: &mut Report<'_>,
 ) -> StepKind<'t> {
-    let Some(event) = fields.all().find(|field| EVENT_KEYS.contains(&field.key.value)) else {
+    let Some(event) = fields
+        .all()
+        .find(|field| EVENT_KEYS.contains(&field.key.value))
+    else {
         if !EVENT_KEYS.iter().any(|key| fields.has_misspelling_of(key)) {
             let message = format!("step `{}` has nothing to wait for", sanitize(name.value));
             let help = "add `for: 10m`, `at: 2026-12-01T06:00:00Z` or `until: ./is-ready.sh`";
-            report.error(DiagnosticCode::MissingKey, name.span, message).help(help);
+            report
+                .error(DiagnosticCode::MissingKey, name.span, message)
+                .help(help);
         }
         return StepKind::Invalid;
     };
     let event_key = event.key.value;
-    for key in fields.all().map(|field| field.key).filter(|key| key.value != event_key) {
+    for key in fields
+        .all()
+        .map(|field| field.key)
+        .filter(|key| key.value != event_key)
+    {
         let help = if EVENT_KEYS.contains(&key.value) {
             "use one step for each thing to wait for"
         } else if event_key != "until" && key_tables::WAIT.own.iter().any(|it| it.name == key.value)
@@ -74,7 +95,9 @@ pub(super) fn read_wait<'t>(
             continue;
         };
         let message = format!("`{}` cannot be combined with `{event_key}`", key.value);
-        report.error(DiagnosticCode::SynonymousKeys, key.span, message).help(help);
+        report
+            .error(DiagnosticCode::SynonymousKeys, key.span, message)
+            .help(help);
     }
     let wait = match event_key {
         "for" => event.duration(report).map(Wait::Duration),
@@ -89,7 +112,10 @@ pub(super) fn read_poll_policy(fields: &Fields<'_>, task: &mut Task, report: &mu
     if fields.get("until").is_some() {
         let every = fields.get("every").and_then(|field| field.duration(report));
         let every = every.unwrap_or(PollPolicy::DEFAULT_INTERVAL);
-        task.poll = Some(PollPolicy { every, timeout: task.time_limit.take() });
+        task.poll = Some(PollPolicy {
+            every,
+            timeout: task.time_limit.take(),
+        });
     }
 }
 
@@ -103,18 +129,31 @@ pub(super) fn read_run<'t>(
     let Some(field) = fields.get("pipeline") else {
         if !fields.has_misspelling_of("pipeline") {
             let message = format!("step `{}` is missing `pipeline`", sanitize(name.value));
-            report.error(DiagnosticCode::MissingKey, name.span, message).help(help);
+            report
+                .error(DiagnosticCode::MissingKey, name.span, message)
+                .help(help);
         }
         return StepKind::Invalid;
     };
-    let Some(pipeline) = field.text(report) else { return StepKind::Invalid };
+    let Some(pipeline) = field.text(report) else {
+        return StepKind::Invalid;
+    };
     if !is_pipeline_name(pipeline.value) {
         let message = format!("invalid pipeline name `{}`", sanitize(pipeline.value));
-        let help = if pipeline.value.contains('/') { help } else { PIPELINE_NAME_RULE };
-        report.error(DiagnosticCode::WrongType, pipeline.span, message).help(help);
+        let help = if pipeline.value.contains('/') {
+            help
+        } else {
+            PIPELINE_NAME_RULE
+        };
+        report
+            .error(DiagnosticCode::WrongType, pipeline.span, message)
+            .help(help);
         return StepKind::Invalid;
     }
-    StepKind::Wait(Box::new(Wait::Run { pipeline: pipeline.value.to_owned(), arguments }))
+    StepKind::Wait(Box::new(Wait::Run {
+        pipeline: pipeline.value.to_owned(),
+        arguments,
+    }))
 }
 
 fn read_time(field: Field<'_>, report: &mut Report<'_>) -> Option<Wait> {
@@ -123,7 +162,9 @@ fn read_time(field: Field<'_>, report: &mut Report<'_>) -> Option<Wait> {
         && let Err(error) = Wait::parse_time(text)
     {
         let help = "for a time of day, use a placeholder for the date: `${day}T06:00:00Z`";
-        report.error(DiagnosticCode::WrongType, field.span(), error.to_string()).help(help);
+        report
+            .error(DiagnosticCode::WrongType, field.span(), error.to_string())
+            .help(help);
         return None;
     }
     Some(Wait::Time(text.to_owned()))
@@ -132,7 +173,10 @@ fn read_time(field: Field<'_>, report: &mut Report<'_>) -> Option<Wait> {
 fn read_template<'t>(field: Field<'t>, report: &mut Report<'_>) -> Option<&'t str> {
     let text = field.text(report)?;
     if text.value.len() > CONDITION_BYTES_MAX {
-        let message = format!("`{}` is longer than {CONDITION_BYTES_MAX} bytes", field.key.value);
+        let message = format!(
+            "`{}` is longer than {CONDITION_BYTES_MAX} bytes",
+            field.key.value
+        );
         report.error(DiagnosticCode::TooLarge, text.span, message);
     }
     Some(text.value)

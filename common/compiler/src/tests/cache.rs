@@ -37,8 +37,14 @@ steps:
 ";
     for (top, expected) in [
         ("", "a:- b:- c:- d:- e:cache f:- reducer:-"),
-        ("trace: true", "a:trace b:trace c:- d:trace e:cache f:trace reducer:trace"),
-        ("cache: true", "a:cache b:- c:- d:trace e:cache f:cache reducer:cache"),
+        (
+            "trace: true",
+            "a:trace b:trace c:- d:trace e:cache f:trace reducer:trace",
+        ),
+        (
+            "cache: true",
+            "a:cache b:- c:- d:trace e:cache f:cache reducer:cache",
+        ),
     ] {
         assert_eq!(modes(&graph(&format!("{top}{steps}"))), expected, "{top}");
     }
@@ -68,10 +74,15 @@ fn nested_files_and_generated_sections_inherit_the_settings() {
     assert_eq!(modes(&compiled.graph.unwrap()), "a:cache b:-");
 
     let outer = graph("cache: true\nsteps: {s: {type: section, from: plan}}");
-    let CompositeMode::Dynamic { cache_defaults, .. } = &outer.composites[0].mode else { panic!() };
+    let CompositeMode::Dynamic { cache_defaults, .. } = &outer.composites[0].mode else {
+        panic!()
+    };
     assert_eq!(
         *cache_defaults,
-        CacheDefaults { cache: Some(CachePolicy::default()), trace: false }
+        CacheDefaults {
+            cache: Some(CachePolicy::default()),
+            trace: false
+        }
     );
     let section = compile_section(
         &Value::text(steps),
@@ -87,26 +98,51 @@ fn nested_files_and_generated_sections_inherit_the_settings() {
 #[test]
 fn a_traced_run_traces_the_steps_that_do_not_opt_out() {
     let text = Some("steps: {a: {command: x}, b: {command: x, trace: false}}".to_owned());
-    let source = PipelineSource { text, is_traced: true, ..PipelineSource::default() };
+    let source = PipelineSource {
+        text,
+        is_traced: true,
+        ..PipelineSource::default()
+    };
     let compiled = source.compile().unwrap();
     assert!(compiled.context.is_traced);
-    assert_eq!(modes(&graph::decode(&compiled.graph).unwrap()), "a:trace b:-");
+    assert_eq!(
+        modes(&graph::decode(&compiled.graph).unwrap()),
+        "a:trace b:-"
+    );
 }
 
 #[test]
 fn invalid_settings_cause_one_error() {
     for (keys, expected) in [
-        ("cache: yes", "E0104 `cache` must be true, false or a mapping, found a string"),
-        ("cache: {network: true}", "E0104 `network` must be `ignore`, found `true`"),
+        (
+            "cache: yes",
+            "E0104 `cache` must be true, false or a mapping, found a string",
+        ),
+        (
+            "cache: {network: true}",
+            "E0104 `network` must be `ignore`, found `true`",
+        ),
         ("cache: {ttl: 0}", "E0120 `ttl` must be greater than 0"),
-        ("cache: {ignore_env: [A=1]}", "E0135 invalid variable name `A=1`"),
+        (
+            "cache: {ignore_env: [A=1]}",
+            "E0135 invalid variable name `A=1`",
+        ),
         ("cache: {ignore_envs: [A]}", "did you mean `ignore_env`?"),
-        ("cache: true, trace: false", "E0124 `cache` cannot be combined with `trace: false`"),
-        ("cache: true, idempotent: false", "E0124 `cache` cannot be combined with `idempotent"),
+        (
+            "cache: true, trace: false",
+            "E0124 `cache` cannot be combined with `trace: false`",
+        ),
+        (
+            "cache: true, idempotent: false",
+            "E0124 `cache` cannot be combined with `idempotent",
+        ),
         ("reads: [a.sql]", "write `trace: true` or `cache: true`"),
     ] {
         let found = messages(&format!("steps: {{a: {{command: x, {keys}}}}}"));
-        assert!(matches!(&*found, [only] if only.contains(expected)), "{keys}: {found:?}");
+        assert!(
+            matches!(&*found, [only] if only.contains(expected)),
+            "{keys}: {found:?}"
+        );
     }
 }
 
@@ -115,10 +151,17 @@ fn a_cached_command_should_not_use_variables_outside_of_its_key() {
     for (keys, is_reported) in [
         ("cache: true, command: 'x > $DAGMAR_RUN.csv'", true),
         ("cache: true, command: [sh, -c, 'x ${DAGMAR_ITEM}']", true),
-        ("cache: true, command: 'x $DAGMAR_RUNNER > $DAGMAR_OUTPUT'", false),
+        (
+            "cache: true, command: 'x $DAGMAR_RUNNER > $DAGMAR_OUTPUT'",
+            false,
+        ),
         ("trace: true, command: 'x $DAGMAR_RUN'", false),
     ] {
         let found = messages(&format!("steps: {{a: {{{keys}}}}}"));
-        assert_eq!(found.iter().any(|it| it.contains("E0221")), is_reported, "{keys}: {found:?}");
+        assert_eq!(
+            found.iter().any(|it| it.contains("E0221")),
+            is_reported,
+            "{keys}: {found:?}"
+        );
     }
 }

@@ -25,7 +25,13 @@ fn branches_keep_their_names_and_order() {
     assert!(graph.composites[0].fail_fast);
     assert_eq!(graph.path(SectionNo(1), NodeNo(0), &[0]), "p.right side.a");
     assert_eq!(graph.path(SectionNo(2), NodeNo(0), &[]), "p.left.a");
-    let CompositeMode::Parallel { branches, max_parallel } = mode(&graph, 0) else { panic!() };
+    let CompositeMode::Parallel {
+        branches,
+        max_parallel,
+    } = mode(&graph, 0)
+    else {
+        panic!()
+    };
     assert_eq!((branches.len(), *max_parallel), (2, Some(1)));
 }
 
@@ -37,7 +43,12 @@ fn a_map_can_reduce_its_lists() {
              branch: {{steps: {{a: {{command: ls}}}}}}\n    reducer: {reducer}\n"
         )
     };
-    for reducer in ["max", "statistics.mean", "'lambda *x: max(x)'", "'tools:Sums.add'"] {
+    for reducer in [
+        "max",
+        "statistics.mean",
+        "'lambda *x: max(x)'",
+        "'tools:Sums.add'",
+    ] {
         let graph = graph(&map(reducer));
         assert_eq!(graph.verify(), Ok(()));
         assert_eq!(graph.path(SectionNo(2), NodeNo(0), &[3]), "m.all.reducer");
@@ -51,8 +62,10 @@ fn a_map_can_reduce_its_lists() {
     }
     check(
         &map("max of them"),
-        &["7:14 E0123 invalid Python function `max of them` (use `max`, `statistics.mean`, \
-           `module.function` or `\"lambda *x: sum(x)\"`)"],
+        &[
+            "7:14 E0123 invalid Python function `max of them` (use `max`, `statistics.mean`, \
+           `module.function` or `\"lambda *x: sum(x)\"`)",
+        ],
     );
 }
 
@@ -61,7 +74,11 @@ fn a_conditional_has_a_default() {
     let text = "steps:\n  c:\n    type: conditional\n    parameter: size\n    branches:\n      \
         1: {steps: {a: {type: stub}}}\n      True: {steps: {a: {type: stub}}}\n    \
         default: {steps: {a: {type: stub}}}\n";
-    let CompositeMode::Conditional { branches, has_default, .. } = &mode(&graph(text), 0).clone()
+    let CompositeMode::Conditional {
+        branches,
+        has_default,
+        ..
+    } = &mode(&graph(text), 0).clone()
     else {
         panic!()
     };
@@ -108,7 +125,12 @@ fn a_named_section_is_reusable() {
     let graph = graph(text);
     assert_eq!((graph.sections.len(), graph.tasks.len()), (3, 1));
     assert_eq!(graph.path(SectionNo(2), NodeNo(0), &[0]), "two.dag.a");
-    let CompositeMode::Nested { arguments: with, .. } = mode(&graph, 1) else { panic!() };
+    let CompositeMode::Nested {
+        arguments: with, ..
+    } = mode(&graph, 1)
+    else {
+        panic!()
+    };
     let with: Vec<String> = with
         .iter()
         .map(|argument| match argument {
@@ -169,19 +191,34 @@ fn pipeline_files_can_be_nested() {
     assert_eq!(compiled.diagnostics.render(false), "");
     let graph = compiled.graph.expect("a valid pipeline");
     assert_eq!(graph.verify(), Ok(()));
-    assert_eq!(graph.path(SectionNo(3), NodeNo(0), &[0, 0, 7]), "load.dag.a.dag.m.7.work");
+    assert_eq!(
+        graph.path(SectionNo(3), NodeNo(0), &[0, 0, 7]),
+        "load.dag.a.dag.m.7.work"
+    );
     assert_eq!(graph.parameters[0].name, "day");
     // Errors in all files are reported, each with its own location.
     write("parts/b.yaml", "steps: {m: {type: stup}}\n");
-    let found = compile_file(&main, text, None, Arc::default()).diagnostics.render(false);
+    let found = compile_file(&main, text, None, Arc::default())
+        .diagnostics
+        .render(false);
     assert!(found.contains("parts/b.yaml:1:19"), "{found}");
-    write("parts/b.yaml", "steps: {m: {type: dag, dag_definition: ../main.yaml}}\n");
-    let found = compile_file(&main, text, None, Arc::default()).diagnostics.render(false);
-    assert!(found.contains("pipeline `../main.yaml` includes itself"), "{found}");
+    write(
+        "parts/b.yaml",
+        "steps: {m: {type: dag, dag_definition: ../main.yaml}}\n",
+    );
+    let found = compile_file(&main, text, None, Arc::default())
+        .diagnostics
+        .render(false);
+    assert!(
+        found.contains("pipeline `../main.yaml` includes itself"),
+        "{found}"
+    );
     check(
         "steps: {a: {type: dag, dag_definition: b.yaml}}\n",
-        &["1:40 E0126 nested pipeline files are not supported here (submit the pipeline with \
-           `dagmar run`, which reads nested files)"],
+        &[
+            "1:40 E0126 nested pipeline files are not supported here (submit the pipeline with \
+           `dagmar run`, which reads nested files)",
+        ],
     );
 }
 
@@ -196,7 +233,10 @@ fn a_matrix_keeps_the_order_of_its_keys() {
     assert_eq!(matrix.frame_names(), ["z", "a", "i"]);
     assert_eq!(matrix.items().unwrap().to_string(), "each z × a (*.csv)");
     let allowance = matrix.allowance().unwrap();
-    assert_eq!((allowance.max, &*allowance.failures_as), (None, "failed_items"));
+    assert_eq!(
+        (allowance.max, &*allowance.failures_as),
+        (None, "failed_items")
+    );
     let batched = &graph(&map_with("matrix: {z: [1]}, batch: 2, iterate_as: x")).composites[0];
     assert_eq!(batched.frame_names(), ["x"]);
 }
@@ -204,16 +244,34 @@ fn a_matrix_keeps_the_order_of_its_keys() {
 #[test]
 fn the_options_of_a_map_are_validated() {
     for (keys, expected) in [
-        ("matrix: {a: [1]}, iterate_on: xs", "`iterate_on` and `matrix` cannot be combined"),
+        (
+            "matrix: {a: [1]}, iterate_on: xs",
+            "`iterate_on` and `matrix` cannot be combined",
+        ),
         ("matrix: {}", "`matrix` is empty"),
-        ("matrix: {a: rates}", "`a` must be a list, or a parameter such as `$rates`"),
+        (
+            "matrix: {a: rates}",
+            "`a` must be a list, or a parameter such as `$rates`",
+        ),
         ("matrix: {a: [1]}, batch: 2", "is missing `iterate_as`"),
-        ("matrix: {a: [1]}, index_as: a", "a key of `matrix` and `index_as` are both set to `a`"),
+        (
+            "matrix: {a: [1]}, index_as: a",
+            "a key of `matrix` and `index_as` are both set to `a`",
+        ),
         ("matrix: {a: $d}, glob: ../x", "invalid path pattern `../x`"),
-        ("matrix: {a: [1]}, allow_failures: true", "must be a number of items or `all`"),
-        ("matrix: {a: [1]}, failures_as: f", "`failures_as` needs `allow_failures`"),
+        (
+            "matrix: {a: [1]}, allow_failures: true",
+            "must be a number of items or `all`",
+        ),
+        (
+            "matrix: {a: [1]}, failures_as: f",
+            "`failures_as` needs `allow_failures`",
+        ),
     ] {
         let found = super::messages(&map_with(keys));
-        assert!(matches!(&*found, [only] if only.contains(expected)), "{keys}: {found:#?}");
+        assert!(
+            matches!(&*found, [only] if only.contains(expected)),
+            "{keys}: {found:#?}"
+        );
     }
 }

@@ -18,7 +18,10 @@ fn conditions_are_stored_in_a_separate_table() {
         finalizer: None,
         ends_section: false,
     };
-    assert_eq!(graph.conditions, [condition(0, Some("params.n > 3")), condition(1, None)]);
+    assert_eq!(
+        graph.conditions,
+        [condition(0, Some("params.n > 3")), condition(1, None)]
+    );
 }
 
 #[test]
@@ -35,7 +38,10 @@ fn finalizers_start_their_own_chains() {
     let text = "start_at: a\nsteps:\n  a: {type: stub}\n  clean: {type: stub, when: always()}\n  \
         tell: {type: stub, when: failure() && params.tell, needs: [clean], next: fail}\n";
     let graph = graph(text);
-    assert_eq!(format_section(graph.root()), "*a~ *clean~…tell *tell~→fail fail-");
+    assert_eq!(
+        format_section(graph.root()),
+        "*a~ *clean~…tell *tell~→fail fail-"
+    );
     let finalizers: Vec<_> = graph
         .conditions
         .iter()
@@ -43,7 +49,10 @@ fn finalizers_start_their_own_chains() {
         .collect();
     assert_eq!(
         finalizers,
-        [(Some(FinalizerKind::Always), true), (Some(FinalizerKind::OnFailure), false)]
+        [
+            (Some(FinalizerKind::Always), true),
+            (Some(FinalizerKind::OnFailure), false)
+        ]
     );
 }
 
@@ -63,8 +72,10 @@ fn invalid_finalizers_are_rejected() {
     );
     check(
         "steps:\n  clean: {type: stub, when: always()}\n  a: {type: stub, needs: [clean]}\n",
-        &["3:27 E0151 `a` cannot depend on the finalizer `clean` (a finalizer runs after all \
-             other steps, so only another finalizer can depend on it)"],
+        &[
+            "3:27 E0151 `a` cannot depend on the finalizer `clean` (a finalizer runs after all \
+             other steps, so only another finalizer can depend on it)",
+        ],
     );
 }
 
@@ -73,15 +84,19 @@ fn a_cleanup_that_masks_failures_gets_a_warning() {
     check(
         "start_at: a\nsteps:\n  a: {type: stub, next: clean, on_failure: clean}\n  \
          clean: {type: stub}\n",
-        &["3:44 E0207 a failure of `a` is hidden, because `clean` is both its `next` and its \
+        &[
+            "3:44 E0207 a failure of `a` is hidden, because `clean` is both its `next` and its \
            `on_failure` (if `clean` only cleans up or notifies, give it `when: always()` and \
-           remove both keys)"],
+           remove both keys)",
+        ],
     );
     check(
         "steps:\n  a: {type: stub, on_failure: tell}\n  b: {type: stub, on_failure: tell}\n  \
          tell: {type: stub}\n",
-        &["3:31 E0112 `tell` follows both `a` and `b`, so it could start twice (add `when: \
-           failure()` to `tell` and remove both `on_failure` keys)"],
+        &[
+            "3:31 E0112 `tell` follows both `a` and `b`, so it could start twice (add `when: \
+           failure()` to `tell` and remove both `on_failure` keys)",
+        ],
     );
 }
 
@@ -98,7 +113,10 @@ fn invalid_conditions_are_reported() {
             "2:25 E0150 invalid `when`: unknown name `n`; for a parameter, use `params.n` {help}"
         ),
     );
-    assert_error("steps.a.state == 'failed'", "2:19 E0150 `when` of `a` refers to its own state");
+    assert_error(
+        "steps.a.state == 'failed'",
+        "2:19 E0150 `when` of `a` refers to its own state",
+    );
     assert_error(
         "steps.c.state == 'failed'",
         "2:19 E0110 `when` of `a` refers to unknown step `c` (available steps: a, b)",
@@ -107,7 +125,10 @@ fn invalid_conditions_are_reported() {
   a: {type: stub, when: steps.b.state == 'failed'}
   b: {type: stub, needs: [a]}
 ";
-    check(text, &["2:3 E0113 dependency cycle: a → b → a (remove one of these references)"]);
+    check(
+        text,
+        &["2:3 E0113 dependency cycle: a → b → a (remove one of these references)"],
+    );
 }
 
 #[test]
@@ -123,9 +144,14 @@ fn an_approval_is_requested_once_its_condition_is_true() {
         other => panic!("{other:?}"),
     };
     assert_eq!([0, 1, 2].map(message), ["really?", "", ""]);
-    let conditions =
-        graph.conditions.iter().map(|condition| (condition.node.0, condition.when.as_deref()));
-    assert_eq!(conditions.collect::<Vec<_>>(), [(1, Some("params.n > 3")), (2, None)]);
+    let conditions = graph
+        .conditions
+        .iter()
+        .map(|condition| (condition.node.0, condition.when.as_deref()));
+    assert_eq!(
+        conditions.collect::<Vec<_>>(),
+        [(1, Some("params.n > 3")), (2, None)]
+    );
     let bytes = dagmar_common::graph::encode(&graph);
     assert_eq!(dagmar_common::graph::decode(&bytes).as_ref(), Ok(&graph));
     let finalizer = "steps:\n  a: {type: stub}\n  b: {type: approval, when: failure()}\n";
@@ -146,12 +172,18 @@ steps:
   d: {type: stub, when: steps.a.state == 'succeeded'}
   head: {type: stub, when: steps.orphan.state == 'skipped'}
 ";
-    let graph = crate::compile("p.yaml", text).graph.expect("there are only warnings");
+    let graph = crate::compile("p.yaml", text)
+        .graph
+        .expect("there are only warnings");
     assert_eq!(graph.verify(), Ok(()));
-    let with_states =
-        graph.conditions.iter().filter(|condition| !condition.referenced_steps.is_empty());
+    let with_states = graph
+        .conditions
+        .iter()
+        .filter(|condition| !condition.referenced_steps.is_empty());
     assert_eq!(
-        with_states.map(|condition| graph.root().name(condition.node)).collect::<Vec<_>>(),
+        with_states
+            .map(|condition| graph.root().name(condition.node))
+            .collect::<Vec<_>>(),
         ["head"]
     );
 }

@@ -6,22 +6,41 @@ use super::{check, graph, messages};
 fn empty_and_malformed_pipelines_are_reported() {
     let help = "(for example, `steps: {hello: {command: echo hello}}`)";
     for text in ["", "# only a comment\n", "---\n", "{}", "~"] {
-        check(text, &[&format!("1:1 E0105 the pipeline is empty: missing `steps` {help}")]);
+        check(
+            text,
+            &[&format!(
+                "1:1 E0105 the pipeline is empty: missing `steps` {help}"
+            )],
+        );
     }
-    check("42", &["1:1 E0104 a pipeline must be a mapping with `steps`, found an integer"]);
-    check("- a\n", &["1:1 E0104 a pipeline must be a mapping with `steps`, found a list"]);
+    check(
+        "42",
+        &["1:1 E0104 a pipeline must be a mapping with `steps`, found an integer"],
+    );
+    check(
+        "- a\n",
+        &["1:1 E0104 a pipeline must be a mapping with `steps`, found a list"],
+    );
     check("name: x\n", &["1:1 E0122 missing key `steps`"]);
     // The key is an annotation, not a misspelling.
     check("x-steps: {a: 1}\n", &["1:1 E0122 missing key `steps`"]);
     check("dag:\n  name: x\n", &["1:1 E0122 missing key `steps`"]);
-    check("dag:\n", &["1:1 E0104 `dag` must be a mapping, found nothing"]);
+    check(
+        "dag:\n",
+        &["1:1 E0104 `dag` must be a mapping, found nothing"],
+    );
     check("steps:\n", &["1:1 E0105 `steps` is empty"]);
     check("steps: {}\n", &["1:1 E0105 `steps` is empty"]);
-    check("steps: none\n", &["1:8 E0104 `steps` must be a mapping, found a string"]);
+    check(
+        "steps: none\n",
+        &["1:8 E0104 `steps` must be a mapping, found a string"],
+    );
     check(
         "steps:\n  - a\n",
-        &["1:1 E0104 `steps` must be a mapping of names to steps, found a list (write each step \
-             as `NAME: {command: …}`, without a leading dash)"],
+        &[
+            "1:1 E0104 `steps` must be a mapping of names to steps, found a list (write each step \
+             as `NAME: {command: …}`, without a leading dash)",
+        ],
     );
     check(
         "steps:\n  a: echo\n  b:\n",
@@ -51,8 +70,10 @@ fn oversized_files_are_rejected_before_parsing() {
 fn yaml_errors_have_readable_messages() {
     check(
         "steps:\n  a: {type: stub}\n---\nsteps: {}\n",
-        &["3:1 E0106 a pipeline file must contain only one YAML document (move this document to \
-             a separate file)"],
+        &[
+            "3:1 E0106 a pipeline file must contain only one YAML document (move this document to \
+             a separate file)",
+        ],
     );
     check(
         "steps:\n\ta: {type: stub}\n",
@@ -60,8 +81,10 @@ fn yaml_errors_have_readable_messages() {
     );
     check(
         "steps:\n  a:\n    command: echo a: b\n",
-        &["3:20 E0101 invalid YAML: unexpected `:` (quote strings that contain `: `, and check \
-             the indentation)"],
+        &[
+            "3:20 E0101 invalid YAML: unexpected `:` (quote strings that contain `: `, and check \
+             the indentation)",
+        ],
     );
     check(
         "steps:\n  a: {type: stub}\n  b: {type: stub}\n  a: {type: stub}\n",
@@ -69,8 +92,10 @@ fn yaml_errors_have_readable_messages() {
     );
     check(
         "name: *nope\nsteps: {a: {type: stub}}\n",
-        &["1:7 E0108 alias `*nope` refers to an undefined anchor (define the anchor `&nope` \
-             before the alias)"],
+        &[
+            "1:7 E0108 alias `*nope` refers to an undefined anchor (define the anchor `&nope` \
+             before the alias)",
+        ],
     );
     check(
         "steps:\n  a: {command: !!python/object/apply:os.system ls}\n",
@@ -83,7 +108,10 @@ fn yaml_errors_have_readable_messages() {
 #[test]
 fn an_anchor_is_read_for_each_alias_and_reported_once() {
     let text = "x-task: &t {command: echo, retrys: 3}\nsteps: {a: *t, b: *t}\n";
-    check(text, &["1:28 E0102 unknown key `retrys` in a task (did you mean `retry`?)"]);
+    check(
+        text,
+        &["1:28 E0102 unknown key `retrys` in a task (did you mean `retry`?)"],
+    );
 }
 
 #[test]
@@ -100,8 +128,14 @@ fn step_names_are_validated() {
     // These characters separate the parts of a reference to an attempt or an item.
     check(&named("a:2 [b]"), &[]);
     check(&named(""), &["1:9 E0114 a step name must not be empty"]);
-    check(&named(&"x".repeat(300)), &["1:9 E0114 a step name must be at most 255 bytes (got 300)"]);
-    check(&named("a\\0b"), &["1:9 E0114 the control character U+0000 is not allowed in a name"]);
+    check(
+        &named(&"x".repeat(300)),
+        &["1:9 E0114 a step name must be at most 255 bytes (got 300)"],
+    );
+    check(
+        &named("a\\0b"),
+        &["1:9 E0114 the control character U+0000 is not allowed in a name"],
+    );
     check(
         &named("a\u{202e}b"),
         &["1:9 E0114 the bidirectional control U+202E is not allowed in a name"],
@@ -126,8 +160,10 @@ fn references_to_unknown_steps_are_reported() {
     );
     check(
         "steps:\n  a: {type: stub, next: success}\n  done: {type: success}\n",
-        &["2:25 E0110 `next` of `a` refers to unknown step `success` (the `success` step of this \
-           section is named `done`)"],
+        &[
+            "2:25 E0110 `next` of `a` refers to unknown step `success` (the `success` step of this \
+           section is named `done`)",
+        ],
     );
     check(
         "steps:\n  a: {type: stub, next: [b], on_failure: }\n",
@@ -157,13 +193,21 @@ fn invalid_needs_are_reported() {
              section; list the step before it instead)",
         ],
     );
-    check(&of("b"), &["2:26 E0104 `needs` must be a list, found a string (use `needs: [b]`)"]);
+    check(
+        &of("b"),
+        &["2:26 E0104 `needs` must be a list, found a string (use `needs: [b]`)"],
+    );
     check(
         &of("~"),
-        &["2:26 E0104 `needs` must be a list, found nothing (for a step without dependencies, \
-             use `needs: []`)"],
+        &[
+            "2:26 E0104 `needs` must be a list, found nothing (for a step without dependencies, \
+             use `needs: []`)",
+        ],
     );
-    check(&of("[[b]]"), &["2:27 E0104 `needs` must be a list of step names, found a list"]);
+    check(
+        &of("[[b]]"),
+        &["2:27 E0104 `needs` must be a list of step names, found a list"],
+    );
 }
 
 #[test]
@@ -199,20 +243,26 @@ fn a_step_belongs_to_one_chain() {
     check(
         "steps:\n  a: {type: stub}\n  b: {type: stub, needs: [a], next: z}\n  \
          x: {type: stub, needs: [a], next: z}\n  z: {type: stub}\n",
-        &["4:37 E0112 `z` follows both `b` and `x`, so it could start twice (use `needs: [b, x]` \
-           in `z` instead)"],
+        &[
+            "4:37 E0112 `z` follows both `b` and `x`, so it could start twice (use `needs: [b, x]` \
+           in `z` instead)",
+        ],
     );
     // The first declared step is named first, even if the cycle is found from another one.
     check(
         "steps:\n  z: {type: stub, next: y}\n  y: {type: stub}\n  x: {type: stub, next: z}\n  \
          b: {type: stub, on_failure: z}\n",
-        &["5:31 E0112 `z` follows both `x` and `b`, so it could start twice (use `needs: [x, b]` \
-           in `z` instead)"],
+        &[
+            "5:31 E0112 `z` follows both `x` and `b`, so it could start twice (use `needs: [x, b]` \
+           in `z` instead)",
+        ],
     );
     check(
         "steps:\n  a: {type: stub, next: c}\n  b: {type: stub}\n  c: {type: stub, needs: [b]}\n",
-        &["2:25 E0117 `c` cannot both have `needs` and be the `next` of `a` (remove `next` and \
-             add `a` to the `needs` of `c`)"],
+        &[
+            "2:25 E0117 `c` cannot both have `needs` and be the `next` of `a` (remove `next` and \
+             add `a` to the `needs` of `c`)",
+        ],
     );
 }
 
@@ -248,8 +298,10 @@ fn nothing_may_lead_to_start_at() {
     );
     check(
         "start_at: end\nsteps:\n  a: {type: stub}\n  end: {type: success}\n",
-        &["1:11 E0116 `start_at` cannot be the terminal step `end` (set `start_at` to the first \
-           step to run)"],
+        &[
+            "1:11 E0116 `start_at` cannot be the terminal step `end` (set `start_at` to the first \
+           step to run)",
+        ],
     );
 }
 
@@ -287,19 +339,34 @@ fn unordered_steps_that_return_one_name_get_a_warning() {
     let both = "both return `x`, and neither depends on the other (later steps see only one of the \
                 values; use different names to keep both)";
     check(
-        &format!("steps:\n  a: {{type: stub}}\n{}{}", step("b", ", needs: [a]"), step("c", "")),
+        &format!(
+            "steps:\n  a: {{type: stub}}\n{}{}",
+            step("b", ", needs: [a]"),
+            step("c", "")
+        ),
         &[&format!("4:3 E0208 `b` and `c` {both}")],
     );
     let branch =
         |name: &str| format!("      {name}: {{steps: {{a: {{command: ls, returns: [x]}}}}}}\n");
     check(
-        &format!("steps:\n  p:\n    type: parallel\n    branches:\n{}{}", branch("l"), branch("r")),
+        &format!(
+            "steps:\n  p:\n    type: parallel\n    branches:\n{}{}",
+            branch("l"),
+            branch("r")
+        ),
         &[&format!("6:11 E0208 `l` and `r` {both}")],
     );
     for other in [", needs: [b]", ", when: 'params.y'"] {
-        check(&format!("steps:\n{}{}", step("b", ""), step("c", other)), &[]);
+        check(
+            &format!("steps:\n{}{}", step("b", ""), step("c", other)),
+            &[],
+        );
     }
-    let handled = format!("steps:\n{}{}", step("b", ", next: c, on_failure: d"), step("c", ""));
+    let handled = format!(
+        "steps:\n{}{}",
+        step("b", ", next: c, on_failure: d"),
+        step("c", "")
+    );
     check(&(handled + &step("d", "")), &[]);
 }
 
@@ -376,8 +443,10 @@ fn a_thousand_diagnostics_are_kept_and_all_are_counted() {
 fn a_configuration_is_rejected_as_a_pipeline() {
     check(
         "executor: {type: local}\ncatalog: {type: file-system}\n",
-        &["1:1 E0104 this file is a configuration, not a pipeline (pass it with `dagmar run \
-           PIPELINE -c FILE`)"],
+        &[
+            "1:1 E0104 this file is a configuration, not a pipeline (pass it with `dagmar run \
+           PIPELINE -c FILE`)",
+        ],
     );
 }
 

@@ -24,9 +24,18 @@ fn every_example_compiles_without_a_diagnostic() {
                 continue;
             };
             let status = Command::new("/bin/sh").args(["-n", "-c", text]).status();
-            assert!(status.expect("run /bin/sh").success(), "{}: {text}", path.display());
+            assert!(
+                status.expect("run /bin/sh").success(),
+                "{}: {text}",
+                path.display()
+            );
         }
-        names.push(path.file_name().expect("a file name").to_string_lossy().into_owned());
+        names.push(
+            path.file_name()
+                .expect("a file name")
+                .to_string_lossy()
+                .into_owned(),
+        );
     }
     names.sort();
     let expected = [

@@ -13,22 +13,36 @@ fn pipeline_with(table: &Keys, entry: &str, replaces: Option<&str>) -> String {
     let in_task = |keys: &str| format!("{STEP}    command: x\n    {keys}\n");
     let (before, own): (String, &[&str]) = match table.id {
         "pipeline" => (String::new(), &[STEPS]),
-        "section" => {
-            (format!("{STEP}    type: loop\n    max_iterations: 1\n    branch:\n"), &[STEPS])
-        }
+        "section" => (
+            format!("{STEP}    type: loop\n    max_iterations: 1\n    branch:\n"),
+            &[STEPS],
+        ),
         "step" | "task" => (STEP.to_owned(), &["command: x"]),
-        "map" => (STEP.to_owned(), &["type: map", "iterate_on: l", "iterate_as: i", BRANCH]),
-        "loop" => (STEP.to_owned(), &["type: loop", "max_iterations: 1", BRANCH]),
-        "parallel" => {
-            (STEP.to_owned(), &["type: parallel", "branches: {b: {steps: {b: {command: x}}}}"])
-        }
+        "map" => (
+            STEP.to_owned(),
+            &["type: map", "iterate_on: l", "iterate_as: i", BRANCH],
+        ),
+        "loop" => (
+            STEP.to_owned(),
+            &["type: loop", "max_iterations: 1", BRANCH],
+        ),
+        "parallel" => (
+            STEP.to_owned(),
+            &[
+                "type: parallel",
+                "branches: {b: {steps: {b: {command: x}}}}",
+            ],
+        ),
         "retry" | "catalog" => (in_task(&format!("{}:", table.id)), &[]),
         "backoff" => (in_task("retry:\n      backoff:"), &["first: 1s"]),
         "schedule" => (format!("{STEPS}\non:\n  schedule:\n"), &["cron: 0 6 * * *"]),
         other => panic!("no example of the table {other}"),
     };
     let indent = if before.is_empty() { "" } else { "        " };
-    let own = own.iter().copied().filter(|line| line.split(':').next() != replaces);
+    let own = own
+        .iter()
+        .copied()
+        .filter(|line| line.split(':').next() != replaces);
     let lines = own.chain([entry]).map(|line| format!("{indent}{line}\n"));
     before + &lines.collect::<String>()
 }
@@ -36,8 +50,10 @@ fn pipeline_with(table: &Keys, entry: &str, replaces: Option<&str>) -> String {
 #[test]
 fn every_example_is_valid_wherever_it_is_suggested() {
     for entry in FOREIGN_KEYS {
-        for (table, example) in
-            entry.tables.iter().flat_map(|t| entry.examples().map(move |e| (t, e)))
+        for (table, example) in entry
+            .tables
+            .iter()
+            .flat_map(|t| entry.examples().map(move |e| (t, e)))
         {
             let mut text = pipeline_with(table, example, example.split(':').next());
             if example.starts_with("command_type") {
@@ -52,14 +68,21 @@ fn every_example_is_valid_wherever_it_is_suggested() {
 #[test]
 fn a_foreign_key_in_place_of_ours_causes_one_error() {
     for entry in FOREIGN_KEYS {
-        for (table, word) in entry.tables.iter().flat_map(|t| entry.words().map(move |w| (t, w))) {
+        for (table, word) in entry
+            .tables
+            .iter()
+            .flat_map(|t| entry.words().map(move |w| (t, w)))
+        {
             let text = pipeline_with(table, &format!("{word}: x"), entry.replacement());
             let found = messages(&text);
             let is_advised = |message: &String| {
                 message.contains(&format!("E0102 unknown key `{word}`"))
                     && message.ends_with(&format!("({})", entry.advice))
             };
-            assert!(matches!(&*found, [only] if is_advised(only)), "{text}{found:#?}");
+            assert!(
+                matches!(&*found, [only] if is_advised(only)),
+                "{text}{found:#?}"
+            );
         }
     }
 }
@@ -83,9 +106,12 @@ fn advice_for_another_mapping_says_where_it_is_valid() {
                 help.starts_with(&format!("{location},"))
                     || help.ends_with(&format!("belongs {location}"))
             });
-            let help = named.and_then(|it| help.strip_prefix(&it.location())).unwrap_or(help);
-            let is_advice =
-                ["write", ", write", "did you mean"].iter().any(|it| help.starts_with(it));
+            let help = named
+                .and_then(|it| help.strip_prefix(&it.location()))
+                .unwrap_or(help);
+            let is_advice = ["write", ", write", "did you mean"]
+                .iter()
+                .any(|it| help.starts_with(it));
             let key = match help.split(['`', ':']).nth(1) {
                 Some(key) if is_advice => key,
                 _ if help.contains("belongs") && named.is_some() => word,
@@ -120,7 +146,10 @@ fn the_advice_depends_on_the_mapping() {
 fn a_wrong_key_has_no_further_consequences() {
     let codes = |text: &str| {
         let diagnostics = crate::lint("p.yaml", text);
-        diagnostics.iter().map(|it| it.code.as_str()).collect::<Vec<_>>()
+        diagnostics
+            .iter()
+            .map(|it| it.code.as_str())
+            .collect::<Vec<_>>()
     };
     // Neither is `b` unreachable, nor does its output conflict with that of `a`.
     let chain = |key: &str| {
@@ -129,23 +158,33 @@ fn a_wrong_key_has_no_further_consequences() {
     };
     assert_eq!(codes(&chain("colour")), ["E0102", "E0208"]);
     assert_eq!(codes(&chain("depends_on")), ["E0102"]);
-    assert_eq!(codes(&format!("start_at: a\n{}", chain("needds"))), ["E0102"]);
+    assert_eq!(
+        codes(&format!("start_at: a\n{}", chain("needds"))),
+        ["E0102"]
+    );
     // A step without `type: map` does not lack a command.
     assert_eq!(codes("steps: {a: {foreach: [1, 2]}}"), ["E0102"]);
     assert_eq!(codes("steps: {a: {iterate_on: l}}"), ["E0102"]);
-    assert_eq!(codes("steps: {a: {type: loop, max_iterations: 1, branches: {}}}"), ["E0102"]);
+    assert_eq!(
+        codes("steps: {a: {type: loop, max_iterations: 1, branches: {}}}"),
+        ["E0102"]
+    );
 }
 
 fn template_warnings(script: &str) -> Vec<String> {
-    messages(&format!("steps:\n  a:\n    command: |\n      true\n      {script}\n"))
+    messages(&format!(
+        "steps:\n  a:\n    command: |\n      true\n      {script}\n"
+    ))
 }
 
 #[test]
 fn templates_of_other_tools_get_a_warning() {
     assert_eq!(
         template_warnings("./load {{ ds }} logs/{{ ds }}"),
-        ["5:14 E0218 `{{ ds }}` is not expanded: it is a template of another tool (write `$day`; \
-             `partition: {day: …}` gives each run its date)"]
+        [
+            "5:14 E0218 `{{ ds }}` is not expanded: it is a template of another tool (write `$day`; \
+             `partition: {day: …}` gives each run its date)"
+        ]
     );
     for (script, advice) in [
         ("ls logs/{{ds_nodash}}", "`$(date -d $day +%Y%m%d)`"),
@@ -156,22 +195,37 @@ fn templates_of_other_tools_get_a_warning() {
         ("echo {{ run_id }}", "`$DAGMAR_RUN`"),
         ("echo {{ ti.xcom_pull(task_ids='a') }}", "`returns: [rows]`"),
         ("echo {{inputs.parameters.city}}", "write `$city`"),
-        ("echo ${{ secrets.TOKEN }}", "add `secrets: [TOKEN]` to the step and write `$TOKEN`"),
+        (
+            "echo ${{ secrets.TOKEN }}",
+            "add `secrets: [TOKEN]` to the step and write `$TOKEN`",
+        ),
         ("echo ${{ matrix.os }}", "`iterate_as: item`"),
-        ("echo ${{ github.sha }}", "`${{ github.sha }}` is not expanded"),
+        (
+            "echo ${{ github.sha }}",
+            "`${{ github.sha }}` is not expanded",
+        ),
     ] {
         let found = template_warnings(script);
-        assert!(matches!(&*found, [only] if only.contains(advice)), "{script}: {found:?}");
+        assert!(
+            matches!(&*found, [only] if only.contains(advice)),
+            "{script}: {found:?}"
+        );
     }
     let found = messages("steps: {a: {command: [echo, '{{ run_id }}']}}");
-    assert!(matches!(&*found, [only] if only.contains("must be a string")), "{found:?}");
+    assert!(
+        matches!(&*found, [only] if only.contains("must be a string")),
+        "{found:?}"
+    );
     for key in [
         "env: {D: '{{ ds }}'}",
         "parameters: {d: '{{ ds }}'}",
         "parameters: {d: {default: '{{ ds }}'}}",
     ] {
         let found = messages(&format!("{key}\nsteps: {{a: {{command: echo}}}}"));
-        assert!(matches!(&*found, [only] if only.contains("E0218")), "{key}: {found:?}");
+        assert!(
+            matches!(&*found, [only] if only.contains("E0218")),
+            "{key}: {found:?}"
+        );
     }
 }
 

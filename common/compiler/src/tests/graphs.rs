@@ -19,7 +19,10 @@ fn check_graph(text: &str, expected: &str) {
 
 #[test]
 fn chains_and_needs_become_edges() {
-    check_graph("steps:\n  a: {command: x, next: b}\n  b: {command: y}\n", "*a→b b");
+    check_graph(
+        "steps:\n  a: {command: x, next: b}\n  b: {command: y}\n",
+        "*a→b b",
+    );
     // A diamond.
     check_graph(
         "steps:\n  a: {type: stub}\n  b: {type: stub, needs: [a]}\n  c: {type: stub, needs: [a]}\n\
@@ -32,7 +35,10 @@ fn chains_and_needs_become_edges() {
          h: {type: stub, next: b}\n",
         "*a~→b⇢h b~ h~→b",
     );
-    check_graph("steps:\n  a: {type: stub, needs: []}\n  b: {type: stub}\n", "*a~ *b~");
+    check_graph(
+        "steps:\n  a: {type: stub, needs: []}\n  b: {type: stub}\n",
+        "*a~ *b~",
+    );
     check_graph(
         "start_at: b\nsteps:\n  a: {type: stub, needs: []}\n  b: {type: stub, next: c}\n  \
          c: {type: stub}\n",
@@ -40,7 +46,9 @@ fn chains_and_needs_become_edges() {
     );
     // Both links lead to the same step, and step names are numbers.
     let text = "steps:\n  1: {type: stub, next: 2, on_failure: 2}\n  2: {type: stub}\n";
-    let compiled = compile("p.yaml", text).graph.expect("warnings do not prevent compilation");
+    let compiled = compile("p.yaml", text)
+        .graph
+        .expect("warnings do not prevent compilation");
     assert_eq!(format_section(compiled.root()), "*1~→2⇢2 2~");
 }
 
@@ -50,7 +58,10 @@ fn terminals_are_declared_or_implied_by_references() {
         "steps:\n  a: {type: stub, next: success, on_failure: fail}\n",
         "*a~→success⇢fail success+ fail-",
     );
-    check_graph("steps:\n  a: {type: stub, on_failure: fail}\n", "*a~⇢fail fail-");
+    check_graph(
+        "steps:\n  a: {type: stub, on_failure: fail}\n",
+        "*a~⇢fail fail-",
+    );
     check_graph("steps:\n  a: {type: stub}\n", "*a~");
     check_graph(
         "start_at: a\nsteps:\n  a: {type: stub, next: done}\n  done: {type: success}\n  \
@@ -64,7 +75,10 @@ fn terminals_are_declared_or_implied_by_references() {
         "good+ *a~→good *b~→good⇢fail fail-",
     );
     // Unreached terminals in a section without `start_at` are not heads.
-    check_graph("steps:\n  fail: {type: fail}\n  a: {type: stub}\n", "fail- *a~");
+    check_graph(
+        "steps:\n  fail: {type: fail}\n  a: {type: stub}\n",
+        "fail- *a~",
+    );
 }
 
 #[test]
@@ -78,8 +92,14 @@ fn a_magnus_pipeline_compiles() {
         \x20     iterate_as: chunk\n      next: success\n      on_failure: fail\n\
         \x20   success: {type: success}\n    fail: {type: fail}\n";
     let graph = graph(text);
-    assert_eq!(format_section(graph.root()), "*get data~→each each[]→success⇢fail success+ fail-");
-    assert_eq!(format_section(graph.section(SectionNo(1))), "*w~→success success+ fail-");
+    assert_eq!(
+        format_section(graph.root()),
+        "*get data~→each each[]→success⇢fail success+ fail-"
+    );
+    assert_eq!(
+        format_section(graph.section(SectionNo(1))),
+        "*w~→success success+ fail-"
+    );
     assert_eq!(graph.time_limit, Some(Span::from_secs(60)));
     assert_eq!(graph.description, "old");
 }
@@ -92,11 +112,20 @@ fn a_step_overrides_the_defaults_of_its_file() {
     let graph = graph(text);
     let task = |number| graph.task(TaskNo(number));
     let pairs = |pairs: &[(&str, &str)]| -> Vec<(String, String)> {
-        pairs.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| (name.to_string(), value.to_string()))
+            .collect()
     };
-    assert_eq!(task(0).environment.env, pairs(&[("A", "yes"), ("B", "1.10")]));
+    assert_eq!(
+        task(0).environment.env,
+        pairs(&[("A", "yes"), ("B", "1.10")])
+    );
     assert_eq!(task(0).environment.working_dir.as_deref(), Some("data"));
-    assert_eq!(task(1).environment.env, pairs(&[("A", "yes"), ("B", ""), ("C", "2")]));
+    assert_eq!(
+        task(1).environment.env,
+        pairs(&[("A", "yes"), ("B", ""), ("C", "2")])
+    );
     assert_eq!(task(1).environment.working_dir.as_deref(), Some("/tmp"));
     let shell = |number| match &task(number).function {
         Function::Process(TaskCommand::Script { shell, .. }) => Some(shell.clone()),
@@ -104,7 +133,10 @@ fn a_step_overrides_the_defaults_of_its_file() {
     };
     let program = Shell::Custom(vec!["python3".to_owned(), "-c".to_owned()]);
     let shells = [0, 1, 2, 3].map(shell);
-    assert_eq!(shells, [Some(Shell::Bash), Some(Shell::Sh), None, Some(program)]);
+    assert_eq!(
+        shells,
+        [Some(Shell::Bash), Some(Shell::Sh), None, Some(program)]
+    );
 }
 
 #[test]
@@ -127,27 +159,57 @@ fn tasks_keep_every_key() {
         requires: vec![("zone".to_owned(), "a".to_owned())],
         priority: 0,
     };
-    assert_eq!(graph.tasks.last().map(|task| &task.placement), Some(&placement));
+    assert_eq!(
+        graph.tasks.last().map(|task| &task.placement),
+        Some(&placement)
+    );
     let task = |number| graph.task(TaskNo(number));
     let script = |text: &str| {
-        Function::Process(TaskCommand::Script { text: text.to_owned(), shell: Shell::Sh })
+        Function::Process(TaskCommand::Script {
+            text: text.to_owned(),
+            shell: Shell::Sh,
+        })
     };
     assert_eq!(task(0).function, script("echo one\necho two\n"));
-    let backoff = Backoff { initial: Span::from_secs(2), max: Span::from_secs(300) };
+    let backoff = Backoff {
+        initial: Span::from_secs(2),
+        max: Span::from_secs(300),
+    };
     assert_eq!(task(0).backoff, Some(backoff));
-    assert_eq!((task(0).max_attempts, task(0).time_limit), (3, Some(Span::from_secs(90))));
+    assert_eq!(
+        (task(0).max_attempts, task(0).time_limit),
+        (3, Some(Span::from_secs(90)))
+    );
     assert_eq!(task(0).resources, Resources { cpu_millis: 500 });
     let words = ["/bin/echo", "1", "true", ""].map(str::to_owned).to_vec();
-    assert_eq!(task(1).function, Function::Process(TaskCommand::Argv(words)));
-    assert_eq!((task(1).max_attempts, task(1).time_limit), (2, Some(Span::from_millis(500))));
+    assert_eq!(
+        task(1).function,
+        Function::Process(TaskCommand::Argv(words))
+    );
+    assert_eq!(
+        (task(1).max_attempts, task(1).time_limit),
+        (2, Some(Span::from_millis(500)))
+    );
     assert_eq!(task(2).function, script("true"));
-    let backoff = Backoff { initial: Span::from_secs(1), max: Span::from_secs(60) };
+    let backoff = Backoff {
+        initial: Span::from_secs(1),
+        max: Span::from_secs(60),
+    };
     assert_eq!(task(2).backoff, Some(backoff));
-    assert_eq!(task(3).guarantees, ExecutionGuarantees { exclusive: true, at_most_once: true });
+    assert_eq!(
+        task(3).guarantees,
+        ExecutionGuarantees {
+            exclusive: true,
+            at_most_once: true
+        }
+    );
     assert!(task(4).guarantees.is_none());
     assert_eq!(
         task(5).guarantees,
-        ExecutionGuarantees { exclusive: true, at_most_once: false },
+        ExecutionGuarantees {
+            exclusive: true,
+            at_most_once: false
+        },
         "a mutex implies `exclusive`"
     );
     assert_eq!(task(5).mutex.as_deref(), Some("db"));
@@ -166,8 +228,13 @@ fn nested_maps_are_numbered_in_preorder() {
     assert_eq!(graph.path(SectionNo(2), NodeNo(0), &[3, 5]), "m.3.n.5.work");
     assert_eq!(graph.path(SectionNo(3), NodeNo(0), &[7]), "k.7.work");
     assert_eq!(graph.tasks.len(), 1);
-    let CompositeMode::Map { body, items, index_as, max_parallel, .. } =
-        &graph.composite(CompositeNo(0)).mode
+    let CompositeMode::Map {
+        body,
+        items,
+        index_as,
+        max_parallel,
+        ..
+    } = &graph.composite(CompositeNo(0)).mode
     else {
         panic!("expected a map")
     };
@@ -230,8 +297,14 @@ fn a_wide_fan_in_and_a_long_chain_compile() {
     assert_eq!(graph(&open).step_count(), 4_001);
     let closed = format!("{chain}  s4000: {{type: stub, next: s0}}\n");
     let found = messages(&closed);
-    assert!(found[0].starts_with("2:3 E0113 dependency cycle: s0 → s1 → "), "{found:?}");
-    assert!(found[0].contains("→ … 3992 more … → s4000 → s0"), "{found:?}");
+    assert!(
+        found[0].starts_with("2:3 E0113 dependency cycle: s0 → s1 → "),
+        "{found:?}"
+    );
+    assert!(
+        found[0].contains("→ … 3992 more … → s4000 → s0"),
+        "{found:?}"
+    );
 }
 
 #[test]
@@ -259,7 +332,10 @@ steps:
     let graph = graph(text);
     assert_eq!(graph.step_descriptions.len(), 15);
     for description in &graph.step_descriptions {
-        assert_eq!(graph.section(description.section).name(description.node), description.text);
+        assert_eq!(
+            graph.section(description.section).name(description.node),
+            description.text
+        );
     }
     assert_eq!(graph.tasks.len(), 1, "descriptions are not part of a task");
 }
@@ -271,5 +347,8 @@ fn a_description_is_optional_and_bounded() {
     assert_eq!(graph(&step(" ")), graph("steps: {a: {command: x}}"));
     assert_eq!(graph(&step(&"x".repeat(1024))).step_descriptions.len(), 1);
     let errors = messages(&step(&"x".repeat(1025)));
-    assert!(errors[0].ends_with("`description` is longer than 1024 bytes"), "{errors:?}");
+    assert!(
+        errors[0].ends_with("`description` is longer than 1024 bytes"),
+        "{errors:?}"
+    );
 }

@@ -13,7 +13,10 @@ fn check_task(keys: &str, expected: &[&str]) {
 
 #[test]
 fn unknown_keys_have_a_suggestion_or_a_list() {
-    check_task("retrys: 3", &["2:19 E0102 unknown key `retrys` in a task (did you mean `retry`?)"]);
+    check_task(
+        "retrys: 3",
+        &["2:19 E0102 unknown key `retrys` in a task (did you mean `retry`?)"],
+    );
     let keys = crate::spec::key_tables::TASK.all().map(|key| key.name);
     let keys = keys.collect::<Vec<_>>().join(", ");
     let expected = format!(
@@ -23,8 +26,10 @@ fn unknown_keys_have_a_suggestion_or_a_list() {
     check_task("colour: blue", &[&expected]);
     check_task(
         "iterate_on: x",
-        &["2:19 E0102 unknown key `iterate_on` in a task (`iterate_on` belongs in a step of \
-           `type: map`)"],
+        &[
+            "2:19 E0102 unknown key `iterate_on` in a task (`iterate_on` belongs in a step of \
+           `type: map`)",
+        ],
     );
     check_task(
         "retry: {max_attempt: 3}, resources: {cpu: 1}",
@@ -67,7 +72,12 @@ fn only_near_misses_next_to_dag_are_reported() {
             "4:1 E0202 `description` is ignored outside `dag` (move it into `dag`)",
         ],
     );
-    assert_eq!(graph("parameters: {n: 1}\ndag: {steps: {a: {type: stub}}}\n").parameters.len(), 1);
+    assert_eq!(
+        graph("parameters: {n: 1}\ndag: {steps: {a: {type: stub}}}\n")
+            .parameters
+            .len(),
+        1
+    );
     check(
         "parameters: {n: 1}\ndag: {parameters: {n: 2}, steps: {a: {type: stub}}}\n",
         &["1:1 E0124 `parameters` is set both inside and outside `dag` (remove one of them)"],
@@ -102,7 +112,10 @@ fn planned_keys_are_rejected_with_a_message() {
 
 #[test]
 fn resources_labels_and_priorities_are_validated() {
-    check_task("resources: {memory: 1.5GB, gpus: 2, licences: 1, x-note: 0}", &[]);
+    check_task(
+        "resources: {memory: 1.5GB, gpus: 2, licences: 1, x-note: 0}",
+        &[],
+    );
     check_task("requires: {zone: a, disk/kind: ssd}, priority: -5", &[]);
     check_task(
         "resources: {memory: 10, gpu: 1, RAM: 1GB, a b: 1}",
@@ -117,8 +130,10 @@ fn resources_labels_and_priorities_are_validated() {
     );
     check_task(
         "priority: high",
-        &["2:29 E0119 `priority` must be an integer from -1000000 to 1000000, found `high` (\
-             higher priorities run first)"],
+        &[
+            "2:29 E0119 `priority` must be an integer from -1000000 to 1000000, found `high` (\
+             higher priorities run first)",
+        ],
     );
 }
 
@@ -130,18 +145,28 @@ fn env_and_shell_are_validated() {
         let expected = format!("2:25 E0135 `env` cannot set `{name}` {help}");
         check_task(&format!("env: {{{name}: 1}}"), &[expected.as_str()]);
     }
-    check_task("env: {A: [1]}", &["2:28 E0104 `A` must be a string, found a list"]);
-    check_task("env: 5", &["2:24 E0104 `env` must be a mapping, found an integer"]);
+    check_task(
+        "env: {A: [1]}",
+        &["2:28 E0104 `A` must be a string, found a list"],
+    );
+    check_task(
+        "env: 5",
+        &["2:24 E0104 `env` must be a mapping, found an integer"],
+    );
     check_task(
         "shell: fish",
-        &["2:26 E0123 unknown shell `fish` (use sh, bash, sh-last-line, or a list such as `[zsh, \
-           -ec]`)"],
+        &[
+            "2:26 E0123 unknown shell `fish` (use sh, bash, sh-last-line, or a list such as `[zsh, \
+           -ec]`)",
+        ],
     );
     check_task("shell: []", &["2:26 E0123 `shell` must name a program"]);
     check(
         "steps: {a: {command: [x], shell: bash}}\n",
-        &["1:27 E0124 `shell` cannot be used when `command` is a list (write the command as a \
-           string)"],
+        &[
+            "1:27 E0124 `shell` cannot be used when `command` is a list (write the command as a \
+           string)",
+        ],
     );
 }
 
@@ -153,17 +178,26 @@ fn mutex_names_are_validated() {
         check_task(&format!("mutex: {name}"), &[expected.as_str()]);
     }
     check_task("pool: warehouse", &[]);
-    check_task("pool: []", &["2:25 E0104 `pool` must be a string, found a list"]);
+    check_task(
+        "pool: []",
+        &["2:25 E0104 `pool` must be a string, found a list"],
+    );
     check_task(
         "pool: a, mutex: b",
         &["2:19 E0124 `pool` cannot be combined with `mutex` (remove one of them)"],
     );
-    check_task("mutex: []", &["2:26 E0104 `mutex` must be a string, found a list"]);
+    check_task(
+        "mutex: []",
+        &["2:26 E0104 `mutex` must be a string, found a list"],
+    );
 }
 
 #[test]
 fn exclusive_and_idempotent_are_booleans() {
-    check_task("exclusive: yes", &["2:30 E0104 `exclusive` must be true or false, found a string"]);
+    check_task(
+        "exclusive: yes",
+        &["2:30 E0104 `exclusive` must be true or false, found a string"],
+    );
     check_task(
         "idempotent: 0",
         &["2:31 E0104 `idempotent` must be true or false, found an integer"],
@@ -173,7 +207,11 @@ fn exclusive_and_idempotent_are_booleans() {
 #[test]
 fn numbers_are_range_checked() {
     for input in ["010", "-1", "0", "99999999999", "1e3", "\"3\"", "many"] {
-        let found = if input.starts_with('"') { input.into() } else { format!("`{input}`") };
+        let found = if input.starts_with('"') {
+            input.into()
+        } else {
+            format!("`{input}`")
+        };
         check_task(
             &format!("max_attempts: {input}"),
             &[&format!(
@@ -201,23 +239,38 @@ fn durations_are_validated() {
     let help = "(for example, `90s`, `5m`, `2h`, `1d` or `500ms`; a plain number means seconds)";
     for input in ["-3s", "1y", "soon", "1.5h"] {
         let message = format!("`timeout` must be a duration, found `{input}`");
-        check_task(&format!("timeout: {input}"), &[&format!("2:28 E0120 {message} {help}")]);
+        check_task(
+            &format!("timeout: {input}"),
+            &[&format!("2:28 E0120 {message} {help}")],
+        );
     }
-    check_task("timeout: 0s", &[&format!("2:28 E0120 `timeout` must be greater than 0 {help}")]);
+    check_task(
+        "timeout: 0s",
+        &[&format!(
+            "2:28 E0120 `timeout` must be greater than 0 {help}"
+        )],
+    );
     check_task(
         "max_time: 99999d",
-        &[&format!("2:29 E0120 `max_time` must be at most 366 days, found `99999d` {help}")],
+        &[&format!(
+            "2:29 E0120 `max_time` must be at most 366 days, found `99999d` {help}"
+        )],
     );
     check_task(
         "timeout: 5, max_time: 5",
-        &["2:31 E0124 `timeout` and `max_time` are synonyms and cannot be combined (remove one \
-             of them)"],
+        &[
+            "2:31 E0124 `timeout` and `max_time` are synonyms and cannot be combined (remove one \
+             of them)",
+        ],
     );
 }
 
 #[test]
 fn retry_policies_are_validated() {
-    check_task("retry: 0", &["2:26 E0119 `retry` must be an integer from 1 to 100, found `0`"]);
+    check_task(
+        "retry: 0",
+        &["2:26 E0119 `retry` must be an integer from 1 to 100, found `0`"],
+    );
     check_task(
         "retry: often",
         &["2:26 E0104 `retry` must be a number or a mapping, found a string"],
@@ -259,8 +312,14 @@ fn commands_are_validated() {
             "2:28 E0123 elements of `command` must be strings, found nothing",
         ],
     );
-    command("\"a\\0b\"", &["2:16 E0123 `command` contains a NUL character"]);
-    command("[echo, \"a\\0b\"]", &["2:23 E0123 element 2 of `command` contains a NUL character"]);
+    command(
+        "\"a\\0b\"",
+        &["2:16 E0123 `command` contains a NUL character"],
+    );
+    command(
+        "[echo, \"a\\0b\"]",
+        &["2:23 E0123 element 2 of `command` contains a NUL character"],
+    );
     let long = "x".repeat(200_000);
     command(
         &format!("[echo, {long}]"),
@@ -290,8 +349,10 @@ fn commands_are_validated() {
     );
     check(
         "steps:\n  a: {next: b}\n  b: {type: stub}\n",
-        &["2:3 E0122 step `a` is missing `command` (for a step that does nothing, use `type: \
-           stub`)"],
+        &[
+            "2:3 E0122 step `a` is missing `command` (for a step that does nothing, use `type: \
+           stub`)",
+        ],
     );
 }
 
@@ -327,20 +388,27 @@ fn maps_are_validated() {
     check(
         "parameters: {n: 3}\nsteps:\n  m: {type: map, iterate_on: n, iterate_as: x, branch: \
          {steps: {a: {type: stub}}}}\n",
-        &["3:30 E0205 a map needs a list or a directory, but `n` is an integer (the map will \
-             fail unless an earlier step returns a list with this name)"],
+        &[
+            "3:30 E0205 a map needs a list or a directory, but `n` is an integer (the map will \
+             fail unless an earlier step returns a list with this name)",
+        ],
     );
 }
 
 #[test]
 fn parameter_declarations_are_validated() {
     let declared = |text: &str, expected: &[&str]| {
-        check(&format!("parameters:\n  {text}\nsteps: {{a: {{type: stub}}}}\n"), expected);
+        check(
+            &format!("parameters:\n  {text}\nsteps: {{a: {{type: stub}}}}\n"),
+            expected,
+        );
     };
     declared(
         "\"A=B\": 1",
-        &["2:3 E0130 invalid parameter name `A=B` (names must be at most 255 bytes, without \
-           spaces, `=` or control characters)"],
+        &[
+            "2:3 E0130 invalid parameter name `A=B` (names must be at most 255 bytes, without \
+           spaces, `=` or control characters)",
+        ],
     );
     declared(
         "n: {type: integr, default: 3}",
@@ -374,8 +442,10 @@ fn parameter_declarations_are_validated() {
     );
     declared(
         "PATH: x",
-        &["2:3 E0203 parameter `PATH` is not exported to steps because the variable name is \
-           reserved (read it from `DAGMAR_PRM_PATH` or from the file `$DAGMAR_PARAMETERS`)"],
+        &[
+            "2:3 E0203 parameter `PATH` is not exported to steps because the variable name is \
+           reserved (read it from `DAGMAR_PRM_PATH` or from the file `$DAGMAR_PARAMETERS`)",
+        ],
     );
 }
 
@@ -389,11 +459,22 @@ fn steps_too_large_for_the_known_worker_get_a_warning() {
         compiled.diagnostics.render(false)
     };
     assert_eq!(found(None), "");
-    let capacity = |cpu_millis| Some(LocalCapacity { cpu_millis, amounts: Vec::new() });
+    let capacity = |cpu_millis| {
+        Some(LocalCapacity {
+            cpu_millis,
+            amounts: Vec::new(),
+        })
+    };
     assert_eq!(found(capacity(2_500)), "");
     let rendered = found(capacity(2_000));
-    assert!(rendered.contains("warning[E0217]: the step requests 2.5 CPUs"), "{rendered}");
-    assert!(rendered.contains("but this machine has 2 CPUs"), "{rendered}");
+    assert!(
+        rendered.contains("warning[E0217]: the step requests 2.5 CPUs"),
+        "{rendered}"
+    );
+    assert!(
+        rendered.contains("but this machine has 2 CPUs"),
+        "{rendered}"
+    );
     assert!(rendered.contains("p.yaml:2:37"), "{rendered}");
 }
 
@@ -406,7 +487,10 @@ fn catalog_patterns_stay_in_the_working_directory() {
     let read = catalog("get: [a.csv], put: ['out/*.csv', models/]");
     assert_eq!(
         (read.get, read.put),
-        (vec!["a.csv".into()], vec!["out/*.csv".into(), "models/".into()])
+        (
+            vec!["a.csv".into()],
+            vec!["out/*.csv".into(), "models/".into()]
+        )
     );
     let read = catalog("compute_data_folder: data/, put: [x], optional: true, store_copy: false");
     assert_eq!(
@@ -420,15 +504,23 @@ fn catalog_patterns_stay_in_the_working_directory() {
     );
     check_task(
         "catalog: [a.csv]",
-        &["2:28 E0104 `catalog` must be a mapping, found a list (use `put: [a.csv]` to store \
-           artifacts and `get: [a.csv]` to fetch them in later steps)"],
+        &[
+            "2:28 E0104 `catalog` must be a mapping, found a list (use `put: [a.csv]` to store \
+           artifacts and `get: [a.csv]` to fetch them in later steps)",
+        ],
     );
     let help = "use paths relative to the step's working directory, such as `data/*.csv`, `models` \
                 or `**/*.json`";
     for (pattern, reason) in [
         ("../a", "the path is outside the step's working directory"),
-        ("/etc/passwd", "the path is outside the step's working directory"),
-        ("a/../../b", "the path is outside the step's working directory"),
+        (
+            "/etc/passwd",
+            "the path is outside the step's working directory",
+        ),
+        (
+            "a/../../b",
+            "the path is outside the step's working directory",
+        ),
         ("'a[b'", "unclosed character class; missing ']'"),
     ] {
         let shown = pattern.trim_matches('\'');

@@ -25,9 +25,19 @@ fn messages(text: &str) -> Vec<String> {
     let compiled = compile("p.yaml", text);
     assert_eq!(compiled.graph.is_none(), compiled.diagnostics.has_errors());
     let line = |diagnostic: &crate::Diagnostic| {
-        let location = diagnostic.location.as_ref().map_or((0, 0), |at| (at.line, at.column));
-        let help = diagnostic.help.as_ref().map(|help| format!(" ({help})")).unwrap_or_default();
-        format!("{}:{} {} {}{help}", location.0, location.1, diagnostic.code, diagnostic.message)
+        let location = diagnostic
+            .location
+            .as_ref()
+            .map_or((0, 0), |at| (at.line, at.column));
+        let help = diagnostic
+            .help
+            .as_ref()
+            .map(|help| format!(" ({help})"))
+            .unwrap_or_default();
+        format!(
+            "{}:{} {} {}{help}",
+            location.0, location.1, diagnostic.code, diagnostic.message
+        )
     };
     compiled.diagnostics.iter().map(line).collect()
 }
@@ -42,10 +52,16 @@ fn check(text: &str, expected: &[&str]) {
 #[track_caller]
 fn graph(text: &str) -> Graph {
     assert_eq!(messages(text), [""; 0], "{text}");
-    let Some(graph) = compile("p.yaml", text).graph else { panic!("no graph of {text}") };
+    let Some(graph) = compile("p.yaml", text).graph else {
+        panic!("no graph of {text}")
+    };
     assert_eq!(graph.verify(), Ok(()), "{text}");
     let bytes = dagmar_common::graph::encode(&graph);
-    assert_eq!(dagmar_common::graph::decode(&bytes).as_ref(), Ok(&graph), "{text}");
+    assert_eq!(
+        dagmar_common::graph::decode(&bytes).as_ref(),
+        Ok(&graph),
+        "{text}"
+    );
     graph
 }
 

@@ -15,23 +15,36 @@ fn python_functions_are_recognized_and_validated() {
         let graph = graph(text);
         match &graph.tasks[0].function {
             Function::Process(TaskCommand::Python(function)) => {
-                let kinds =
-                    graph.tasks[0].returns.iter().map(|value| (value.name.clone(), value.kind));
-                Some((function.path.clone(), function.interpreter.clone(), kinds.collect()))
+                let kinds = graph.tasks[0]
+                    .returns
+                    .iter()
+                    .map(|value| (value.name.clone(), value.kind));
+                Some((
+                    function.path.clone(),
+                    function.interpreter.clone(),
+                    kinds.collect(),
+                ))
             }
             _ => None,
         }
     };
     let found = |path: &str, python: Option<&str>, returns: &[&str]| {
-        let returns: Vec<_> =
-            returns.iter().map(|name| (name.to_string(), ReturnKind::Value)).collect();
+        let returns: Vec<_> = returns
+            .iter()
+            .map(|name| (name.to_string(), ReturnKind::Value))
+            .collect();
         Some((path.to_owned(), python.map(str::to_owned), returns))
     };
     let hello = "examples.simple.hello";
-    assert_eq!(function(&format!("steps: {{a: {{command: {hello}}}}}\n")), None);
+    assert_eq!(
+        function(&format!("steps: {{a: {{command: {hello}}}}}\n")),
+        None
+    );
     assert_eq!(function("dag: {steps: {a: {command: echo a.b}}}\n"), None);
     assert_eq!(
-        function(&format!("dag: {{steps: {{a: {{command: {hello}, command_type: shell}}}}}}\n")),
+        function(&format!(
+            "dag: {{steps: {{a: {{command: {hello}, command_type: shell}}}}}}\n"
+        )),
         None
     );
     let in_dag = format!("dag: {{python: .venv, steps: {{a: {{command: {hello}}}}}}}\n");
@@ -39,12 +52,16 @@ fn python_functions_are_recognized_and_validated() {
     let yaml =
         "steps: {a: {command_type: python, command: 'a-b.c:D.e', returns: [x, {name: y}]}}\n";
     assert_eq!(function(yaml), found("a-b.c:D.e", None, &["x", "y"]));
-    for invalid in ["print(1)", "hello", "a.b c", "a..b", ".a", "a.1", "a:b-c", "'a:'"] {
+    for invalid in [
+        "print(1)", "hello", "a.b c", "a..b", ".a", "a.1", "a:b-c", "'a:'",
+    ] {
         let help = "(use `module.function`, or set `command_type: shell` for a shell command)";
         let shown = invalid.trim_matches('\'');
         check(
             &format!("steps: {{a: {{command_type: python, command: {invalid}}}}}\n"),
-            &[&format!("1:44 E0123 invalid Python function `{shown}` {help}")],
+            &[&format!(
+                "1:44 E0123 invalid Python function `{shown}` {help}"
+            )],
         );
     }
     check_task(
@@ -63,7 +80,10 @@ fn python_functions_are_recognized_and_validated() {
         _ => Vec::new(),
     };
     assert_eq!(names("dag: {steps: {a: {command: a.b}}}\n"), magnus);
-    assert_eq!(names("dag: {import_as: [], steps: {a: {command: a.b}}}\n"), [""; 0]);
+    assert_eq!(
+        names("dag: {import_as: [], steps: {a: {command: a.b}}}\n"),
+        [""; 0]
+    );
     let yaml = "import_as: magnus\nsteps: {a: {command_type: python, command: a.b}}\n";
     assert_eq!(names(yaml), magnus[..1]);
     check_task(
@@ -72,8 +92,10 @@ fn python_functions_are_recognized_and_validated() {
     );
     check_task(
         "python: .venv",
-        &["2:19 E0124 `python` applies only to Python functions, not to shell commands (add \
-           `command_type: python`, or put the interpreter in `command`)"],
+        &[
+            "2:19 E0124 `python` applies only to Python functions, not to shell commands (add \
+           `command_type: python`, or put the interpreter in `command`)",
+        ],
     );
 }
 
@@ -91,8 +113,10 @@ fn warm_selects_forking() {
     assert!(!all("warm: true\n", ", warm: false"));
     check(
         "warm: [model]\nsteps: {a: {command: x.y, command_type: python}}\n",
-        &["1:1 E0104 `warm` must be true or false, found a list (to load a module once for many \
-           calls, set `reuse: true` on the step)"],
+        &[
+            "1:1 E0104 `warm` must be true or false, found a list (to load a module once for many \
+           calls, set `reuse: true` on the step)",
+        ],
     );
     check(
         "steps:\n  a: {command: x.y, command_type: python, warm: maybe}\n",
@@ -100,8 +124,10 @@ fn warm_selects_forking() {
     );
     check(
         "steps:\n  a: {command: x, warm: true}\n",
-        &["2:19 E0124 `warm` applies only to Python functions, not to shell commands (add \
-           `command_type: python`, or put the interpreter in `command`)"],
+        &[
+            "2:19 E0124 `warm` applies only to Python functions, not to shell commands (add \
+           `command_type: python`, or put the interpreter in `command`)",
+        ],
     );
 }
 
@@ -110,23 +136,32 @@ fn reuse_needs_a_python_function_that_is_not_exclusive() {
     let step = |keys: &str| format!("steps:\n  a: {{reuse: true, {keys}}}\n");
     let function = |keys: &str| step(&format!("command_type: python, command: a.b, {keys}"));
     for keys in ["exclusive: false", "idempotent: false"] {
-        assert_eq!(graph(&function(keys)).tasks[0].resident_function(), Some("a.b"));
+        assert_eq!(
+            graph(&function(keys)).tasks[0].resident_function(),
+            Some("a.b")
+        );
     }
     check(
         &function("exclusive: true"),
-        &["2:7 E0124 `reuse` cannot be combined with `exclusive` (remove `reuse`, so that each \
-           attempt has a process of its own, or remove `exclusive`)"],
+        &[
+            "2:7 E0124 `reuse` cannot be combined with `exclusive` (remove `reuse`, so that each \
+           attempt has a process of its own, or remove `exclusive`)",
+        ],
     );
     check(
         &function("mutex: gpu"),
-        &["2:7 E0124 `reuse` cannot be combined with `mutex` (remove `reuse`, or limit \
-           concurrency with `resources` or a map's `max_parallel` instead of `mutex`)"],
+        &[
+            "2:7 E0124 `reuse` cannot be combined with `mutex` (remove `reuse`, or limit \
+           concurrency with `resources` or a map's `max_parallel` instead of `mutex`)",
+        ],
     );
     for keys in ["command: x", "command_type: notebook, command: a.ipynb"] {
         check(
             &step(keys),
-            &["2:7 E0124 `reuse` applies only to Python functions (remove `reuse`, or move the \
-               code into a function with `command_type: python`)"],
+            &[
+                "2:7 E0124 `reuse` applies only to Python functions (remove `reuse`, or move the \
+               code into a function with `command_type: python`)",
+            ],
         );
     }
     graph("steps: {a: {command: x, reuse: false, exclusive: true}}");
@@ -160,12 +195,21 @@ fn a_notebook_stores_its_executed_copy() {
     );
     let found = all.tasks.iter().map(|task| match &task.function {
         Function::Process(TaskCommand::Notebook(notebook)) => {
-            assert_eq!(task.catalog.put, std::slice::from_ref(&notebook.output_path));
-            format!("{} {} {}", notebook.path, notebook.output_path, notebook.output_tag)
+            assert_eq!(
+                task.catalog.put,
+                std::slice::from_ref(&notebook.output_path)
+            );
+            format!(
+                "{} {} {}",
+                notebook.path, notebook.output_path, notebook.output_tag
+            )
         }
         other => format!("{other:?}"),
     });
-    let expected = ["n/a.ipynb n/a_out.ipynb magnus_output", "b.ipynb out.ipynb tag"];
+    let expected = [
+        "n/a.ipynb n/a_out.ipynb magnus_output",
+        "b.ipynb out.ipynb tag",
+    ];
     assert_eq!(found.collect::<Vec<_>>(), expected);
     check(
         "steps: {a: {command_type: notebook, command: a.py}}\n",
@@ -177,15 +221,19 @@ fn a_notebook_stores_its_executed_copy() {
 fn only_python_code_returns_objects() {
     check_task(
         "returns: [{name: x, kind: object}]",
-        &["2:19 E0104 a shell command cannot return the Python object `x` (write it to a file \
-             and list the file under `catalog`)"],
+        &[
+            "2:19 E0104 a shell command cannot return the Python object `x` (write it to a file \
+             and list the file under `catalog`)",
+        ],
     );
 }
 
 #[test]
 fn secrets_are_declared_by_name_and_masked_in_other_tasks() {
     use dagmar_common::graph::{SecretSource, Secrets, Task, propagate_between_tasks};
-    let dotenv = |file: &str| SecretSource::Dotenv { file: file.to_owned() };
+    let dotenv = |file: &str| SecretSource::Dotenv {
+        file: file.to_owned(),
+    };
     let secrets = |names: &[&str], masked: &[&str], source| Secrets {
         on_demand: Vec::new(),
         names: names.iter().map(|name| name.to_string()).collect(),
@@ -197,18 +245,37 @@ fn secrets_are_declared_by_name_and_masked_in_other_tasks() {
         "secrets: {type: dotenv, config: {location: a.env}}\n\
          steps: {a: {command: x, secrets: [B, A, B]}, b: {command: y}}\n",
     );
-    assert_eq!(both.tasks[0].secrets, secrets(&["A", "B"], &[], dotenv("a.env")));
-    assert_eq!(both.tasks[1].secrets, secrets(&[], &["A", "B"], dotenv("a.env")));
-    let mut tasks = [both.tasks[1].clone(), both.tasks[0].clone(), Task::default()];
+    assert_eq!(
+        both.tasks[0].secrets,
+        secrets(&["A", "B"], &[], dotenv("a.env"))
+    );
+    assert_eq!(
+        both.tasks[1].secrets,
+        secrets(&[], &["A", "B"], dotenv("a.env"))
+    );
+    let mut tasks = [
+        both.tasks[1].clone(),
+        both.tasks[0].clone(),
+        Task::default(),
+    ];
     tasks[0].secrets = secrets(&["A"], &[], dotenv("b.env"));
     propagate_between_tasks(&mut tasks);
     let others = |file: &str, names: &[&str]| {
-        vec![(dotenv(file), names.iter().map(|name| name.to_string()).collect::<Vec<_>>())]
+        vec![(
+            dotenv(file),
+            names
+                .iter()
+                .map(|name| name.to_string())
+                .collect::<Vec<_>>(),
+        )]
     };
     assert_eq!(tasks[0].secrets.other_sources, others("a.env", &["A", "B"]));
     assert_eq!(tasks[1].secrets.other_sources, others("b.env", &["A"]));
     assert_eq!(tasks[2].secrets.masked, ["A"]);
-    assert_eq!(tasks[2].secrets.other_sources, tasks[0].secrets.other_sources);
+    assert_eq!(
+        tasks[2].secrets.other_sources,
+        tasks[0].secrets.other_sources
+    );
     let none = graph("secrets: {type: files}\nsteps: {a: {command: x}}\n");
     assert_eq!(none.tasks[0].secrets, Secrets::default());
     let help = "(use a valid environment variable name, such as `API_TOKEN`)";
@@ -216,13 +283,17 @@ fn secrets_are_declared_by_name_and_masked_in_other_tasks() {
     check_task("secrets: [DAGMAR_RUN]", &[&expected]);
     check(
         "secrets: {type: vault}\nsteps: {a: {command: x}}\n",
-        &["1:17 E0127 unknown secrets provider `vault` (expected one of: env, dotenv, files, \
-             command, aws-secrets-manager, exec:NAME)"],
+        &[
+            "1:17 E0127 unknown secrets provider `vault` (expected one of: env, dotenv, files, \
+             command, aws-secrets-manager, exec:NAME)",
+        ],
     );
     check(
         "secrets: [A]\nsteps: {a: {command: x}}\n",
-        &["1:1 E0104 top-level `secrets` must select a provider, such as `{type: dotenv}` (list \
-           secret names in the steps that use them)"],
+        &[
+            "1:1 E0104 top-level `secrets` must select a provider, such as `{type: dotenv}` (list \
+           secret names in the steps that use them)",
+        ],
     );
 }
 

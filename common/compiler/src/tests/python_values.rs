@@ -55,7 +55,13 @@ steps:
   again: {type: loop, max_iterations: 2, branch: {steps: {f: {PY, returns: [state, best]}}}}
 ",
     );
-    let paths = ["texts.0.f", "values.0.f", "grid.0.f", "nested.dag.f", "again.0.f"];
+    let paths = [
+        "texts.0.f",
+        "values.0.f",
+        "grid.0.f",
+        "nested.dag.f",
+        "again.0.f",
+    ];
     let expected = ["", "models x", "m models", "alias", "best"];
     assert_eq!(paths.map(|path| python_values(&graph, path)), expected);
 }
@@ -87,7 +93,10 @@ steps:
         let returns = graph.task_at(path).unwrap().returns.iter();
         Vec::from_iter(returns.map(|it| it.declared_type == ParameterKind::List))
     };
-    assert_eq!((lists("make"), lists("each.0.f")), (vec![true, false], vec![false, true]));
+    assert_eq!(
+        (lists("make"), lists("each.0.f")),
+        (vec![true, false], vec![false, true])
+    );
 }
 
 #[test]

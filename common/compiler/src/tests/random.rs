@@ -6,7 +6,10 @@ struct Random(u64);
 
 impl Random {
     fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963);
         (self.0 >> 33) as usize % bound
     }
 
@@ -20,8 +23,14 @@ impl Random {
 fn compiles(text: &str) -> bool {
     let compiled = compile("p.yaml", text);
     let _ = compiled.diagnostics.render(true);
-    assert_eq!(compiled.graph.is_none(), compiled.diagnostics.has_errors(), "{text}");
-    let Some(graph) = compiled.graph else { return false };
+    assert_eq!(
+        compiled.graph.is_none(),
+        compiled.diagnostics.has_errors(),
+        "{text}"
+    );
+    let Some(graph) = compiled.graph else {
+        return false;
+    };
     assert_eq!(graph.verify(), Ok(()), "{text}");
     true
 }
@@ -88,5 +97,8 @@ steps:
             rejected += 1;
         }
     }
-    assert!(rejected > 200 && compiled > 50, "{rejected} rejected, {compiled} compiled");
+    assert!(
+        rejected > 200 && compiled > 50,
+        "{rejected} rejected, {compiled} compiled"
+    );
 }

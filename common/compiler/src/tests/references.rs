@@ -16,10 +16,23 @@ steps:
   some: {command: fit, with: {rate: 1, df: $train, also: '${train}'}}
 ",
     );
-    let from = |name: &str| StepArgument::Parameter { name: name.into(), from: "train".into() };
-    let rate = StepArgument::Value { name: "rate".into(), value: Value::infer("1") };
+    let from = |name: &str| StepArgument::Parameter {
+        name: name.into(),
+        from: "train".into(),
+    };
+    let rate = StepArgument::Value {
+        name: "rate".into(),
+        value: Value::infer("1"),
+    };
     let arguments: Vec<_> = graph.tasks.into_iter().map(|task| task.arguments).collect();
-    assert_eq!(arguments, [None, Some(Vec::new()), Some(vec![from("also"), from("df"), rate])]);
+    assert_eq!(
+        arguments,
+        [
+            None,
+            Some(Vec::new()),
+            Some(vec![from("also"), from("df"), rate])
+        ]
+    );
 }
 
 #[test]
@@ -58,7 +71,10 @@ fn a_name_that_cannot_exist_is_an_error() {
     ] {
         let found = messages(&format!("parameters: {{city: Oslo}}\nsteps:\n  a: {step}"));
         let expected = "E0136 unknown parameter `citty` (did you mean `city`?)";
-        assert!(matches!(&*found, [only] if only.ends_with(expected)), "{step}: {found:?}");
+        assert!(
+            matches!(&*found, [only] if only.ends_with(expected)),
+            "{step}: {found:?}"
+        );
     }
     check(
         "parameters: {n: 1}\nsteps:\n  a: {command: a, returns: [rows]}\n  \
@@ -74,18 +90,29 @@ fn a_name_that_may_be_undeclared_is_a_warning() {
         "steps: {b: {command: b, with: {x: $y}}}",
     ] {
         let found = messages(text);
-        assert!(matches!(&*found, [only] if only.contains("E0219 `y` is not")), "{found:?}");
+        assert!(
+            matches!(&*found, [only] if only.contains("E0219 `y` is not")),
+            "{found:?}"
+        );
     }
 }
 
 #[test]
 fn text_in_with_that_only_resembles_a_reference_is_reported() {
-    for (value, count) in
-        [("$o.a", 1), ("'a-${o}'", 1), ("[{m: $o}]", 1), ("$o", 0), ("$$o", 0), ("$5", 0)]
-    {
+    for (value, count) in [
+        ("$o.a", 1),
+        ("'a-${o}'", 1),
+        ("[{m: $o}]", 1),
+        ("$o", 0),
+        ("$$o", 0),
+        ("$5", 0),
+    ] {
         let text =
             format!("parameters: {{o: 1}}\nsteps: {{b: {{command: b, with: {{x: {value}}}}}}}");
         let found = messages(&text);
-        assert!(found.len() == count && found.iter().all(|it| it.contains("E0220")), "{found:?}");
+        assert!(
+            found.len() == count && found.iter().all(|it| it.contains("E0220")),
+            "{found:?}"
+        );
     }
 }

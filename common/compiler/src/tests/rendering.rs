@@ -99,7 +99,9 @@ Found 2 errors.
 
 #[test]
 fn marks_far_apart_get_separate_excerpts() {
-    let between: String = (0..20).map(|step| format!("  s{step}: {{type: stub}}\n")).collect();
+    let between: String = (0..20)
+        .map(|step| format!("  s{step}: {{type: stub}}\n"))
+        .collect();
     let text = format!(
         "steps:\n  a: {{type: stub, next: z}}\n{between}  b: {{type: stub, next: z}}\n  \
          z: {{type: stub}}\n"
@@ -126,7 +128,10 @@ Found 1 error.
 
 #[test]
 fn a_very_long_line_is_not_shown() {
-    let text = format!("steps: {{a: {{command: \"{}\", retrys: 1}}}}", "x".repeat(5_000));
+    let text = format!(
+        "steps: {{a: {{command: \"{}\", retrys: 1}}}}",
+        "x".repeat(5_000)
+    );
     check(
         &text,
         "\
@@ -162,7 +167,10 @@ Found 2 errors.
 ",
     );
     assert!(
-        !crate::compile("p", "steps: \u{1b}[2J\n").diagnostics.render(false).contains('\u{1b}')
+        !crate::compile("p", "steps: \u{1b}[2J\n")
+            .diagnostics
+            .render(false)
+            .contains('\u{1b}')
     );
 }
 
@@ -171,5 +179,10 @@ fn colour_is_optional_and_a_valid_file_renders_nothing() {
     let diagnostics = compile("p.yaml", "steps: 1\n").diagnostics;
     assert!(diagnostics.render(true).contains("\u{1b}["));
     assert!(!diagnostics.render(false).contains("\u{1b}["));
-    assert_eq!(compile("p.yaml", "steps: {a: {type: stub}}\n").diagnostics.render(true), "");
+    assert_eq!(
+        compile("p.yaml", "steps: {a: {type: stub}}\n")
+            .diagnostics
+            .render(true),
+        ""
+    );
 }

@@ -15,22 +15,37 @@ fn with_steps(keys: &str) -> String {
 #[track_caller]
 fn assert_rejected(keys: &str, expected: &str) {
     let found = messages(&with_steps(keys));
-    assert!(matches!(&*found, [only] if only.contains(expected)), "{keys}: {found:#?}");
+    assert!(
+        matches!(&*found, [only] if only.contains(expected)),
+        "{keys}: {found:#?}"
+    );
 }
 
 fn source(keys: &str, arguments: &[&str]) -> PipelineSource {
     let arguments = arguments.iter().map(|it| (*it).to_owned()).collect();
-    PipelineSource { text: Some(with_steps(keys)), arguments, ..PipelineSource::default() }
+    PipelineSource {
+        text: Some(with_steps(keys)),
+        arguments,
+        ..PipelineSource::default()
+    }
 }
 
 fn value(pipeline: &CompiledPipeline, name: &str) -> Option<String> {
-    pipeline.parameters.iter().find(|(it, _)| **it == *name).map(|(_, value)| value.unquoted())
+    pipeline
+        .parameters
+        .iter()
+        .find(|(it, _)| **it == *name)
+        .map(|(_, value)| value.unquoted())
 }
 
 #[track_caller]
 fn assert_not_run(source: PipelineSource, expected: &str) {
     let found = source.compile().expect_err(expected);
-    assert!(found.iter().any(|it| it.message.contains(expected)), "{}", found.render(false));
+    assert!(
+        found.iter().any(|it| it.message.contains(expected)),
+        "{}",
+        found.render(false)
+    );
 }
 
 #[test]
@@ -48,15 +63,37 @@ parameters: {{target: {{default: dev, choices: [dev, prod]}}}}
 steps: {{a: {{command: x, with: {{to: $day_end}}, env: {{DAY: '${{day}}'}}}}}}"
     ));
     let settings = &graph.settings;
-    assert_eq!(graph::decode_settings(&graph::encode(&graph)).as_ref(), Ok(settings));
-    assert_eq!(settings.schedule().unwrap().unwrap().time_zone.as_deref(), Some("Europe/Oslo"));
+    assert_eq!(
+        graph::decode_settings(&graph::encode(&graph)).as_ref(),
+        Ok(settings)
+    );
+    assert_eq!(
+        settings.schedule().unwrap().unwrap().time_zone.as_deref(),
+        Some("Europe/Oslo")
+    );
     assert_eq!(settings.triggers.success, ["a", "b"]);
-    assert_eq!(settings.triggers.objects.as_ref().unwrap().poll_interval, Span::from_secs(60));
-    assert_eq!((settings.max_runs, settings.deadline), (Some(3), Span::parse("4h")));
-    assert_eq!(settings.notify[0].events, [AlertEvent::Failure, AlertEvent::Late]);
-    let bound = graph.parameters.iter().filter(|it| it.is_bound).map(|it| (&*it.name, it.kind));
+    assert_eq!(
+        settings.triggers.objects.as_ref().unwrap().poll_interval,
+        Span::from_secs(60)
+    );
+    assert_eq!(
+        (settings.max_runs, settings.deadline),
+        (Some(3), Span::parse("4h"))
+    );
+    assert_eq!(
+        settings.notify[0].events,
+        [AlertEvent::Failure, AlertEvent::Late]
+    );
+    let bound = graph
+        .parameters
+        .iter()
+        .filter(|it| it.is_bound)
+        .map(|it| (&*it.name, it.kind));
     let (date, time) = (ParameterKind::Date, ParameterKind::DateTime);
-    assert_eq!(Vec::from_iter(bound), [("day", date), ("day_start", time), ("day_end", time)]);
+    assert_eq!(
+        Vec::from_iter(bound),
+        [("day", date), ("day_start", time), ("day_end", time)]
+    );
 }
 
 #[test]
@@ -64,32 +101,71 @@ fn invalid_settings_cause_one_error_each() {
     for (keys, expected) in [
         ("schedule: 0 6 * * *", "write `on: {schedule: 0 6 * * *}`"),
         ("on: 0 6 * * *", "a mapping with `schedule`"),
-        ("on: {schedule: {time_zone: UTC}}", "`schedule` is missing `cron`"),
+        (
+            "on: {schedule: {time_zone: UTC}}",
+            "`schedule` is missing `cron`",
+        ),
         ("name: a\non: {success: a}", "its own success"),
         ("on: {success: []}", "`success` is empty"),
         ("on: {success: 'a b'}", "invalid pipeline name"),
         ("on: {objects: 'http://a/b'}", "is not an `s3://`"),
-        ("on: {objects: {prefix: 's3://a/', every: 10ms}}", "at least 1s"),
-        ("on: {objects: 's3://a/${day}'}", "if the pipeline has a `partition`"),
-        ("partition: {every: day, from: 2026-10-01}", "must map one parameter name"),
-        ("partition: {week: {every: week, from: 2026-10-01}}", "write `from: 2026-09-28`"),
-        ("partition: {day: {every: day, from: soon}}", "must be a date or a time"),
-        ("partition: {day: {every: daily, from: 2026-10-01}}", "one of hour, day, week, month"),
-        ("partition: {PATH: {every: day, from: 2026-10-01}}", "cannot be the name"),
+        (
+            "on: {objects: {prefix: 's3://a/', every: 10ms}}",
+            "at least 1s",
+        ),
+        (
+            "on: {objects: 's3://a/${day}'}",
+            "if the pipeline has a `partition`",
+        ),
+        (
+            "partition: {every: day, from: 2026-10-01}",
+            "must map one parameter name",
+        ),
+        (
+            "partition: {week: {every: week, from: 2026-10-01}}",
+            "write `from: 2026-09-28`",
+        ),
+        (
+            "partition: {day: {every: day, from: soon}}",
+            "must be a date or a time",
+        ),
+        (
+            "partition: {day: {every: daily, from: 2026-10-01}}",
+            "one of hour, day, week, month",
+        ),
+        (
+            "partition: {PATH: {every: day, from: 2026-10-01}}",
+            "cannot be the name",
+        ),
         ("max_runs: 0", "must be an integer from 1"),
         ("notify: [{on: failed, to: a}]", "must be one of failure"),
         ("notify: [{on: failure}]", "is missing `to`"),
-        ("parameters: {a: {default: x, choices: [y]}}", "must be one of y, found \"x\""),
-        ("parameters: {a: {type: integer, choices: [1, y]}}", "must be an integer, found `y`"),
-        ("parameters: {a: {type: date, default: 2026-13-01}}", "must be a date"),
+        (
+            "parameters: {a: {default: x, choices: [y]}}",
+            "must be one of y, found \"x\"",
+        ),
+        (
+            "parameters: {a: {type: integer, choices: [1, y]}}",
+            "must be an integer, found `y`",
+        ),
+        (
+            "parameters: {a: {type: date, default: 2026-13-01}}",
+            "must be a date",
+        ),
     ] {
         assert_rejected(keys, expected);
     }
     for (keys, expected) in [
         ("on: {objects: 's3://a/${day}/${day}'}", "only once"),
-        ("on: {objects: 's3://a/${day_end}'}", "only contain `${day}`"),
+        (
+            "on: {objects: 's3://a/${day_end}'}",
+            "only contain `${day}`",
+        ),
         ("parameters: {day: 2026-12-01}", "cannot have a default"),
-        ("parameters: {day_end: {type: integer}}", "cannot be an integer"),
+        (
+            "parameters: {day_end: {type: integer}}",
+            "cannot be an integer",
+        ),
     ] {
         assert_rejected(&format!("{DAILY}\n{keys}"), expected);
     }
@@ -97,9 +173,17 @@ fn invalid_settings_cause_one_error_each() {
 
 #[test]
 fn a_run_is_for_the_given_partition_or_the_last_complete_one() {
-    let given = source(DAILY, &["day=2026-03-29", "other=1"]).compile().unwrap();
-    assert_eq!(value(&given, "day_start").unwrap(), "2026-03-29T00:00:00+01:00");
-    assert_eq!(value(&given, "day_end").unwrap(), "2026-03-30T00:00:00+02:00");
+    let given = source(DAILY, &["day=2026-03-29", "other=1"])
+        .compile()
+        .unwrap();
+    assert_eq!(
+        value(&given, "day_start").unwrap(),
+        "2026-03-29T00:00:00+01:00"
+    );
+    assert_eq!(
+        value(&given, "day_end").unwrap(),
+        "2026-03-30T00:00:00+02:00"
+    );
     assert!(given.warnings.is_empty() && given.partition_notice.is_none());
 
     let keys = format!(
@@ -108,7 +192,12 @@ fn a_run_is_for_the_given_partition_or_the_last_complete_one() {
     );
     let time = "2026-12-01T23:00:00Z";
     let scheduled_time = Some(time.parse::<jiff::Timestamp>().unwrap().into());
-    let scheduled = PipelineSource { scheduled_time, ..source(&keys, &[]) }.compile().unwrap();
+    let scheduled = PipelineSource {
+        scheduled_time,
+        ..source(&keys, &[])
+    }
+    .compile()
+    .unwrap();
     assert_eq!(value(&scheduled, "scheduled_time").unwrap(), time);
     let notice = "running for day=2026-12-01, the last complete day";
     assert_eq!(scheduled.partition_notice.unwrap(), notice);
@@ -116,22 +205,36 @@ fn a_run_is_for_the_given_partition_or_the_last_complete_one() {
     let monthly = "partition: {month: {every: month, from: 2020-01}}";
     let month = source(monthly, &["month=2026-02"]).compile().unwrap();
     assert_eq!(value(&month, "month").unwrap(), "2026-02-01");
-    assert_not_run(source(DAILY, &["day=2020-09-30"]), "before the first partition");
+    assert_not_run(
+        source(DAILY, &["day=2020-09-30"]),
+        "before the first partition",
+    );
     assert_not_run(source(DAILY, &["day_end=2026-12-01"]), "follows from day");
 }
 
 #[test]
 fn a_template_has_no_partition() {
-    let template = |arguments| PipelineSource { is_template: true, ..source(DAILY, arguments) };
+    let template = |arguments| PipelineSource {
+        is_template: true,
+        ..source(DAILY, arguments)
+    };
     let compiled = template(&[]).compile().unwrap();
     assert!(compiled.parameters.is_empty() && compiled.context.partition.is_none());
-    assert_not_run(template(&["day=2026-12-01"]), "each run has its own partition");
+    assert_not_run(
+        template(&["day=2026-12-01"]),
+        "each run has its own partition",
+    );
 }
 
 #[test]
 fn the_object_is_required_unless_another_trigger_starts_runs() {
-    assert_not_run(source("on: {objects: 'gs://a'}", &[]), "missing value for parameter object");
-    let both = source("on: {objects: 'gs://a', success: b}", &[]).compile().unwrap();
+    assert_not_run(
+        source("on: {objects: 'gs://a'}", &[]),
+        "missing value for parameter object",
+    );
+    let both = source("on: {objects: 'gs://a', success: b}", &[])
+        .compile()
+        .unwrap();
     assert_eq!(value(&both, "object").unwrap(), "");
 }
 
@@ -142,5 +245,11 @@ fn choices_apply_to_every_source() {
     let expected = "parameter to must be one of dev, prod, found \"qa\"";
     assert_not_run(source(keys, &["to=qa", "rate=1"]), expected);
     let environment = vec![("DAGMAR_PRM_to".to_owned(), "qa".to_owned())];
-    assert_not_run(PipelineSource { environment, ..source(keys, &["rate=1"]) }, expected);
+    assert_not_run(
+        PipelineSource {
+            environment,
+            ..source(keys, &["rate=1"])
+        },
+        expected,
+    );
 }

@@ -20,29 +20,56 @@ steps:
 ",
     );
     let time = Wait::Time("${day}T06:00:00Z".to_owned());
-    assert_eq!(graph.waits[..2], [Wait::Duration(Span::from_secs(600)), time]);
+    assert_eq!(
+        graph.waits[..2],
+        [Wait::Duration(Span::from_secs(600)), time]
+    );
     assert_eq!(graph.child_pipelines(), ["audit", "report"]);
-    let poll = PollPolicy { every: Span::from_secs(60), timeout: Some(Span::from_secs(14_400)) };
+    let poll = PollPolicy {
+        every: Span::from_secs(60),
+        timeout: Some(Span::from_secs(14_400)),
+    };
     let task = &graph.tasks[0];
-    assert_eq!((task.poll, task.time_limit, &task.cache), (Some(poll), None, &None));
+    assert_eq!(
+        (task.poll, task.time_limit, &task.cache),
+        (Some(poll), None, &None)
+    );
 }
 
 #[test]
 fn invalid_waits_are_reported_once() {
     for (step, expected) in [
         ("type: wait", "step `a` has nothing to wait for"),
-        ("type: wait, for: 1m, until: x", "`until` cannot be combined with `for`"),
-        ("type: wait, for: 1m, timeout: 1h", "`timeout` cannot be combined with `for`"),
-        ("type: wait, at: '2026-12-01 06:00'", "`at` must be a time with an offset"),
+        (
+            "type: wait, for: 1m, until: x",
+            "`until` cannot be combined with `for`",
+        ),
+        (
+            "type: wait, for: 1m, timeout: 1h",
+            "`timeout` cannot be combined with `for`",
+        ),
+        (
+            "type: wait, at: '2026-12-01 06:00'",
+            "`at` must be a time with an offset",
+        ),
         ("type: wait, until: x, cache: true", "unknown key `cache`"),
-        ("type: approval, show: /tmp/plot.png", "invalid path pattern `/tmp/plot.png`"),
-        ("type: approval, show: [a, ../b]", "invalid path pattern `../b`"),
+        (
+            "type: approval, show: /tmp/plot.png",
+            "invalid path pattern `/tmp/plot.png`",
+        ),
+        (
+            "type: approval, show: [a, ../b]",
+            "invalid path pattern `../b`",
+        ),
         ("type: approval, show: {a: b}", "`show` must be a list"),
         ("type: run", "step `a` is missing `pipeline`"),
         ("type: run, pipeline: jobs/a.yaml", "use `type: dag`"),
     ] {
         let found = messages(&format!("steps: {{a: {{{step}}}}}"));
-        assert!(matches!(&*found, [only] if only.contains(expected)), "{step}: {found:?}");
+        assert!(
+            matches!(&*found, [only] if only.contains(expected)),
+            "{step}: {found:?}"
+        );
     }
 }
 
@@ -51,13 +78,25 @@ fn an_approval_shows_one_pattern_or_a_limited_list() {
     let pipeline = |show: &str| {
         format!("parameters: {{city: Oslo}}\nsteps: {{a: {{type: approval, show: {show}}}}}")
     };
-    assert_eq!(graph(&pipeline("out/plot.png")).waits[0].show(), ["out/plot.png"]);
-    assert_eq!(graph(&pipeline("[a, '${city}/*']")).waits[0].show(), ["a", "${city}/*"]);
+    assert_eq!(
+        graph(&pipeline("out/plot.png")).waits[0].show(),
+        ["out/plot.png"]
+    );
+    assert_eq!(
+        graph(&pipeline("[a, '${city}/*']")).waits[0].show(),
+        ["a", "${city}/*"]
+    );
     for (show, expected) in [
-        (format!("[{}]", ["a"; 21].join(", ")), "`show` has 21 entries, but the limit is 20"),
+        (
+            format!("[{}]", ["a"; 21].join(", ")),
+            "`show` has 21 entries, but the limit is 20",
+        ),
         ("'${citty}.png'".to_owned(), "unknown parameter `citty`"),
     ] {
         let found = messages(&pipeline(&show));
-        assert!(matches!(&*found, [only] if only.contains(expected)), "{show}: {found:?}");
+        assert!(
+            matches!(&*found, [only] if only.contains(expected)),
+            "{show}: {found:?}"
+        );
     }
 }

@@ -41,7 +41,10 @@ fn load_with_limit<'t>(text: &'t str, max_nodes: u64, report: &mut Report<'_>) -
         let is_readable = match event {
             Ok((event, span)) => {
                 let range = span.byte_range().unwrap_or_default();
-                let tag = span.tag_span().and_then(|span| span.byte_range()).map(SourceSpan::new);
+                let tag = span
+                    .tag_span()
+                    .and_then(|span| span.byte_range())
+                    .map(SourceSpan::new);
                 loader.handle_event(event, SourceSpan::new(range), tag)
             }
             Err(error) => {
@@ -54,7 +57,10 @@ fn load_with_limit<'t>(text: &'t str, max_nodes: u64, report: &mut Report<'_>) -
         }
     }
     let root = loader.root?;
-    Some(Tree { root, ..loader.tree })
+    Some(Tree {
+        root,
+        ..loader.tree
+    })
 }
 
 struct Loader<'l, 'r, 't> {
@@ -109,7 +115,9 @@ impl<'t> Loader<'_, '_, 't> {
                 if self.documents > 1 {
                     let message = "a pipeline file must contain only one YAML document";
                     let help = "move this document to a separate file";
-                    self.report.error(DiagnosticCode::MultipleDocuments, span, message).help(help);
+                    self.report
+                        .error(DiagnosticCode::MultipleDocuments, span, message)
+                        .help(help);
                     return false;
                 }
                 true
@@ -132,7 +140,9 @@ impl<'t> Loader<'_, '_, 't> {
             Event::UnresolvedAlias(name) => {
                 let message = format!("alias `*{}` refers to an undefined anchor", sanitize(&name));
                 let help = format!("define the anchor `&{}` before the alias", sanitize(&name));
-                self.report.error(DiagnosticCode::Alias, span, message).help(help);
+                self.report
+                    .error(DiagnosticCode::Alias, span, message)
+                    .help(help);
                 self.leaf(Content::Invalid, span, 0)
             }
             _ => true,
@@ -142,8 +152,22 @@ impl<'t> Loader<'_, '_, 't> {
     fn leaf(&mut self, content: Content<'t>, span: SourceSpan, anchor: usize) -> bool {
         let bytes = content.text().len();
         self.expanded_bytes += bytes;
-        let id = self.push(Node { span, has_anchor: anchor != 0, content });
-        self.attach(Subtree { id, size: 1, height: 1, bytes }, 1, anchor, span)
+        let id = self.push(Node {
+            span,
+            has_anchor: anchor != 0,
+            content,
+        });
+        self.attach(
+            Subtree {
+                id,
+                size: 1,
+                height: 1,
+                bytes,
+            },
+            1,
+            anchor,
+            span,
+        )
     }
 
     fn begin(&mut self, start: SourceSpan, anchor: usize, is_map: bool) -> bool {
@@ -160,21 +184,42 @@ impl<'t> Loader<'_, '_, 't> {
     }
 
     fn end(&mut self, span: SourceSpan) -> bool {
-        let Some(open) = self.open.pop() else { return true };
-        let content =
-            if open.is_map { self.mapping(&open.items) } else { Content::List(open.items) };
-        let full_span = SourceSpan { start: open.start.start, end: span.end.max(open.start.end) };
+        let Some(open) = self.open.pop() else {
+            return true;
+        };
+        let content = if open.is_map {
+            self.mapping(&open.items)
+        } else {
+            Content::List(open.items)
+        };
+        let full_span = SourceSpan {
+            start: open.start.start,
+            end: span.end.max(open.start.end),
+        };
         self.record_origin(full_span, &content);
-        let id = self.push(Node { span: full_span, has_anchor: open.anchor != 0, content });
+        let id = self.push(Node {
+            span: full_span,
+            has_anchor: open.anchor != 0,
+            content,
+        });
         let bytes = self.expanded_bytes - open.bytes_before;
-        let subtree = Subtree { id, size: open.size, height: open.height, bytes };
+        let subtree = Subtree {
+            id,
+            size: open.size,
+            height: open.height,
+            bytes,
+        };
         self.attach(subtree, 1, open.anchor, full_span)
     }
 
     /// Records the program line that generated a mapping, which is given in its first entry.
     fn record_origin(&mut self, span: SourceSpan, content: &Content<'t>) {
-        let Content::Map(entries) = content else { return };
-        let Some((key, value)) = entries.first() else { return };
+        let Content::Map(entries) = content else {
+            return;
+        };
+        let Some((key, value)) = entries.first() else {
+            return;
+        };
         let text = |id: &NodeId| self.tree.nodes[id.0 as usize].content.text();
         if text(key) == origin::KEY {
             self.report.origins.add(span, text(value));
@@ -192,7 +237,9 @@ impl<'t> Loader<'_, '_, 't> {
             let limit = PIPELINE_FILE_BYTES_MAX >> 20;
             let message = format!("the file is larger than {limit} MiB after expanding aliases");
             let help = "move the repeated text to a file that the steps read";
-            self.report.error(DiagnosticCode::TooLarge, span, message).help(help);
+            self.report
+                .error(DiagnosticCode::TooLarge, span, message)
+                .help(help);
             return false;
         }
         self.attach(subtree, subtree.size, 0, span)
@@ -228,7 +275,9 @@ impl<'t> Loader<'_, '_, 't> {
                 self.max_nodes
             );
             let help = "submit larger pipelines as a graph through the API";
-            self.report.error(DiagnosticCode::TooLarge, span, message).help(help);
+            self.report
+                .error(DiagnosticCode::TooLarge, span, message)
+                .help(help);
             return false;
         }
         true
@@ -248,12 +297,16 @@ impl<'t> Loader<'_, '_, 't> {
             let (key, value) = (pair[0], pair[1]);
             let node = &self.tree.nodes[key.0 as usize];
             match &node.content {
-                Content::Text { text, is_plain: true } if text == "<<" => merges.push(value),
+                Content::Text {
+                    text,
+                    is_plain: true,
+                } if text == "<<" => merges.push(value),
                 Content::Text { .. } => entries.push((key, value)),
                 Content::Invalid => {}
                 Content::List(_) | Content::Map(_) => {
                     let message = "a key must be a string";
-                    self.report.error(DiagnosticCode::WrongType, node.span, message);
+                    self.report
+                        .error(DiagnosticCode::WrongType, node.span, message);
                 }
             }
         }
@@ -271,7 +324,9 @@ impl<'t> Loader<'_, '_, 't> {
         if entries.len() <= KEYS_COMPARED_MAX {
             for (index, (key, _)) in entries.iter().enumerate() {
                 let earlier = &entries[..index];
-                let first = earlier.iter().find(|(other, _)| key_of(*other) == key_of(*key));
+                let first = earlier
+                    .iter()
+                    .find(|(other, _)| key_of(*other) == key_of(*key));
                 duplicates.extend(first.map(|(first, _)| (index, *first)));
             }
         } else {
@@ -316,8 +371,10 @@ impl<'t> Loader<'_, '_, 't> {
             Content::Invalid => return,
             Content::Text { .. } => vec![value],
         };
-        let mut known: HashSet<&str> =
-            entries.iter().map(|(key, _)| nodes[key.0 as usize].content.text()).collect();
+        let mut known: HashSet<&str> = entries
+            .iter()
+            .map(|(key, _)| nodes[key.0 as usize].content.text())
+            .collect();
         for source in sources {
             match &nodes[source.0 as usize].content {
                 Content::Map(merged) => {
@@ -331,7 +388,8 @@ impl<'t> Loader<'_, '_, 't> {
                 Content::Invalid => {}
                 Content::List(_) | Content::Text { .. } => {
                     let message = "`<<` must be a mapping or a list of mappings";
-                    self.report.error(DiagnosticCode::WrongType, node.span, message);
+                    self.report
+                        .error(DiagnosticCode::WrongType, node.span, message);
                 }
             }
         }
@@ -361,7 +419,11 @@ impl<'t> Loader<'_, '_, 't> {
     }
 
     fn report_syntax(&mut self, error: &ScanError, text: &str) {
-        let mut offset = error.marker().byte_offset().unwrap_or_default().min(text.len());
+        let mut offset = error
+            .marker()
+            .byte_offset()
+            .unwrap_or_default()
+            .min(text.len());
         // The parser reports the position after the tab that causes the error.
         offset -= usize::from(text[..offset].ends_with('\t'));
         let length = text[offset..].chars().next().map_or(0, char::len_utf8);
@@ -371,12 +433,16 @@ impl<'t> Loader<'_, '_, 't> {
             ErrorKind::TabNotAllowed
             | ErrorKind::TabInBlockIndentation
             | ErrorKind::TabInIndentation
-            | ErrorKind::TabAtBlockScalarStart => {
-                ("tabs are not allowed for indentation".to_owned(), Some("indent with spaces"))
-            }
+            | ErrorKind::TabAtBlockScalarStart => (
+                "tabs are not allowed for indentation".to_owned(),
+                Some("indent with spaces"),
+            ),
             ErrorKind::UnexpectedCharacter { character } if character.is_control() => {
                 let number = *character as u32;
-                (format!("the control character U+{number:04X} is not allowed"), None)
+                (
+                    format!("the control character U+{number:04X} is not allowed"),
+                    None,
+                )
             }
             ErrorKind::MappingValueNotAllowed => (
                 "invalid YAML: unexpected `:`".to_owned(),
@@ -384,7 +450,9 @@ impl<'t> Loader<'_, '_, 't> {
             ),
             _ => (format!("invalid YAML: {}", error.info()), None),
         };
-        self.report.error(DiagnosticCode::Syntax, span, message).help_if(help.map(str::to_owned));
+        self.report
+            .error(DiagnosticCode::Syntax, span, message)
+            .help_if(help.map(str::to_owned));
     }
 }
 
@@ -398,13 +466,24 @@ mod tests {
         let source = Source::new("f", text);
         let mut report = Report::new(&source);
         let tree = load_with_limit(text, max_nodes, &mut report);
-        let value = tree.as_ref().and_then(|tree| to_value(tree.root(), &mut report));
+        let value = tree
+            .as_ref()
+            .and_then(|tree| to_value(tree.root(), &mut report));
         let found = report.finish();
         let found = found.iter().map(|diagnostic| {
-            let location = diagnostic.location.as_ref().map_or((0, 0), |at| (at.line, at.column));
-            format!("{}:{} {} {}", location.0, location.1, diagnostic.code, diagnostic.message)
+            let location = diagnostic
+                .location
+                .as_ref()
+                .map_or((0, 0), |at| (at.line, at.column));
+            format!(
+                "{}:{} {} {}",
+                location.0, location.1, diagnostic.code, diagnostic.message
+            )
         });
-        (value.map(|value| value.raw_json().to_owned()), found.collect())
+        (
+            value.map(|value| value.raw_json().to_owned()),
+            found.collect(),
+        )
     }
 
     #[track_caller]
@@ -419,7 +498,10 @@ mod tests {
 
     #[test]
     fn reads_the_yaml_that_pipelines_use() {
-        check("a: 1\nb: [x, 'y', \"z\"]\n", r#"{"a": 1, "b": ["x", "y", "z"]}"#);
+        check(
+            "a: 1\nb: [x, 'y', \"z\"]\n",
+            r#"{"a": 1, "b": ["x", "y", "z"]}"#,
+        );
         check("\u{feff}a: 1\r\nb: two\r\n", r#"{"a": 1, "b": "two"}"#);
         check("a: |\n  echo\n  done\n", r#"{"a": "echo\ndone\n"}"#);
         check("---\na: !!str 5\n...\n", r#"{"a": "5"}"#);
@@ -427,7 +509,10 @@ mod tests {
         let merged = "x: &a {k: 1, l: 2}\ny: {<<: *a, l: 3}\n";
         check(merged, r#"{"x": {"k": 1, "l": 2}, "y": {"l": 3, "k": 1}}"#);
         let list = "a: &a {k: 1}\nb: &b {k: 2, l: 2}\nc: {<<: [*a, *b]}\n";
-        check(list, r#"{"a": {"k": 1}, "b": {"k": 2, "l": 2}, "c": {"k": 1, "l": 2}}"#);
+        check(
+            list,
+            r#"{"a": {"k": 1}, "b": {"k": 2, "l": 2}, "c": {"k": 1, "l": 2}}"#,
+        );
     }
 
     #[test]
@@ -447,7 +532,11 @@ mod tests {
     fn aliases_count_with_the_length_of_their_text() {
         let eight = |name: &str| format!("*{name},").repeat(8);
         let text = "x".repeat(1 << 20);
-        let text = format!("a: &a {text}\nb: &b [{}]\nc: [{}]\n", eight("a"), eight("b"));
+        let text = format!(
+            "a: &a {text}\nb: &b [{}]\nc: [{}]\n",
+            eight("a"),
+            eight("b")
+        );
         assert_rejected(
             &text,
             &["3:23 E0107 the file is larger than 64 MiB after expanding aliases"],
@@ -469,7 +558,9 @@ mod tests {
             read(&deep, 1_000).1,
             ["1:65 E0107 the YAML is nested more than 64 levels deep"]
         );
-        let block = (0..100).map(|depth| format!("{}a:\n", " ".repeat(depth))).collect::<String>();
+        let block = (0..100)
+            .map(|depth| format!("{}a:\n", " ".repeat(depth)))
+            .collect::<String>();
         assert_eq!(
             read(&block, 1_000).1,
             ["65:65 E0107 the YAML is nested more than 64 levels deep"]
@@ -485,18 +576,30 @@ mod tests {
     #[test]
     fn invalid_yaml_is_reported() {
         assert_rejected("a: 1\na: 2\n", &["2:1 E0103 duplicate key `a`"]);
-        assert_rejected("a: *nope\n", &["1:4 E0108 alias `*nope` refers to an undefined anchor"]);
-        assert_rejected("x: &a [*a]\n", &["1:8 E0108 this alias is inside its own anchor"]);
+        assert_rejected(
+            "a: *nope\n",
+            &["1:4 E0108 alias `*nope` refers to an undefined anchor"],
+        );
+        assert_rejected(
+            "x: &a [*a]\n",
+            &["1:8 E0108 this alias is inside its own anchor"],
+        );
         assert_rejected(
             "x: !!python/object/apply:os.system [ls]\n",
             &["1:4 E0109 the tag `!!python/object/apply:os.system` is not supported"],
         );
-        assert_rejected("a:\n\tb: 1\n", &["2:1 E0101 tabs are not allowed for indentation"]);
+        assert_rejected(
+            "a:\n\tb: 1\n",
+            &["2:1 E0101 tabs are not allowed for indentation"],
+        );
         assert_rejected(
             "a: 1\n---\nb: 2\n",
             &["2:1 E0106 a pipeline file must contain only one YAML document"],
         );
         assert_rejected("[a]: 1\n", &["1:1 E0104 a key must be a string"]);
-        assert_rejected("a: \"\0\"\n", &["1:5 E0101 the control character U+0000 is not allowed"]);
+        assert_rejected(
+            "a: \"\0\"\n",
+            &["1:5 E0101 the control character U+0000 is not allowed"],
+        );
     }
 }

@@ -74,7 +74,10 @@ pub(crate) struct Map<'t> {
 
 impl<'t> Tree<'t> {
     pub fn root(&'t self) -> Yaml<'t> {
-        Yaml { tree: self, id: self.root }
+        Yaml {
+            tree: self,
+            id: self.root,
+        }
     }
 
     /// Replaces the text of each scalar for which `change` returns Some.
@@ -102,17 +105,27 @@ impl<'t> Yaml<'t> {
         let Yaml { tree, .. } = self;
         let node = self.node();
         match &node.content {
-            Content::Text { text, is_plain } => {
-                View::Scalar(Scalar { text, is_plain: *is_plain, span: node.span })
-            }
+            Content::Text { text, is_plain } => View::Scalar(Scalar {
+                text,
+                is_plain: *is_plain,
+                span: node.span,
+            }),
             Content::List(items) => View::List(List { tree, items }),
-            Content::Map(entries) => View::Map(Map { tree, entries, span: node.span }),
+            Content::Map(entries) => View::Map(Map {
+                tree,
+                entries,
+                span: node.span,
+            }),
             Content::Invalid => View::Invalid,
         }
     }
 
     pub fn as_map(self) -> Option<Map<'t>> {
-        if let View::Map(map) = self.view() { Some(map) } else { None }
+        if let View::Map(map) = self.view() {
+            Some(map)
+        } else {
+            None
+        }
     }
 
     /// The kind with its article, for messages: `a list`, `an integer`.
@@ -132,7 +145,10 @@ impl<'t> Yaml<'t> {
 
 impl<'t> List<'t> {
     pub fn iter(self) -> impl Iterator<Item = Yaml<'t>> {
-        self.items.iter().map(move |id| Yaml { tree: self.tree, id: *id })
+        self.items.iter().map(move |id| Yaml {
+            tree: self.tree,
+            id: *id,
+        })
     }
 
     pub fn is_empty(self) -> bool {
@@ -144,8 +160,17 @@ impl<'t> Map<'t> {
     pub fn iter(self) -> impl Iterator<Item = (Spanned<&'t str>, Yaml<'t>)> {
         self.entries.iter().map(move |(key, value)| {
             let node = &self.tree.nodes[key.0 as usize];
-            let value = Yaml { tree: self.tree, id: *value };
-            (Spanned { value: node.content.text(), span: node.span }, value)
+            let value = Yaml {
+                tree: self.tree,
+                id: *value,
+            };
+            (
+                Spanned {
+                    value: node.content.text(),
+                    span: node.span,
+                },
+                value,
+            )
         })
     }
 

@@ -144,8 +144,11 @@ fn decimal(text: &str) -> Option<String> {
     fn or_zero(digits: &str) -> &str {
         if digits.is_empty() { "0" } else { digits }
     }
-    let point =
-        if mantissa.contains('.') { format!(".{}", or_zero(fraction)) } else { String::new() };
+    let point = if mantissa.contains('.') {
+        format!(".{}", or_zero(fraction))
+    } else {
+        String::new()
+    };
     is_decimal.then(|| format!("{sign}{}{point}{exponent}", or_zero(integer)))
 }
 
@@ -165,7 +168,9 @@ fn write_json(yaml: Yaml<'_>, out: &mut String, report: &mut Report<'_>) -> bool
             Err(error) => {
                 let message = format!("`{}` {error}", crate::diagnostic::sanitize(scalar.text));
                 let help = "quote the value if it is a string";
-                report.error(DiagnosticCode::Number, scalar.span, message).help(help);
+                report
+                    .error(DiagnosticCode::Number, scalar.span, message)
+                    .help(help);
                 return false;
             }
         },
@@ -197,10 +202,18 @@ mod tests {
 
     #[track_caller]
     fn check(text: &str, kind: &str, json: &str) {
-        let scalar = Scalar { text, is_plain: true, span: SourceSpan::default() };
+        let scalar = Scalar {
+            text,
+            is_plain: true,
+            span: SourceSpan::default(),
+        };
         assert_eq!(scalar.kind(), kind, "{text}");
         let found = scalar.to_value();
-        assert_eq!(found.as_ref().map_or_else(|error| error, Value::raw_json), json, "{text}");
+        assert_eq!(
+            found.as_ref().map_or_else(|error| error, Value::raw_json),
+            json,
+            "{text}"
+        );
     }
 
     #[test]
@@ -216,7 +229,11 @@ mod tests {
         check("0x1f", "an integer", "31");
         check("0o17", "an integer", "15");
         check("010", "a string", r#""010""#);
-        check("99999999999999999999999", "an integer", "99999999999999999999999");
+        check(
+            "99999999999999999999999",
+            "an integer",
+            "99999999999999999999999",
+        );
         check("1.5", "a number", "1.5");
         check("1.10", "a number", "1.10");
         check("-.50", "a number", "-0.50");

@@ -79,7 +79,9 @@ fn flow(value: &Json) -> String {
 
 /// Leaves a string unquoted if every parser reads it as the same string.
 fn scalar(value: &Json) -> String {
-    let Json::String(text) = value else { return value.to_string() };
+    let Json::String(text) = value else {
+        return value.to_string();
+    };
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-=() ".contains(c);
     let is_word = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/')
         && text.chars().all(is_plain)
@@ -87,7 +89,11 @@ fn scalar(value: &Json) -> String {
     // Words that some parsers do not read as strings.
     const SPECIAL: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
     let is_special = SPECIAL.iter().any(|word| text.eq_ignore_ascii_case(word));
-    if is_word && !is_special { text.clone() } else { value.to_string() }
+    if is_word && !is_special {
+        text.clone()
+    } else {
+        value.to_string()
+    }
 }
 
 #[cfg(test)]

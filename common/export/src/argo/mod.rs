@@ -25,7 +25,14 @@ impl Exporter for ArgoSettings {
     }
 
     fn submit_command(&self, file: &str, is_scheduled: bool) -> String {
-        format!("argo {} {file}", if is_scheduled { "cron create" } else { "submit" })
+        format!(
+            "argo {} {file}",
+            if is_scheduled {
+                "cron create"
+            } else {
+                "submit"
+            }
+        )
     }
 
     fn check_task(&self, task: &Task) -> Option<Limitation> {
@@ -63,7 +70,10 @@ impl Exporter for ArgoSettings {
             help: "use the same `container`, `mutex`, `pool` and `overrides` for all finalizers",
         };
         others
-            .map(|(path, _)| Unsupported { element: PipelineElement::Step(path), limitation })
+            .map(|(path, _)| Unsupported {
+                element: PipelineElement::Step(path),
+                limitation,
+            })
             .collect()
     }
 
@@ -75,7 +85,13 @@ impl Exporter for ArgoSettings {
 /// Writes a `Workflow`, or a `CronWorkflow` if the pipeline has a schedule.
 fn workflow(argo: &ArgoSettings, request: ExportRequest<'_>) -> String {
     let graph = request.graph;
-    let mut writer = Writer { graph, argo, request, templates: Vec::new(), names: BTreeSet::new() };
+    let mut writer = Writer {
+        graph,
+        argo,
+        request,
+        templates: Vec::new(),
+        names: BTreeSet::new(),
+    };
     let steps = writer.section(SectionNo(0), "steps");
     // A failed step must not end the workflow before the finalizers; the exit handler reports
     // the result.
@@ -84,14 +100,20 @@ fn workflow(argo: &ArgoSettings, request: ExportRequest<'_>) -> String {
     // A terminated workflow skips its exit handler. It fails at this step; otherwise it would count
     // as succeeded.
     let last = json!({ "name": "not-terminated", "template": "pause" });
-    writer.templates.insert(0, json!({ "name": "run", "steps": [[all], [last]] }));
-    writer.templates.push(json!({ "name": "pause", "suspend": { "duration": "1" } }));
+    writer
+        .templates
+        .insert(0, json!({ "name": "run", "steps": [[all], [last]] }));
+    writer
+        .templates
+        .push(json!({ "name": "pause", "suspend": { "duration": "1" } }));
     let end = writer.pod("end", None);
     writer.templates.push(end);
     // A workflow takes the message of its exit handler. That of a template with retries would only
     // say why there is no further retry.
     let end = json!({ "name": "end", "template": "end" });
-    writer.templates.push(json!({ "name": "exit", "steps": [[end]] }));
+    writer
+        .templates
+        .push(json!({ "name": "exit", "steps": [[end]] }));
     let mut spec = json!({
         "entrypoint": "run",
         "onExit": "exit",
@@ -136,7 +158,9 @@ fn workflow(argo: &ArgoSettings, request: ExportRequest<'_>) -> String {
 
 /// Adds the description of a step to its template.
 fn annotate(template: &mut Json, description: Option<&str>) {
-    let Some(description) = description else { return };
+    let Some(description) = description else {
+        return;
+    };
     // Argo would substitute the text between double braces, and has no escape for them. The second
     // pass is for three or more in a row.
     let text = description.replace("{{", "{ {").replace("{{", "{ {");
@@ -146,7 +170,9 @@ fn annotate(template: &mut Json, description: Option<&str>) {
 /// The tasks that can run in the exit handler, with their paths. After a stop, these include the
 /// finalizers inside composites.
 fn finalizer_tasks(graph: &Graph) -> impl Iterator<Item = (String, &Task)> {
-    graph.steps().filter(|(path, _)| graph.is_in_finalizer(&path.replace(".*.", ".0.")))
+    graph
+        .steps()
+        .filter(|(path, _)| graph.is_in_finalizer(&path.replace(".*.", ".0.")))
 }
 
 struct Writer<'a> {
@@ -171,8 +197,10 @@ impl Writer<'_> {
     fn inputs(&self) -> impl Iterator<Item = &Parameter> {
         // Pods derive their logical time from the scheduled time, or else from the partition's key.
         let settings = &self.graph.settings;
-        let partition =
-            settings.partition.as_ref().filter(|_| settings.triggers.schedule.is_none());
+        let partition = settings
+            .partition
+            .as_ref()
+            .filter(|_| settings.triggers.schedule.is_none());
         self.graph.parameters.iter().filter(move |parameter| {
             let is_key = partition.is_some_and(|it| it.name == parameter.name);
             (is_key || !parameter.is_bound) && self.argo.is_input(parameter)
@@ -197,11 +225,24 @@ impl Writer<'_> {
 /// A name that Kubernetes accepts: lowercase letters, digits and dashes.
 fn dns_label(name: &str) -> String {
     let stem = name.rsplit('/').next().unwrap_or_default();
-    let stem = stem.strip_suffix(".yaml").or(stem.strip_suffix(".yml")).unwrap_or(stem);
-    let clean = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
+    let stem = stem
+        .strip_suffix(".yaml")
+        .or(stem.strip_suffix(".yml"))
+        .unwrap_or(stem);
+    let clean = |c: char| {
+        if c.is_ascii_alphanumeric() {
+            c.to_ascii_lowercase()
+        } else {
+            '-'
+        }
+    };
     let clean: String = stem.chars().take(NAME_MAX).map(clean).collect();
     let clean = clean.trim_matches('-');
-    if clean.is_empty() { "dagmar".to_owned() } else { clean.to_owned() }
+    if clean.is_empty() {
+        "dagmar".to_owned()
+    } else {
+        clean.to_owned()
+    }
 }
 
 /// Argo appends a suffix to workflow names, and uses them in pod names.

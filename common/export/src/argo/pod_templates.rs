@@ -138,16 +138,25 @@ impl Writer<'_> {
         let selected_override = selected_override
             .and_then(|selected_override| selected_override.container.get("resources"));
         let task_resources = task.and_then(resources::of_task);
-        let layers =
-            [self.argo.container.get("resources"), selected_override, task_resources.as_ref()];
+        let layers = [
+            self.argo.container.get("resources"),
+            selected_override,
+            task_resources.as_ref(),
+        ];
         resources::merge(layers.into_iter().flatten())
     }
 
     /// The arguments of `dagmar execute-step`.
     fn step_arguments(&self, has_step: bool) -> Json {
         let (store, plan) = (self.request.store, self.request.plan.to_string());
-        let mut args =
-            vec!["--run", "{{workflow.name}}", "--store", store, "--plan", plan.as_str()];
+        let mut args = vec![
+            "--run",
+            "{{workflow.name}}",
+            "--store",
+            store,
+            "--plan",
+            plan.as_str(),
+        ];
         let secrets = self.argo.secrets.iter().map(|secret| &*secret.variable);
         let secrets = secrets.filter(|name| !PUBLIC_VARIABLES.contains(name));
         args.extend(secrets.flat_map(|name| ["--masked", name]));
@@ -177,8 +186,9 @@ impl Writer<'_> {
     /// The parameter values. Kubernetes would expand `$$` and `$(NAME)` in them if they were set
     /// directly as variables.
     fn annotations(&self) -> Json {
-        let values =
-            self.inputs().map(|input| format!("{{{{workflow.parameters.{}}}}}", input.name));
+        let values = self
+            .inputs()
+            .map(|input| format!("{{{{workflow.parameters.{}}}}}", input.name));
         values
             .enumerate()
             .map(|(index, value)| (format!("{INPUT_ANNOTATION_PREFIX}{index}"), value))
@@ -193,7 +203,10 @@ impl Writer<'_> {
             json!({ "name": variable(&input.name), "valueFrom": { "fieldRef": field } })
         });
         let declares = |task: &Task, name: &str| {
-            task.secrets.variables().iter().any(|declared| declared == name)
+            task.secrets
+                .variables()
+                .iter()
+                .any(|declared| declared == name)
         };
         let is_required = |name: &str| {
             tasks.iter().any(|task| declares(task, name))

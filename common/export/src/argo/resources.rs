@@ -24,14 +24,20 @@ pub fn merge<'a>(layers: impl Iterator<Item = &'a Json>) -> Option<Json> {
 
 /// If a request and its limit conflict, sets both to the amount of the last layer.
 fn reconcile(merged: &mut Json, last: &Json) {
-    let Some(limits) = merged.get("limits").and_then(Json::as_object).cloned() else { return };
+    let Some(limits) = merged.get("limits").and_then(Json::as_object).cloned() else {
+        return;
+    };
     for (name, limit) in limits {
-        let Some(request) =
-            merged.get("requests").and_then(|requests| requests.get(&name)).cloned()
+        let Some(request) = merged
+            .get("requests")
+            .and_then(|requests| requests.get(&name))
+            .cloned()
         else {
             continue;
         };
-        let Some((min, max)) = quantity(&request).zip(quantity(&limit)) else { continue };
+        let Some((min, max)) = quantity(&request).zip(quantity(&limit)) else {
+            continue;
+        };
         // Kubernetes requires both to be equal for a device.
         if max < min || name == GPU && max > min {
             if last["requests"][&name].is_null() {

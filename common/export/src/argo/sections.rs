@@ -29,14 +29,18 @@ impl Writer<'_> {
             let path = if is_root {
                 escape_name(section.name(node))
             } else {
-                format!("{{{{inputs.parameters.path}}}}.{}", escape_name(section.name(node)))
+                format!(
+                    "{{{{inputs.parameters.path}}}}.{}",
+                    escape_name(section.name(node))
+                )
             };
             let description = graph.step_description(number, node);
             let (template, input) = match section.kind(node) {
                 NodeKind::Task(task) => (self.task(task, description), "step"),
-                NodeKind::Composite(composite) => {
-                    (self.composite(composite, section.name(node), description), "path")
-                }
+                NodeKind::Composite(composite) => (
+                    self.composite(composite, section.name(node), description),
+                    "path",
+                ),
                 _ => match crate::wait_seconds(graph, number, node) {
                     Some(seconds) => (self.suspend(seconds, description), "step"),
                     None => continue,
@@ -100,7 +104,14 @@ impl Writer<'_> {
         };
         let branches = composite.branches().iter().zip(&bodies).enumerate();
         let branches = branches.map(|(index, (branch, body))| {
-            (index, frame(&format!("branch-{index}"), body, &frame_suffix(&branch.name)))
+            (
+                index,
+                frame(
+                    &format!("branch-{index}"),
+                    body,
+                    &frame_suffix(&branch.name),
+                ),
+            )
         });
         let tasks = match &composite.mode {
             CompositeMode::Nested { .. } => vec![frame("dag", &bodies[0], &frame_suffix("dag"))],
@@ -160,7 +171,11 @@ impl Writer<'_> {
 
     /// The task that determines which frames of a composite run.
     fn open(&mut self) -> Json {
-        if !self.templates.iter().any(|template| template["name"] == "open") {
+        if !self
+            .templates
+            .iter()
+            .any(|template| template["name"] == "open")
+        {
             let template = self.open_template();
             self.templates.push(template);
         }
@@ -190,10 +205,14 @@ impl Writer<'_> {
         let mut sources = Vec::new();
         self.collect_predecessors(number, node, None, &mut sources);
         if condition.is_some_and(|condition| condition.ends_section) {
-            let is_finalizer =
-                |node| self.graph.condition(number, node).is_some_and(|item| item.ends_section);
-            let others =
-                section.nodes().filter(|item| self.is_task(number, *item) && !is_finalizer(*item));
+            let is_finalizer = |node| {
+                self.graph
+                    .condition(number, node)
+                    .is_some_and(|item| item.ends_section)
+            };
+            let others = section
+                .nodes()
+                .filter(|item| self.is_task(number, *item) && !is_finalizer(*item));
             sources.extend(others.map(|other| (other, RequiredResult::Ended)));
         }
         sources.sort_by_key(|(source, _)| *source);
@@ -201,14 +220,22 @@ impl Writer<'_> {
         let is_chain = !section.is_head(node);
         let terms = sources.into_iter().map(|(source, required)| {
             let name = task_name(section, source);
-            match if overrides_edges { RequiredResult::Ended } else { required } {
+            match if overrides_edges {
+                RequiredResult::Ended
+            } else {
+                required
+            } {
                 RequiredResult::Succeeded => format!("{name}.Succeeded"),
                 RequiredResult::Failed => format!("({name}.Failed || {name}.Errored)"),
                 RequiredResult::Ended => any_result(&name),
             }
         });
         let terms: Vec<String> = terms.collect();
-        terms.join(if is_chain && !overrides_edges { " || " } else { " && " })
+        terms.join(if is_chain && !overrides_edges {
+            " || "
+        } else {
+            " && "
+        })
     }
 
     /// Finds the tasks that precede a node, looking through stubs. `required` is set once a stub
@@ -222,7 +249,11 @@ impl Writer<'_> {
     ) {
         let section = self.graph.section(number);
         for source in section.nodes() {
-            for (kind, _) in section.edges(source).iter().filter(|(_, target)| *target == node) {
+            for (kind, _) in section
+                .edges(source)
+                .iter()
+                .filter(|(_, target)| *target == node)
+            {
                 if !self.is_task(number, source) {
                     self.collect_predecessors(
                         number,
@@ -251,7 +282,10 @@ const FRAMES_OUTPUT: &str = "{{tasks.open.outputs.parameters.frames}}";
 /// An expression that is true when a task has ended with any result.
 fn any_result(task: &str) -> String {
     let states = ["Succeeded", "Failed", "Errored", "Skipped", "Omitted"];
-    format!("({})", states.map(|state| format!("{task}.{state}")).join(" || "))
+    format!(
+        "({})",
+        states.map(|state| format!("{task}.{state}")).join(" || ")
+    )
 }
 
 /// The name of a node in its template. Numbers disambiguate names that normalize to the same one.
@@ -262,7 +296,13 @@ fn task_name(section: &Section, node: NodeNo) -> String {
         dns_label(section.name(other)) == name
             || name.starts_with("step-") && numbered(other) == name
     };
-    let is_taken = section.nodes().any(|other| other != node && collides(other));
+    let is_taken = section
+        .nodes()
+        .any(|other| other != node && collides(other));
     let starts_with_letter = name.starts_with(|c: char| c.is_ascii_alphabetic());
-    if is_taken || !starts_with_letter { numbered(node) } else { name }
+    if is_taken || !starts_with_letter {
+        numbered(node)
+    } else {
+        name
+    }
 }

@@ -24,18 +24,30 @@ fn export_text(steps: &str, options: &str) -> Result<String, Vec<Unsupported>> {
     let compiled = compile_file("p.yaml", steps, None, configuration.clone());
     let graph = compiled.graph.expect("a valid pipeline");
     let encoded = dagmar_common::graph::encode(&graph);
-    assert!(dagmar_common::graph::decode(&encoded).is_ok(), "the graph must decode in the pods");
+    assert!(
+        dagmar_common::graph::decode(&encoded).is_ok(),
+        "the graph must decode in the pods"
+    );
     let (graph, plan) = (&graph, Digest([7; 32]));
     let argo = exporter(configuration.export_target().expect("an export target"));
-    argo.export(ExportRequest { graph, name: "p.yaml", store: "s3://runs", plan })
+    argo.export(ExportRequest {
+        graph,
+        name: "p.yaml",
+        store: "s3://runs",
+        plan,
+    })
 }
 
 /// The tasks of the first section, with what they wait for.
 fn dependencies(steps: &str) -> String {
     let workflow = exported(steps, "");
-    let templates = workflow["spec"]["templates"].as_array().expect("a list of templates");
-    let steps =
-        templates.iter().find(|template| template["name"] == "steps").expect("a `steps` template");
+    let templates = workflow["spec"]["templates"]
+        .as_array()
+        .expect("a list of templates");
+    let steps = templates
+        .iter()
+        .find(|template| template["name"] == "steps")
+        .expect("a `steps` template");
     let tasks = steps["dag"]["tasks"].as_array().expect("a list of tasks");
     let describe = |task: &Json| {
         let depends = task["depends"].as_str().unwrap_or("-");
@@ -69,7 +81,10 @@ steps:
 ";
     let any = |name: &str| {
         let states = ["Succeeded", "Failed", "Errored", "Skipped", "Omitted"];
-        format!("({})", states.map(|state| format!("{name}.{state}")).join(" || "))
+        format!(
+            "({})",
+            states.map(|state| format!("{name}.{state}")).join(" || ")
+        )
     };
     let expected = format!("a: -\nc: a.Succeeded && {}\nd: {}", any("a"), any("c"));
     assert_eq!(dependencies(text), expected);
@@ -93,9 +108,14 @@ fn a_step_selects_an_override() {
                    {disk: fast}, resources: {limits: {memory: 1Gi}}}}";
     let steps = "steps: {a: {command: x, overrides: {argo: big}}, b: {command: x}}";
     let workflow = exported(steps, options);
-    let templates = workflow["spec"]["templates"].as_array().expect("a list of templates");
+    let templates = workflow["spec"]["templates"]
+        .as_array()
+        .expect("a list of templates");
     let of = |name: &str| {
-        templates.iter().find(|template| template["name"] == name).expect("the name exists")
+        templates
+            .iter()
+            .find(|template| template["name"] == name)
+            .expect("the name exists")
     };
     let (own, other) = (of("step-0"), of("step-1"));
     assert_eq!(
@@ -113,12 +133,24 @@ fn a_step_selects_an_override() {
 fn a_partition_comes_from_the_scheduled_time_or_from_an_input() {
     let daily = "partition: {day: {every: day, from: 2026-10-01}}\nsteps: {a: {command: x}}";
     let inputs = &exported(daily, "")["spec"]["arguments"]["parameters"];
-    assert_eq!((&inputs[0]["name"], &inputs[1]), (&json!("day"), &Json::Null));
-    let workflow = exported(&format!("on: {{schedule: '@daily'}}\nmax_runs: 1\n{daily}"), "");
+    assert_eq!(
+        (&inputs[0]["name"], &inputs[1]),
+        (&json!("day"), &Json::Null)
+    );
+    let workflow = exported(
+        &format!("on: {{schedule: '@daily'}}\nmax_runs: 1\n{daily}"),
+        "",
+    );
     let spec = &workflow["spec"]["workflowSpec"];
     assert_eq!(spec["arguments"]["parameters"], json!([]));
-    assert_eq!(spec["synchronization"]["mutexes"][0]["name"], "dagmar-runs-p");
-    assert!(spec.to_string().contains(r#""--scheduled-time","{{workflow.scheduledTime}}""#));
+    assert_eq!(
+        spec["synchronization"]["mutexes"][0]["name"],
+        "dagmar-runs-p"
+    );
+    assert!(
+        spec.to_string()
+            .contains(r#""--scheduled-time","{{workflow.scheduledTime}}""#)
+    );
 }
 
 #[test]
@@ -132,7 +164,9 @@ max_runs: 2
 deadline: 1h
 notify: [{on: failure, to: team}]";
     let refused = export_text(text, "").expect_err("Argo has none of these");
-    let lines = refused.iter().filter_map(|it| Some(it.element.location("p.yaml", text)?.line));
+    let lines = refused
+        .iter()
+        .filter_map(|it| Some(it.element.location("p.yaml", text)?.line));
     assert_eq!(Vec::from_iter(lines), [3, 4, 5, 6, 7, 8]);
 }
 
@@ -140,7 +174,10 @@ notify: [{on: failure, to: team}]";
 fn options_are_written_where_argo_reads_them() {
     let options = "namespace: team, service_account_name: runner, node_selector: {disk: fast}";
     let schedule = "on: {schedule: {cron: '0 6 * * *', time_zone: Europe/Oslo}}";
-    let workflow = exported(&format!("{schedule}\nsteps: {{a: {{command: x}}}}"), options);
+    let workflow = exported(
+        &format!("{schedule}\nsteps: {{a: {{command: x}}}}"),
+        options,
+    );
     assert_eq!(workflow["kind"], "CronWorkflow");
     assert_eq!(workflow["metadata"]["namespace"], "team");
     let spec = &workflow["spec"];
@@ -154,8 +191,14 @@ fn options_are_written_where_argo_reads_them() {
 }
 
 fn template(workflow: &Json, name: &str) -> Json {
-    let templates = workflow["spec"]["templates"].as_array().expect("a list of templates");
-    templates.iter().find(|template| template["name"] == name).expect("the name exists").clone()
+    let templates = workflow["spec"]["templates"]
+        .as_array()
+        .expect("a list of templates");
+    templates
+        .iter()
+        .find(|template| template["name"] == name)
+        .expect("the name exists")
+        .clone()
 }
 
 #[test]
@@ -188,11 +231,17 @@ fn resources_are_merged_key_by_key_and_no_limit_is_below_its_request() {
 
 #[test]
 fn sunday_is_zero_for_argo() {
-    for (weekdays, expected) in
-        [("7", "0"), ("5-7", "0,5,6"), ("2,3-7/2", "0,2,3,5"), ("1-5", "1-5")]
-    {
+    for (weekdays, expected) in [
+        ("7", "0"),
+        ("5-7", "0,5,6"),
+        ("2,3-7/2", "0,2,3,5"),
+        ("1-5", "1-5"),
+    ] {
         let steps = format!("on:\n  schedule: 7 6 * * {weekdays}\nsteps: {{a: {{command: x}}}}");
-        assert_eq!(exported(&steps, "")["spec"]["schedules"][0], format!("7 6 * * {expected}"));
+        assert_eq!(
+            exported(&steps, "")["spec"]["schedules"][0],
+            format!("7 6 * * {expected}")
+        );
     }
 }
 
@@ -206,9 +255,15 @@ fn no_two_templates_or_tasks_have_the_same_name() {
     ];
     for steps in pipelines {
         let workflow = exported(&steps, "");
-        for all in [&workflow["spec"]["templates"], &template(&workflow, "steps")["dag"]["tasks"]] {
+        for all in [
+            &workflow["spec"]["templates"],
+            &template(&workflow, "steps")["dag"]["tasks"],
+        ] {
             let all = all.as_array().expect("a list");
-            let names: BTreeSet<_> = all.iter().map(|template| template["name"].as_str()).collect();
+            let names: BTreeSet<_> = all
+                .iter()
+                .map(|template| template["name"].as_str())
+                .collect();
             assert_eq!(names.len(), all.len(), "{steps}");
         }
     }
@@ -220,20 +275,38 @@ fn options_have_the_types_that_argo_reads() {
         ("parallelism: '4'", "`parallelism` must be an integer"),
         ("max_workflow_duration_in_seconds: 1h", "must be an integer"),
         ("tolerations: {key: a}", "`tolerations` must be a list"),
-        ("overrides: {o: {tolerations: [a]}}", "`tolerations` must be a mapping"),
+        (
+            "overrides: {o: {tolerations: [a]}}",
+            "`tolerations` must be a mapping",
+        ),
         ("node_selector: fast", "`node_selector` must be a mapping"),
-        ("resources: {memory: 1Gi}", "Kubernetes has no key `memory` here"),
-        ("resources: {limits: {memory: 1GB}}", "`memory` must be a Kubernetes quantity"),
+        (
+            "resources: {memory: 1Gi}",
+            "Kubernetes has no key `memory` here",
+        ),
+        (
+            "resources: {limits: {memory: 1GB}}",
+            "`memory` must be a Kubernetes quantity",
+        ),
     ];
     for (options, expected) in cases {
         let text = format!("executor: {{type: argo, image: tools, {options}}}");
         let (_, diagnostics) =
             read_configuration(&[("argo.yaml".to_owned(), text)], &BTreeMap::new());
         let rendered = diagnostics.render(false);
-        assert!(diagnostics.has_errors() && rendered.contains(expected), "{options}: {rendered}");
+        assert!(
+            diagnostics.has_errors() && rendered.contains(expected),
+            "{options}: {rendered}"
+        );
     }
-    let workflow = exported("steps: {a: {command: x}}", "node_selector: {gpu: true, rack: 7}");
-    assert_eq!(workflow["spec"]["nodeSelector"], json!({ "gpu": "true", "rack": "7" }));
+    let workflow = exported(
+        "steps: {a: {command: x}}",
+        "node_selector: {gpu: true, rack: 7}",
+    );
+    assert_eq!(
+        workflow["spec"]["nodeSelector"],
+        json!({ "gpu": "true", "rack": "7" })
+    );
     let options = "node_selector: {role: }, expose_parameters_as_inputs: false";
     let workflow = exported("parameters: {größe: 3}\nsteps: {a: {command: x}}", options);
     assert_eq!(workflow["spec"]["nodeSelector"], json!({ "role": "" }));
@@ -249,9 +322,20 @@ steps:
     iterate_as: x
     branch: {steps: {a: {command: x}, destroy: {command: x, container: tf, when: always()}}}
 ";
-    assert_eq!(template(&exported(steps, ""), "end")["container"]["image"], "tf");
-    let unsupported = export_text(&format!("{steps}  tell: {{command: x, when: always()}}"), "");
-    assert_eq!(unsupported.expect_err("conflicting images")[0].element.name(), "destroy");
+    assert_eq!(
+        template(&exported(steps, ""), "end")["container"]["image"],
+        "tf"
+    );
+    let unsupported = export_text(
+        &format!("{steps}  tell: {{command: x, when: always()}}"),
+        "",
+    );
+    assert_eq!(
+        unsupported.expect_err("conflicting images")[0]
+            .element
+            .name(),
+        "destroy"
+    );
 }
 
 #[test]
@@ -277,18 +361,27 @@ steps:
     branch: {steps: {fit: {command: x, description: 'Fits {{{workflow.name}}'}}}
 ";
     let workflow = exported(steps, "");
-    let templates = workflow["spec"]["templates"].as_array().expect("a list of templates");
+    let templates = workflow["spec"]["templates"]
+        .as_array()
+        .expect("a list of templates");
     let descriptions = templates.iter().filter_map(|template| {
         template["metadata"]["annotations"]["workflows.argoproj.io/description"].as_str()
     });
-    assert_eq!(descriptions.collect::<Vec<_>>(), ["Fits { { {workflow.name}}", "All items"]);
+    assert_eq!(
+        descriptions.collect::<Vec<_>>(),
+        ["Fits { { {workflow.name}}", "All items"]
+    );
 }
 
 #[test]
 fn a_duration_suspends_the_workflow_and_other_waits_are_refused() {
     let steps = "steps: {a: {type: wait, for: 2m}, b: {command: x, needs: [a]}}";
     assert!(dependencies(steps).starts_with("a: -\nb: (a.Succeeded"));
-    assert!(exported(steps, "").to_string().contains(r#""suspend":{"duration":"120"}"#));
+    assert!(
+        exported(steps, "")
+            .to_string()
+            .contains(r#""suspend":{"duration":"120"}"#)
+    );
     let steps = "
 steps:
   a: {type: wait, at: '2026-12-01T06:00:00Z'}
@@ -296,5 +389,8 @@ steps:
   c: {type: wait, for: 1m, when: 1 > 2}
   d: {type: run, pipeline: report}
 ";
-    assert_eq!(export_text(steps, "").expect_err("unsupported steps").len(), 4);
+    assert_eq!(
+        export_text(steps, "").expect_err("unsupported steps").len(),
+        4
+    );
 }

@@ -13,7 +13,9 @@ impl Writer<'_> {
     pub fn composite(&mut self, number: CompositeNo, step: &str, context: &PathContext) -> Json {
         let composite = self.graph.composite(number).clone();
         let bodies = composite.sections().into_iter();
-        let bodies: Vec<_> = bodies.map(|body| self.section(body, &PathContext::Frame)).collect();
+        let bodies: Vec<_> = bodies
+            .map(|body| self.section(body, &PathContext::Frame))
+            .collect();
         let entry = self.enter(step, &path_expression(step, context));
         match &composite.mode {
             // Dynamic sections were rejected earlier.
@@ -29,7 +31,10 @@ impl Writer<'_> {
                     frames.map(|(key, body)| self.frame(step, &quote(&frame_suffix(key)), body));
                 let frames: Vec<Json> = frames.collect();
                 let all = json!({ "Type": "Parallel", "Branches": frames, "ResultPath": null });
-                chain(vec![entry, (self.unique_name(&format!("{step}: all")), all)])
+                chain(vec![
+                    entry,
+                    (self.unique_name(&format!("{step}: all")), all),
+                ])
             }
             CompositeMode::Map { max_parallel, .. } => {
                 let selected = json!({
@@ -70,7 +75,10 @@ impl Writer<'_> {
     ) -> Json {
         let mut states = vec![entry];
         states.extend(self.open(step));
-        let (open, choose) = (states[1].0.clone(), self.unique_name(&format!("{step}: choose")));
+        let (open, choose) = (
+            states[1].0.clone(),
+            self.unique_name(&format!("{step}: choose")),
+        );
         let none = self.unique_name(&format!("{step}: none"));
         states.push((choose.clone(), json!({ "Type": "Choice", "Default": none })));
         let mut machine = chain(states);
@@ -85,9 +93,11 @@ impl Writer<'_> {
                     format!("States.Format('[{{}}]', {frame})"),
                     json!({ "Next": open }),
                 ),
-                Some(branch) => {
-                    ("NumericEquals", quote(&frame_suffix(&branch.name)), json!({ "End": true }))
-                }
+                Some(branch) => (
+                    "NumericEquals",
+                    quote(&frame_suffix(&branch.name)),
+                    json!({ "End": true }),
+                ),
             };
             choices.push(json!({ "Variable": frame, test: index, "Next": name }));
             let mut state = nest(self.frame(step, &suffix, body));
@@ -106,14 +116,23 @@ impl Writer<'_> {
 
     /// The machine of a frame: its path, then its steps. `suffix` is an expression.
     fn frame(&mut self, step: &str, suffix: &str, body: Json) -> Json {
-        let into = self.enter(step, &format!("States.Format('{{}}{{}}', $.path, {suffix})"));
-        chain(vec![into, (self.unique_name(&format!("{step}: steps")), nest(body))])
+        let into = self.enter(
+            step,
+            &format!("States.Format('{{}}{{}}', $.path, {suffix})"),
+        );
+        chain(vec![
+            into,
+            (self.unique_name(&format!("{step}: steps")), nest(body)),
+        ])
     }
 
     /// A state that passes a path to the following states.
     fn enter(&mut self, step: &str, path: &str) -> (String, Json) {
         // A purely literal path is not an expression.
-        let (field, path) = match path.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')) {
+        let (field, path) = match path
+            .strip_prefix('\'')
+            .and_then(|rest| rest.strip_suffix('\''))
+        {
             Some(literal) => ("path", literal.to_owned()),
             None => ("path.$", path.to_owned()),
         };
@@ -135,10 +154,18 @@ impl Writer<'_> {
         if let Some(query) = query.as_object_mut() {
             query.remove("End");
         }
-        let location = self.request.store.strip_prefix("s3://").unwrap_or(self.request.store);
+        let location = self
+            .request
+            .store
+            .strip_prefix("s3://")
+            .unwrap_or(self.request.store);
         let location = location.split('?').next().unwrap_or_default();
         let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
-        let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
+        let prefix = if prefix.is_empty() {
+            String::new()
+        } else {
+            format!("{prefix}/")
+        };
         let key = format!("States.Format('{prefix}frames/{{}}', $.answer)");
         let read = json!({
             "Type": "Task",
@@ -152,6 +179,10 @@ impl Writer<'_> {
         });
         let mut named =
             |suffix: &str, state| (self.unique_name(&format!("{step}: {suffix}")), state);
-        [named("open", prepare), named("ask", query), named("frames", read)]
+        [
+            named("open", prepare),
+            named("ask", query),
+            named("frames", read),
+        ]
     }
 }

@@ -41,15 +41,19 @@ impl Exporter for StepFunctionsSettings {
             reason: "uses a `pool`",
             help: "limit a map with `max_parallel` instead of `pool`",
         });
-        mutex.or(pool).or(task.environment.container.is_some().then_some(Limitation {
-            reason: "sets its own container",
-            help: "task_definition: …    with an image that contains all required tools",
-        }))
+        mutex
+            .or(pool)
+            .or(task.environment.container.is_some().then_some(Limitation {
+                reason: "sets its own container",
+                help: "task_definition: …    with an image that contains all required tools",
+            }))
     }
 
     fn check_composite(&self, composite: &Composite, store: &str) -> Option<Limitation> {
-        let is_fixed =
-            matches!(composite.mode, CompositeMode::Nested { .. } | CompositeMode::Parallel { .. });
+        let is_fixed = matches!(
+            composite.mode,
+            CompositeMode::Nested { .. } | CompositeMode::Parallel { .. }
+        );
         (!is_fixed && !store.starts_with("s3://")).then_some(Limitation {
             reason: "needs an S3 store, from which the state machine reads the items or branches \
                      to run",
@@ -61,8 +65,16 @@ impl Exporter for StepFunctionsSettings {
 /// Writes the definition of a state machine, in the Amazon States Language.
 fn machine(settings: &StepFunctionsSettings, request: ExportRequest<'_>) -> String {
     let graph = request.graph;
-    let mut writer = Writer { graph, settings, request, names: BTreeSet::new() };
-    let (defaults, parameters) = (writer.unique_name("defaults"), writer.unique_name("parameters"));
+    let mut writer = Writer {
+        graph,
+        settings,
+        request,
+        names: BTreeSet::new(),
+    };
+    let (defaults, parameters) = (
+        writer.unique_name("defaults"),
+        writer.unique_name("parameters"),
+    );
     let steps = writer.section(SectionNo(0), &PathContext::Run);
     let (all, end) = (writer.unique_name("steps"), writer.unique_name("end"));
     let finalize = writer.container(None);
@@ -70,7 +82,10 @@ fn machine(settings: &StepFunctionsSettings, request: ExportRequest<'_>) -> Stri
     for parameter in &graph.parameters {
         // An execution that lacks a parameter without a default fails before its first container.
         if let Some(default) = &parameter.default {
-            default_values.insert(parameter.name.clone(), as_text(parameter.kind, default).into());
+            default_values.insert(
+                parameter.name.clone(),
+                as_text(parameter.kind, default).into(),
+            );
         }
     }
     let merged = "States.JsonMerge($.defaults, $.given, false)";
@@ -122,7 +137,9 @@ impl Writer<'_> {
         let candidate: String = candidate.chars().take(NAME_MAX - 10).collect();
         let numbered = (2..).map(|number| format!("{candidate} {number}"));
         let mut names = std::iter::once(candidate.clone()).chain(numbered);
-        let unique = names.find(|name| !self.names.contains(name)).unwrap_or_default();
+        let unique = names
+            .find(|name| !self.names.contains(name))
+            .unwrap_or_default();
         self.names.insert(unique.clone());
         unique
     }

@@ -18,8 +18,10 @@ impl Writer<'_> {
         for round in self.rounds(number) {
             let branches = round.iter().map(|node| self.step(number, *node, context));
             let branches: Vec<Json> = branches.collect();
-            let names: Vec<&str> =
-                round.iter().map(|node| self.graph.section(number).name(*node)).collect();
+            let names: Vec<&str> = round
+                .iter()
+                .map(|node| self.graph.section(number).name(*node))
+                .collect();
             let name = self.unique_name(&format!("round of {}", names.join(", ")));
             let all = json!({ "Type": "Parallel", "Branches": branches, "ResultPath": null });
             rounds.push((name, all));
@@ -55,7 +57,10 @@ impl Writer<'_> {
         }
         let last = levels.iter().max().map_or(0, |last| last + 1);
         let mut rounds = vec![Vec::new(); 2 * last];
-        for node in section.nodes().filter(|node| is_step(self.graph, number, *node)) {
+        for node in section
+            .nodes()
+            .filter(|node| is_step(self.graph, number, *node))
+        {
             match (is_finalizer(node), number == SectionNo(0)) {
                 // Top-level finalizers run when the run is finalized.
                 (true, true) => {}
@@ -71,8 +76,10 @@ impl Writer<'_> {
     fn step(&mut self, number: SectionNo, node: NodeNo, context: &PathContext) -> Json {
         let section = self.graph.section(number);
         let (step, kind) = (section.name(node).to_owned(), section.kind(node));
-        let (name, ended) =
-            (self.unique_name(&step), self.unique_name(&format!("{step} has ended")));
+        let (name, ended) = (
+            self.unique_name(&step),
+            self.unique_name(&format!("{step} has ended")),
+        );
         let mut state = match kind {
             NodeKind::Composite(composite) => nest(self.composite(composite, &step, context)),
             NodeKind::Task(task) => {
@@ -127,7 +134,11 @@ impl Writer<'_> {
         }
         let variables = self.graph.parameters.iter().map(|input| {
             let name = &input.name;
-            let field = if name.contains('-') { format!("['{name}']") } else { format!(".{name}") };
+            let field = if name.contains('-') {
+                format!("['{name}']")
+            } else {
+                format!(".{name}")
+            };
             let value = format!("States.Format('{{}}', $.parameters{field})");
             json!({ "Name": variable(&input.name), "Value.$": value })
         });
@@ -186,6 +197,8 @@ pub fn quote(text: &str) -> String {
 }
 
 fn is_step(graph: &Graph, section: SectionNo, node: NodeNo) -> bool {
-    matches!(graph.section(section).kind(node), NodeKind::Task(_) | NodeKind::Composite(_))
-        || crate::wait_seconds(graph, section, node).is_some()
+    matches!(
+        graph.section(section).kind(node),
+        NodeKind::Task(_) | NodeKind::Composite(_)
+    ) || crate::wait_seconds(graph, section, node).is_some()
 }

@@ -25,7 +25,12 @@ fn machine_with(steps: &str, options: &str, store: &str) -> Result<String, Vec<U
     let graph = compile("p.yaml", steps).graph.expect("a valid pipeline");
     let engine = configuration.export_target().expect("an export target");
     let plan = Digest([7; 32]);
-    exporter(engine).export(ExportRequest { graph: &graph, name: "p", store, plan })
+    exporter(engine).export(ExportRequest {
+        graph: &graph,
+        name: "p",
+        store,
+        plan,
+    })
 }
 
 #[test]
@@ -58,7 +63,11 @@ steps:
     let text = machine(steps).expect("Step Functions supports the pipeline");
     let machine: Json = serde_json::from_str(&text).expect("valid JSON");
     let rounds = &machine["States"]["steps"]["Branches"][0]["States"];
-    let names: Vec<&String> = rounds.as_object().expect("a map of states").keys().collect();
+    let names: Vec<&String> = rounds
+        .as_object()
+        .expect("a map of states")
+        .keys()
+        .collect();
     assert_eq!(names, ["round of a, d", "round of c", "round of e"]);
 }
 
@@ -68,11 +77,21 @@ fn a_lost_container_is_restarted_only_if_its_step_is_idempotent() {
     let machine: Json = serde_json::from_str(&text.expect("Step Functions supports the pipeline"))
         .expect("valid JSON");
     let round = &machine["States"]["steps"]["Branches"][0]["States"]["round of a, b"]["Branches"];
-    let states = [&round[0]["States"]["a"], &round[1]["States"]["b"], &machine["States"]["end"]];
+    let states = [
+        &round[0]["States"]["a"],
+        &round[1]["States"]["b"],
+        &machine["States"]["end"],
+    ];
     let repeats = |state: &Json| {
-        (state["Retry"][0]["MaxAttempts"].as_u64(), state.to_string().contains("--repeated"))
+        (
+            state["Retry"][0]["MaxAttempts"].as_u64(),
+            state.to_string().contains("--repeated"),
+        )
     };
-    assert_eq!(states.map(repeats), [(Some(4), true), (None, false), (None, false)]);
+    assert_eq!(
+        states.map(repeats),
+        [(Some(4), true), (None, false), (None, false)]
+    );
 }
 
 #[test]
@@ -80,23 +99,40 @@ fn a_parameter_that_cannot_be_an_input_is_rejected_with_its_location() {
     let text = "steps: {a: {command: x}}\nparameters: {my-p: 1, größe: 3}";
     let unsupported = machine(text).expect_err("an unsupported name");
     let describe = |item: &Unsupported| {
-        Some((item.element.clone(), item.element.location("p.yaml", text)?.line))
+        Some((
+            item.element.clone(),
+            item.element.location("p.yaml", text)?.line,
+        ))
     };
     let expected = Some((PipelineElement::Parameter("größe".to_owned()), 2));
-    assert_eq!(unsupported.iter().map(describe).collect::<Vec<_>>(), [expected]);
+    assert_eq!(
+        unsupported.iter().map(describe).collect::<Vec<_>>(),
+        [expected]
+    );
 }
 
 #[test]
 fn invalid_settings_are_rejected() {
-    for invalid in ["subnets: subnet-1", "security_groups: [[a]]", "assign_public_ip: on-demand"] {
+    for invalid in [
+        "subnets: subnet-1",
+        "security_groups: [[a]]",
+        "assign_public_ip: on-demand",
+    ] {
         assert!(read(invalid).1.has_errors(), "{invalid}");
     }
     let single_step = "steps: {a: {command: x}}";
-    for (input, expected) in [("true", "ENABLED"), ("false", "DISABLED"), ("ENABLED", "ENABLED")] {
+    for (input, expected) in [
+        ("true", "ENABLED"),
+        ("false", "DISABLED"),
+        ("ENABLED", "ENABLED"),
+    ] {
         let options = format!("subnets: [s], assign_public_ip: {input}");
         let text =
             machine_with(single_step, &options, "file:///shared").expect("no S3 store is needed");
-        assert!(text.contains(&format!("\"AssignPublicIp\": \"{expected}\"")), "{text}");
+        assert!(
+            text.contains(&format!("\"AssignPublicIp\": \"{expected}\"")),
+            "{text}"
+        );
     }
     let map = format!(
         "steps: {{m: {{type: map, iterate_on: xs, iterate_as: x, branch: {{{single_step}}}}}}}"
@@ -119,8 +155,14 @@ steps:
     branch: {steps: {fit: {command: x, description: Fits}}}
 ";
     let text = machine(steps).expect("Step Functions supports the pipeline");
-    let text = serde_json::from_str::<Json>(&text).expect("valid JSON").to_string();
-    for part in [r#""Comment":"All items""#, r#""Comment":"Fits""#, "States.Format('{}[{}]'"] {
+    let text = serde_json::from_str::<Json>(&text)
+        .expect("valid JSON")
+        .to_string();
+    for part in [
+        r#""Comment":"All items""#,
+        r#""Comment":"Fits""#,
+        "States.Format('{}[{}]'",
+    ] {
         assert!(text.contains(part), "no {part} in {text}");
     }
 }
@@ -129,7 +171,9 @@ steps:
 fn matrices_batches_and_allowed_failures_are_exported() {
     let map = |keys: &str| {
         let branch = "branch: {steps: {a: {command: x}}}";
-        machine(&format!("steps: {{m: {{type: map, matrix: {{a: [1, 2]}}, {keys}, {branch}}}}}"))
+        machine(&format!(
+            "steps: {{m: {{type: map, matrix: {{a: [1, 2]}}, {keys}, {branch}}}}}"
+        ))
     };
     // The containers compute the items, and decide how the map ends.
     let plain = map("iterate_as: x").expect("Step Functions supports the pipeline");
@@ -141,12 +185,21 @@ fn matrices_batches_and_allowed_failures_are_exported() {
 #[test]
 fn logical_time_and_run_limits_are_refused() {
     for (keys, name) in [
-        ("partition: {day: {every: day, from: 2026-10-01}}", "partition"),
+        (
+            "partition: {day: {every: day, from: 2026-10-01}}",
+            "partition",
+        ),
         ("max_runs: 1", "max_runs"),
-        ("on: {schedule: '@daily'}\nparameters: {scheduled_time: {type: text}}", "scheduled_time"),
+        (
+            "on: {schedule: '@daily'}\nparameters: {scheduled_time: {type: text}}",
+            "scheduled_time",
+        ),
     ] {
         let refused = machine(&format!("{keys}\nsteps: {{a: {{command: x}}}}")).expect_err(keys);
-        assert_eq!(Vec::from_iter(refused.iter().map(|it| it.element.name())), [name]);
+        assert_eq!(
+            Vec::from_iter(refused.iter().map(|it| it.element.name())),
+            [name]
+        );
     }
 }
 

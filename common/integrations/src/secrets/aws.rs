@@ -24,7 +24,9 @@ impl SecretsManager {
     pub fn open(region: &str) -> Result<Self, String> {
         let http = BlockingHttpClient::new().map_err(|error| error.message)?;
         // Only the credentials of this store are used.
-        let builder = AmazonS3Builder::from_env().with_bucket_name("none").with_allow_http(true);
+        let builder = AmazonS3Builder::from_env()
+            .with_bucket_name("none")
+            .with_allow_http(true);
         let configured = builder.get_config_value(&AmazonS3ConfigKey::Region);
         let region = match region {
             "" => configured.unwrap_or_else(|| DEFAULT_REGION.to_owned()),
@@ -37,17 +39,27 @@ impl SecretsManager {
                 ));
             }
         };
-        let store =
-            builder.with_region(&region).build().map_err(|error| HttpError::from(error).message)?;
+        let store = builder
+            .with_region(&region)
+            .build()
+            .map_err(|error| HttpError::from(error).message)?;
         let credential = http.block_on(store.credentials().get_credential());
         let credential = credential.map_err(|error| {
-            format!("cannot load AWS credentials: {}", HttpError::from(error).message)
+            format!(
+                "cannot load AWS credentials: {}",
+                HttpError::from(error).message
+            )
         })?;
         let url = ["AWS_ENDPOINT_URL_SECRETS_MANAGER", "AWS_ENDPOINT_URL"]
             .into_iter()
             .find_map(|name| env::var(name).ok().filter(|url| !url.is_empty()))
             .unwrap_or_else(|| format!("https://{SERVICE}.{region}.amazonaws.com"));
-        Ok(SecretsManager { http, region, url, credential })
+        Ok(SecretsManager {
+            http,
+            region,
+            url,
+            credential,
+        })
     }
 
     /// The text of a secret.
@@ -81,11 +93,15 @@ impl SecretsManager {
 /// that anybody may own.
 fn is_region(name: &str) -> bool {
     let parts: Vec<&str> = name.split('-').collect();
-    let [words @ .., number] = &parts[..] else { return false };
+    let [words @ .., number] = &parts[..] else {
+        return false;
+    };
     let consists_of =
         |part: &str, class: fn(&u8) -> bool| !part.is_empty() && part.as_bytes().iter().all(class);
     words.len() >= 2
-        && words.iter().all(|word| consists_of(word, u8::is_ascii_lowercase))
+        && words
+            .iter()
+            .all(|word| consists_of(word, u8::is_ascii_lowercase))
         && consists_of(number, u8::is_ascii_digit)
 }
 
@@ -95,11 +111,24 @@ mod tests {
 
     #[test]
     fn a_region_cannot_name_another_host() {
-        for name in ["eu-west-1", "us-gov-east-1", "eusc-de-east-1", "ap-southeast-10"] {
+        for name in [
+            "eu-west-1",
+            "us-gov-east-1",
+            "eusc-de-east-1",
+            "ap-southeast-10",
+        ] {
             assert!(is_region(name), "{name}");
         }
-        let hosts = ["x@host/", "evil.example/", "evil.example#eu-west-1", "eu-west-1.evil:1?"];
-        for name in hosts.into_iter().chain(["s3", "s3-us-west-2", "compute-1", "eu-west-1\n"]) {
+        let hosts = [
+            "x@host/",
+            "evil.example/",
+            "evil.example#eu-west-1",
+            "eu-west-1.evil:1?",
+        ];
+        for name in hosts
+            .into_iter()
+            .chain(["s3", "s3-us-west-2", "compute-1", "eu-west-1\n"])
+        {
             assert!(!is_region(name), "{name}");
         }
     }

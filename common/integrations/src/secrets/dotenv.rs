@@ -26,26 +26,36 @@ pub fn parse(text: &str, lookup_env: &dyn Fn(&str) -> Option<String>) -> Values 
     let mut budget = EXPANDED_BYTES_MAX;
     while !rest.is_empty() {
         let (line, next) = first_line(rest);
-        let entry = line.split_once('=').filter(|_| !line.trim_start().starts_with('#'));
+        let entry = line
+            .split_once('=')
+            .filter(|_| !line.trim_start().starts_with('#'));
         let Some((name, plain)) = entry else {
             rest = next;
             continue;
         };
         let raw = rest[name.len() + 1..].trim_start_matches([' ', '\t']);
-        let quote = raw.chars().next().filter(|first| ['"', '\''].contains(first));
+        let quote = raw
+            .chars()
+            .next()
+            .filter(|first| ['"', '\''].contains(first));
         let (value, remainder) = match quote.map(|quote| parse_quoted(&raw[1..], quote)) {
             None => (Ok(without_comment(plain).to_owned()), next),
             Some(Some((value, remainder))) => (Ok(value), remainder),
             Some(None) => (Err("has an unmatched quote"), next),
         };
-        let lookup =
-            |name: &str| values.get(name).map_or_else(|| lookup_env(name), |it| it.clone().ok());
+        let lookup = |name: &str| {
+            values
+                .get(name)
+                .map_or_else(|| lookup_env(name), |it| it.clone().ok())
+        };
         let value = match quote {
             Some('\'') => value,
             _ => value.and_then(|value| expand(&value, &lookup, &mut budget)),
         };
         let name = name.trim();
-        let bare = ["export ", "set "].iter().find_map(|word| name.strip_prefix(word));
+        let bare = ["export ", "set "]
+            .iter()
+            .find_map(|word| name.strip_prefix(word));
         values.insert(bare.unwrap_or(name).trim().to_owned(), value);
         rest = remainder;
     }
@@ -57,7 +67,10 @@ fn first_line(text: &str) -> (&str, &str) {
 }
 
 fn without_comment(value: &str) -> &str {
-    let comment = [" #", "\t#"].iter().filter_map(|mark| value.trim_start().find(mark)).min();
+    let comment = [" #", "\t#"]
+        .iter()
+        .filter_map(|mark| value.trim_start().find(mark))
+        .min();
     comment.map_or(value, |at| &value.trim_start()[..at]).trim()
 }
 
@@ -68,7 +81,10 @@ fn parse_quoted(text: &str, quote: char) -> Option<(String, &str)> {
         match chars.next()? {
             '\\' => {
                 let next = chars.next()?;
-                match ESCAPES.iter().find(|(letter, _)| quote == '"' && *letter == next) {
+                match ESCAPES
+                    .iter()
+                    .find(|(letter, _)| quote == '"' && *letter == next)
+                {
                     Some((_, escaped)) => value.push(*escaped),
                     None if ['\\', '\'', quote].contains(&next) => value.push(next),
                     None => value.extend(['\\', next]),

@@ -52,7 +52,10 @@ pub fn start_run(
     if tracker.autolog {
         variables.push(("MLFLOW_DAGMAR_AUTOLOG", "mlflow"));
     }
-    Ok(variables.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+    Ok(variables
+        .into_iter()
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect())
 }
 
 #[derive(Debug)]
@@ -82,7 +85,11 @@ impl RunSink for Tracker {
             Some(id) => id.to_owned(),
             // The tracker is selected by name, or was unreachable when the run started.
             None => mlflow
-                .create_run(experiment(&record.tag), name, milliseconds(record.submitted_at))
+                .create_run(
+                    experiment(&record.tag),
+                    name,
+                    milliseconds(record.submitted_at),
+                )
                 .map_err(failed)?,
         };
         // Finish the run even if the server rejects a metric.
@@ -93,7 +100,9 @@ impl RunSink for Tracker {
             _ => TerminalStatus::Failed,
         };
         let ended = milliseconds(record.ended_at.unwrap_or(record.submitted_at));
-        mlflow.finish_run(&id, name, status, ended).map_err(failed)?;
+        mlflow
+            .finish_run(&id, name, status, ended)
+            .map_err(failed)?;
         logged
     }
 }
@@ -108,7 +117,10 @@ fn log_metrics(mlflow: &MlflowClient, id: &str, run: &EndedRun<'_>) -> Result<()
     let is_item = |path: &str| wildcard_path(path) != path;
     let mut steps_by_name = BTreeMap::<String, u32>::new();
     run.for_each_node(|node| {
-        let names = node.outputs.iter().filter_map(|(key, _)| OutputKind::Metric.name_in(key));
+        let names = node
+            .outputs
+            .iter()
+            .filter_map(|(key, _)| OutputKind::Metric.name_in(key));
         for name in names.filter(|_| !is_item(&node.path)) {
             *step_metrics::entry(&mut steps_by_name, name) += 1;
         }
@@ -116,10 +128,16 @@ fn log_metrics(mlflow: &MlflowClient, id: &str, run: &EndedRun<'_>) -> Result<()
     })?;
     let (mut points, mut parameters) = (Vec::new(), BTreeMap::new());
     run.for_each_node(|node| {
-        let Some(source) = MetricSource::all_of(node).pop() else { return Ok(()) };
+        let Some(source) = MetricSource::all_of(node).pop() else {
+            return Ok(());
+        };
         let is_item = is_item(&node.path);
-        let is_summarized =
-            |name: &str| source.summary.as_ref().is_some_and(|it| it.metrics.contains_key(name));
+        let is_summarized = |name: &str| {
+            source
+                .summary
+                .as_ref()
+                .is_some_and(|it| it.metrics.contains_key(name))
+        };
         run.for_each_metric(&source, |value| {
             let steps = steps_by_name.get(value.name).copied().unwrap_or(0);
             let name = if is_item || steps > u32::from(is_summarized(value.name)) {
@@ -129,23 +147,36 @@ fn log_metrics(mlflow: &MlflowClient, id: &str, run: &EndedRun<'_>) -> Result<()
             };
             let (step, timestamp) = (value.position(), milliseconds(value.time));
             if let Some(value) = step_metrics::number(value.json) {
-                points.push(MlflowMetric { name, value, step, timestamp });
+                points.push(MlflowMetric {
+                    name,
+                    value,
+                    step,
+                    timestamp,
+                });
             } else {
                 let text = Value::from_raw_json(value.json).unquoted();
                 parameters.insert(format!("{name}_{step}"), text);
             }
             if points.len() == METRICS_MAX {
-                mlflow.log_metrics(id, &std::mem::take(&mut points)).map_err(failed)?;
+                mlflow
+                    .log_metrics(id, &std::mem::take(&mut points))
+                    .map_err(failed)?;
             }
             Ok(())
         })
     })?;
     mlflow.log_metrics(id, &points).map_err(failed)?;
-    mlflow.log_parameters(id, &Vec::from_iter(parameters)).map_err(failed)
+    mlflow
+        .log_parameters(id, &Vec::from_iter(parameters))
+        .map_err(failed)
 }
 
 fn experiment(tag: &str) -> &str {
-    if tag.is_empty() { DEFAULT_EXPERIMENT } else { tag }
+    if tag.is_empty() {
+        DEFAULT_EXPERIMENT
+    } else {
+        tag
+    }
 }
 
 fn milliseconds(at: WallTime) -> i64 {
@@ -153,7 +184,10 @@ fn milliseconds(at: WallTime) -> i64 {
 }
 
 fn delivery_error(reason: &str) -> Error {
-    Error::new(Code::Unreachable, format!("cannot send metrics to MLflow: {reason}"))
-        .with_detail("the metrics are still stored with the run")
-        .with_help("dagmar metrics RUN")
+    Error::new(
+        Code::Unreachable,
+        format!("cannot send metrics to MLflow: {reason}"),
+    )
+    .with_detail("the metrics are still stored with the run")
+    .with_help("dagmar metrics RUN")
 }

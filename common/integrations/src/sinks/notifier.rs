@@ -44,8 +44,14 @@ impl MessageFormat {
 
     pub fn default_for(url: &WebUrl) -> MessageFormat {
         // Other paths there start workflows, which read the fields of any JSON.
-        let is_slack = url.as_str().starts_with("https://hooks.slack.com/services/");
-        if is_slack { MessageFormat::Slack } else { MessageFormat::Json }
+        let is_slack = url
+            .as_str()
+            .starts_with("https://hooks.slack.com/services/");
+        if is_slack {
+            MessageFormat::Slack
+        } else {
+            MessageFormat::Json
+        }
     }
 }
 
@@ -78,7 +84,9 @@ impl RunSink for Notifier {
                     operation: PluginOperation::Notify,
                     params: event.clone(),
                 };
-                call.send(subprocess::command).map(drop).map_err(|error| error.to_string())
+                call.send(subprocess::command)
+                    .map(drop)
+                    .map_err(|error| error.to_string())
             }
             Notifier::Webhook(url, format) => {
                 let slack = (*format == MessageFormat::Slack).then(|| slack_message(event));
@@ -88,7 +96,10 @@ impl RunSink for Notifier {
             }
         };
         sent.map_err(|reason| {
-            Error::new(Code::Unreachable, format!("cannot send a notification: {reason}"))
+            Error::new(
+                Code::Unreachable,
+                format!("cannot send a notification: {reason}"),
+            )
         })
     }
 }
@@ -107,12 +118,19 @@ fn in_namespace(mut message: Json, namespace: &Namespace) -> Json {
 
 /// The JSON of an alert. `rule` is the event of the rule under `notify` that asked for it.
 pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&str>) -> Json {
-    let (kind, name) =
-        alert.run().map_or(("pipeline", &*alert.pipeline), |it| ("run", it.as_str()));
+    let (kind, name) = alert
+        .run()
+        .map_or(("pipeline", &*alert.pipeline), |it| ("run", it.as_str()));
     let namespace = &alert.namespace;
-    let query =
-        if namespace.is_default() { String::new() } else { format!("?namespace={namespace}") };
-    let route = format!("{query}#/{kind}/{}", utf8_percent_encode(name, ROUTE_SEGMENT));
+    let query = if namespace.is_default() {
+        String::new()
+    } else {
+        format!("?namespace={namespace}")
+    };
+    let route = format!(
+        "{query}#/{kind}/{}",
+        utf8_percent_encode(name, ROUTE_SEGMENT)
+    );
     let mut message = json!({
         "id": alert.id,
         "text": alert_text(alert, rule),
@@ -127,12 +145,18 @@ pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&st
     });
     let event = match &alert.subject {
         AlertSubject::Ended { summary, failures } => {
-            let failed: Vec<String> =
-                failures.steps.iter().map(|it| format_step_path(it)).collect();
+            let failed: Vec<String> = failures
+                .steps
+                .iter()
+                .map(|it| format_step_path(it))
+                .collect();
             message["run"] = summary_json(summary);
             message["step"] = json!(failed.first());
-            message["error"] =
-                json!([&failures.error, &summary.reason].into_iter().find(|it| !it.is_empty()));
+            message["error"] = json!(
+                [&failures.error, &summary.reason]
+                    .into_iter()
+                    .find(|it| !it.is_empty())
+            );
             message["failed"] = json!(failed);
             "run.ended"
         }
@@ -142,7 +166,11 @@ pub fn alert_message(alert: &Alert, rule: Option<AlertEvent>, ui_url: Option<&st
             "approval.requested"
         }
         AlertSubject::Late { .. } => AlertEvent::Late.as_str(),
-        AlertSubject::NotStarted { scheduled, waits_for, .. } => {
+        AlertSubject::NotStarted {
+            scheduled,
+            waits_for,
+            ..
+        } => {
             message["scheduled_time"] = json!(scheduled.rfc3339_seconds());
             message["waits_for"] = json!(waits_for);
             AlertEvent::Late.as_str()
@@ -164,10 +192,17 @@ pub fn alert_text(alert: &Alert, rule: Option<AlertEvent>) -> String {
         AlertSubject::Ended { summary, failures } => {
             let mut text = format!("{} {}", summary.run_id, run_status_label(summary.status));
             if let Some(ended) = summary.ended_at {
-                text += &format!(" after {}", format_span_short(ended.since(summary.submitted_at)));
+                text += &format!(
+                    " after {}",
+                    format_span_short(ended.since(summary.submitted_at))
+                );
             }
             if !failures.steps.is_empty() {
-                let steps: Vec<_> = failures.steps.iter().map(|it| format_step_path(it)).collect();
+                let steps: Vec<_> = failures
+                    .steps
+                    .iter()
+                    .map(|it| format_step_path(it))
+                    .collect();
                 text += &format!(": {}", steps.join(", "));
             }
             match rule {
@@ -175,7 +210,11 @@ pub fn alert_text(alert: &Alert, rule: Option<AlertEvent>) -> String {
                 _ => text,
             }
         }
-        AlertSubject::Approval { run, step, question } => {
+        AlertSubject::Approval {
+            run,
+            step,
+            question,
+        } => {
             let mut step = shell_quote(&format!("{run}/{}", format_step_path(step)));
             if !alert.namespace.is_default() {
                 step += &format!(" --namespace {}", alert.namespace);
@@ -185,12 +224,22 @@ pub fn alert_text(alert: &Alert, rule: Option<AlertEvent>) -> String {
                 _ => format!("{run} is waiting for approval: {question} (dagmar approve {step})"),
             }
         }
-        AlertSubject::Late { run, deadline, is_queued } => {
-            let (state, deadline) =
-                (if *is_queued { "queued" } else { "running" }, format_span_short(*deadline));
+        AlertSubject::Late {
+            run,
+            deadline,
+            is_queued,
+        } => {
+            let (state, deadline) = (
+                if *is_queued { "queued" } else { "running" },
+                format_span_short(*deadline),
+            );
             format!("{run} is late: still {state} at its deadline of {deadline}")
         }
-        AlertSubject::NotStarted { scheduled, deadline, waits_for } => format!(
+        AlertSubject::NotStarted {
+            scheduled,
+            deadline,
+            waits_for,
+        } => format!(
             "{pipeline} is late: the run scheduled for {} has not started within {}; it waits for \
              {waits_for}",
             scheduled.rfc3339_seconds(),
@@ -218,20 +267,32 @@ fn slack_message(message: &Json) -> Json {
     lines.extend(field("error").map(|error| format!("```{error}```")));
     let details = [
         field("namespace").map(|name| format!("namespace {name}")),
-        field("pipeline").filter(|name| !name.is_empty()).map(|name| format!("pipeline {name}")),
-        message["version"].as_u64().map(|version| format!("version {version}")),
+        field("pipeline")
+            .filter(|name| !name.is_empty())
+            .map(|name| format!("pipeline {name}")),
+        message["version"]
+            .as_u64()
+            .map(|version| format!("version {version}")),
         field("partition").map(|key| format!("partition {key}")),
         field("url").map(|url| format!("<{url}|Open in Dagmar>")),
         field("id").map(|id| format!("alert {id}")),
     ];
-    lines.push(details.into_iter().flatten().collect::<Vec<_>>().join(" · "));
+    lines.push(
+        details
+            .into_iter()
+            .flatten()
+            .collect::<Vec<_>>()
+            .join(" · "),
+    );
     json!({ "text": lines.join("\n").trim_end(), "unfurl_links": false, "unfurl_media": false })
 }
 
 /// Keeps the output of a step from mentioning users, disguising links or ending a code block.
 fn escape_for_slack(text: &str) -> String {
     let text = escape_invisible(text).replace('&', "&amp;");
-    text.replace('<', "&lt;").replace('>', "&gt;").replace("```", "'''")
+    text.replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace("```", "'''")
 }
 
 #[cfg(test)]
@@ -251,7 +312,11 @@ mod tests {
             pipeline: "nightly".into(),
             version: Some(3),
             partition: Some(AlertPartition::Key("2026-12-01".into())),
-            subject: AlertSubject::Approval { run, step: "ok".into(), question },
+            subject: AlertSubject::Approval {
+                run,
+                step: "ok".into(),
+                question,
+            },
         };
         let message = alert_message(&alert, Some(AlertEvent::Approval), Some("https://ui/"));
         assert_eq!(message["event"], "approval");

@@ -53,7 +53,9 @@ impl RunSink for TraceCollector {
                 let help = format!(
                     "{ENDPOINT}=http://HOST:4318    to use the HTTP port, or unset the variable"
                 );
-                Error::new(Code::Unreachable, message).at(self.url.clone()).with_help(help)
+                Error::new(Code::Unreachable, message)
+                    .at(self.url.clone())
+                    .with_help(help)
             })?;
         }
         Ok(())
@@ -92,20 +94,43 @@ fn spans(archived: &EndedRun<'_>) -> Result<Vec<Json>, Error> {
     let run = &record.run_id;
     let ended = record.ended_at.unwrap_or(record.submitted_at);
     let retried_at = (record.generation > 0).then_some(record.submitted_at);
-    let mut trace =
-        Trace { run, retried_at, ended, spans: Vec::new(), parent_spans: BTreeMap::new() };
+    let mut trace = Trace {
+        run,
+        retried_at,
+        ended,
+        spans: Vec::new(),
+        parent_spans: BTreeMap::new(),
+    };
     archived.for_each_node(|node| {
         trace.add(node);
         Ok(())
     })?;
-    let Trace { mut spans, parent_spans, .. } = trace;
+    let Trace {
+        mut spans,
+        parent_spans,
+        ..
+    } = trace;
     let ids = |path: &str| (span_id(run, path, 0), parent_of(run, path));
     for (path, (start, ended)) in &parent_spans {
         let (id, parent) = ids(path);
-        spans.push(span(&id, Some(&parent), &format_step_path(path), (*start, *ended)));
+        spans.push(span(
+            &id,
+            Some(&parent),
+            &format_step_path(path),
+            (*start, *ended),
+        ));
     }
-    let name = if archived.pipeline.is_empty() { "run" } else { archived.pipeline };
-    let mut root = span(&span_id(run, "", 0), None, name, (record.submitted_at, ended));
+    let name = if archived.pipeline.is_empty() {
+        "run"
+    } else {
+        archived.pipeline
+    };
+    let mut root = span(
+        &span_id(run, "", 0),
+        None,
+        name,
+        (record.submitted_at, ended),
+    );
     root["attributes"] = json!([
         string_attribute("dagmar.run", run.as_str()),
         string_attribute("dagmar.tag", &record.tag),
@@ -114,7 +139,10 @@ fn spans(archived: &EndedRun<'_>) -> Result<Vec<Json>, Error> {
     let has_succeeded = record.status == RunStatus::Succeeded;
     root["status"] = json!({ "code": if has_succeeded { STATUS_OK } else { STATUS_ERROR } });
     spans.push(root);
-    let id = trace_id(run, record.context.export_time.unwrap_or(record.submitted_at));
+    let id = trace_id(
+        run,
+        record.context.export_time.unwrap_or(record.submitted_at),
+    );
     for span in &mut spans {
         span["traceId"] = id.as_str().into();
     }
@@ -138,14 +166,22 @@ impl Trace<'_> {
                 return;
             }
             // A lost attempt has no times, so it gets the start of the next attempt.
-            let dated = node.attempts[index..].iter().find(|later| later.started_at.0 > 0);
+            let dated = node.attempts[index..]
+                .iter()
+                .find(|later| later.started_at.0 > 0);
             let start = dated.map_or(self.ended, |dated| dated.started_at);
             let times = (start, start.plus(attempt.duration));
-            if self.retried_at.is_some_and(|retried_at| times.1 < retried_at) {
+            if self
+                .retried_at
+                .is_some_and(|retried_at| times.1 < retried_at)
+            {
                 continue;
             }
             for (end, _) in node.path.match_indices('.') {
-                let parent = self.parent_spans.entry(node.path[..end].to_owned()).or_insert(times);
+                let parent = self
+                    .parent_spans
+                    .entry(node.path[..end].to_owned())
+                    .or_insert(times);
                 *parent = (parent.0.min(times.0), parent.1.max(times.1));
             }
             self.spans.push(self.attempt_span(node, index, times));
@@ -156,8 +192,16 @@ impl Trace<'_> {
         let attempt = &node.attempts[index];
         // A lost attempt shares its number with its replacement, which keeps the span id that the
         // step was given.
-        let id = if node.attempts.get(index + 1).is_some_and(|next| next.number == attempt.number) {
-            span_id(self.run, &format!("{}.lost {index}", node.path), attempt.number)
+        let id = if node
+            .attempts
+            .get(index + 1)
+            .is_some_and(|next| next.number == attempt.number)
+        {
+            span_id(
+                self.run,
+                &format!("{}.lost {index}", node.path),
+                attempt.number,
+            )
         } else {
             span_id(self.run, &node.path, attempt.number)
         };
@@ -183,7 +227,11 @@ impl Trace<'_> {
 
 /// The parent span of a path: an item, a composite, or the run.
 fn parent_of(run: &RunId, path: &str) -> String {
-    span_id(run, path.rsplit_once('.').map_or("", |(parent, _)| parent), 0)
+    span_id(
+        run,
+        path.rsplit_once('.').map_or("", |(parent, _)| parent),
+        0,
+    )
 }
 
 fn span(id: &str, parent: Option<&str>, name: &str, (start, ended): (WallTime, WallTime)) -> Json {

@@ -58,7 +58,12 @@ const TABLES: [Table; 6] = [
     },
     Table {
         name: "parameters",
-        columns: &[("run", Text), ("name", Text), ("at_start", Text), ("at_end", Text)],
+        columns: &[
+            ("run", Text),
+            ("name", Text),
+            ("at_start", Text),
+            ("at_end", Text),
+        ],
     },
     Table {
         name: "metrics",
@@ -90,9 +95,12 @@ impl RunSink for Database {
         let id = &run.record.run_id;
         let rows = |table: &Table, emit: RowSink<'_>| emit_rows(run, table.name, emit);
         sql::replace(self, &TABLES, id.as_str(), &rows).map_err(|reason| {
-            Error::new(Code::Unreachable, format!("cannot write the run to the database: {reason}"))
-                .with_detail("the run log is not affected")
-                .with_help(format!("dagmar show {id}"))
+            Error::new(
+                Code::Unreachable,
+                format!("cannot write the run to the database: {reason}"),
+            )
+            .with_detail("the run log is not affected")
+            .with_help(format!("dagmar show {id}"))
         })
     }
 }
@@ -115,7 +123,9 @@ fn emit_rows(run: &EndedRun<'_>, table: &str, emit: RowSink<'_>) -> Result<(), S
 }
 
 fn run_row(record: &RunRecord, pipeline: &str) -> Row {
-    let duration = record.ended_at.map(|ended| seconds(ended.0 - record.submitted_at.0));
+    let duration = record
+        .ended_at
+        .map(|ended| seconds(ended.0 - record.submitted_at.0));
     vec![
         text(record.run_id.as_str()),
         Some(record.generation.to_string()),
@@ -137,10 +147,18 @@ fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), Stri
     };
     let (start, end) = (&record.initial_parameters, &record.final_parameters);
     let new = end.iter().filter(|(name, _)| find(start, name).is_none());
-    for (name, _) in start.iter().chain(new).filter(|(name, _)| OutputKind::Parameter.matches(name))
+    for (name, _) in start
+        .iter()
+        .chain(new)
+        .filter(|(name, _)| OutputKind::Parameter.matches(name))
     {
         let (run, name) = (record.run_id.as_str(), &**name);
-        emit(vec![text(run), text(name), find(start, name), find(end, name)])?;
+        emit(vec![
+            text(run),
+            text(name),
+            find(start, name),
+            find(end, name),
+        ])?;
     }
     Ok(())
 }
@@ -157,7 +175,9 @@ fn emit_metric_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> 
                     text(value.name),
                     Some(value.position().to_string()),
                     number.map(|number| number.to_string()),
-                    number.is_none().then(|| Value::from_raw_json(value.json).unquoted()),
+                    number
+                        .is_none()
+                        .then(|| Value::from_raw_json(value.json).unquoted()),
                     source.attempt.map(|attempt| attempt.number.to_string()),
                     (value.time.0 > 0).then(|| value.time.rfc3339()),
                 ];
@@ -175,10 +195,19 @@ fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
             return Ok(());
         }
         let mut emit_file = |path: &str, hash: Digest, size: u64| {
-            let (step, hash, size) =
-                (format_step_path(&node.path), hash.to_string(), size.to_string());
-            emit(vec![text(id), text(&step), text(path), Some(hash), Some(size)])
-                .map_err(|reason| Error::new(Code::Unreachable, reason))
+            let (step, hash, size) = (
+                format_step_path(&node.path),
+                hash.to_string(),
+                size.to_string(),
+            );
+            emit(vec![
+                text(id),
+                text(&step),
+                text(path),
+                Some(hash),
+                Some(size),
+            ])
+            .map_err(|reason| Error::new(Code::Unreachable, reason))
         };
         let artifacts = artifacts_in(&node.outputs);
         let listed = lister.all_files(&artifacts, &mut |path, content| {

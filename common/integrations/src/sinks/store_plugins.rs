@@ -21,8 +21,12 @@ impl RunSink for RunLogPlugin {
         run.write_run_log(file.as_file(), file.path())?;
         let params =
             json!({ "run_id": run.record.run_id.as_str(), "file": file.path().to_string_lossy() });
-        PluginCall { plugin: &self.0, operation: PluginOperation::PutRunLog, params }
-            .send(subprocess::command)?;
+        PluginCall {
+            plugin: &self.0,
+            operation: PluginOperation::PutRunLog,
+            params,
+        }
+        .send(subprocess::command)?;
         Ok(())
     }
 }
@@ -34,7 +38,12 @@ impl RunSink for CatalogPlugin {
     fn deliver(&self, run: &EndedRun<'_>) -> Result<(), Error> {
         run.for_each_batch(&run.artifacts()?, |batch| {
             let mut artifacts = Vec::new();
-            for LocalArtifact { name, content, location } in &batch.files {
+            for LocalArtifact {
+                name,
+                content,
+                location,
+            } in &batch.files
+            {
                 let file = path::absolute(location)
                     .map_err(|error| Error::storage("read", location, &error))?;
                 artifacts.push(json!({
@@ -50,8 +59,12 @@ impl RunSink for CatalogPlugin {
                 "is_first": batch.is_first,
                 "is_last": batch.is_last,
             });
-            PluginCall { plugin: &self.0, operation: PluginOperation::PutArtifacts, params }
-                .send(subprocess::command)?;
+            PluginCall {
+                plugin: &self.0,
+                operation: PluginOperation::PutArtifacts,
+                params,
+            }
+            .send(subprocess::command)?;
             Ok(())
         })
     }

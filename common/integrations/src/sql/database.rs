@@ -43,8 +43,16 @@ impl Database {
         match self {
             Database::Sqlite(path) => format!("sqlite:{path}"),
             Database::Postgres(config) => {
-                let server = (config.get_hosts(), config.get_hostaddrs(), config.get_ports());
-                format!("{server:?} {:?} {:?}", config.get_user(), config.get_dbname())
+                let server = (
+                    config.get_hosts(),
+                    config.get_hostaddrs(),
+                    config.get_ports(),
+                );
+                format!(
+                    "{server:?} {:?} {:?}",
+                    config.get_user(),
+                    config.get_dbname()
+                )
             }
         }
     }
@@ -52,7 +60,9 @@ impl Database {
     /// Host and port, if the URL leads to exactly one server over TCP. Files and Unix sockets are
     /// opened with the identity of this process.
     pub fn server(&self) -> Option<(String, u16)> {
-        let Database::Postgres(config) = self else { return None };
+        let Database::Postgres(config) = self else {
+            return None;
+        };
         let ([Host::Tcp(host)], []) = (config.get_hosts(), config.get_hostaddrs()) else {
             return None;
         };
@@ -90,7 +100,9 @@ mod tests {
     fn only_the_allowed_server_and_database_match() {
         let allowed = Database::parse("postgres://db/runs").unwrap();
         let is_allowed = |url: &str| Database::parse(url).expect(url).is_within(&allowed);
-        assert!(is_allowed("postgresql://me:secret@DB:5432/runs?sslmode=require"));
+        assert!(is_allowed(
+            "postgresql://me:secret@DB:5432/runs?sslmode=require"
+        ));
         for url in [
             "postgres://db/runs",
             "postgres://me@db/other",

@@ -31,11 +31,16 @@ pub fn replace(
 ) -> Result<(), String> {
     let runtime = Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
-    let session = Session { runtime, deadline: Instant::now() + TOTAL_TIMEOUT };
+    let session = Session {
+        runtime,
+        deadline: Instant::now() + TOTAL_TIMEOUT,
+    };
     let mut client = session.connect(config)?;
     let transaction = session.block_on(client.transaction())?;
     session.block_on(transaction.batch_execute(SCHEMA_LOCK))?;
-    tables.iter().try_for_each(|table| replace_rows(&session, &transaction, table, key, rows))?;
+    tables
+        .iter()
+        .try_for_each(|table| replace_rows(&session, &transaction, table, key, rows))?;
     session.block_on(transaction.commit())
 }
 
@@ -62,9 +67,15 @@ impl Session {
         if Instant::now() > self.deadline {
             return Err(format!("timed out after {} s", TOTAL_TIMEOUT.as_secs()));
         }
-        match self.runtime.block_on(async { tokio::time::timeout(STATEMENT_TIMEOUT, work).await }) {
+        match self
+            .runtime
+            .block_on(async { tokio::time::timeout(STATEMENT_TIMEOUT, work).await })
+        {
             Ok(result) => result.map_err(|error| describe_error(&error)),
-            Err(_) => Err(format!("no response within {} s", STATEMENT_TIMEOUT.as_secs())),
+            Err(_) => Err(format!(
+                "no response within {} s",
+                STATEMENT_TIMEOUT.as_secs()
+            )),
         }
     }
 }
@@ -76,7 +87,9 @@ fn tls_connector() -> Result<MakeRustlsConnect, String> {
     let config =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.map_err(|error| error.to_string())?;
-    Ok(MakeRustlsConnect::new(config.with_root_certificates(roots).with_no_client_auth()))
+    Ok(MakeRustlsConnect::new(
+        config.with_root_certificates(roots).with_no_client_auth(),
+    ))
 }
 
 fn replace_rows(
@@ -89,10 +102,16 @@ fn replace_rows(
     session.block_on(transaction.batch_execute(&table.create_statement(type_name)))?;
     session.block_on(transaction.batch_execute(&table.index_statement()))?;
     session.block_on(transaction.execute(&table.delete_statement("$1"), &[&key]))?;
-    let names: Vec<_> = table.columns.iter().map(|(name, _)| format!("\"{name}\"")).collect();
+    let names: Vec<_> = table
+        .columns
+        .iter()
+        .map(|(name, _)| format!("\"{name}\""))
+        .collect();
     let copy = format!("COPY \"{}\" ({}) FROM STDIN", table.name, names.join(", "));
     let mut copy = pin!(session.block_on(transaction.copy_in::<_, Bytes>(&copy))?);
-    rows(table, &mut |row| session.block_on(copy.feed(Bytes::from(copy_line(row)))))?;
+    rows(table, &mut |row| {
+        session.block_on(copy.feed(Bytes::from(copy_line(row))))
+    })?;
     session.block_on(copy.finish()).map(|_| ())
 }
 

@@ -29,14 +29,32 @@ fn replace_rows(
     rows: RowSource<'_>,
 ) -> Result<(), String> {
     let describe = |error: rusqlite::Error| error.to_string();
-    transaction.execute(&table.create_statement(type_name), []).map_err(describe)?;
-    transaction.execute(&table.index_statement(), []).map_err(describe)?;
-    transaction.execute(&table.delete_statement("?1"), [key]).map_err(describe)?;
-    let names: Vec<_> = table.columns.iter().map(|(name, _)| format!("\"{name}\"")).collect();
+    transaction
+        .execute(&table.create_statement(type_name), [])
+        .map_err(describe)?;
+    transaction
+        .execute(&table.index_statement(), [])
+        .map_err(describe)?;
+    transaction
+        .execute(&table.delete_statement("?1"), [key])
+        .map_err(describe)?;
+    let names: Vec<_> = table
+        .columns
+        .iter()
+        .map(|(name, _)| format!("\"{name}\""))
+        .collect();
     let (placeholders, names) = (vec!["?"; names.len()].join(", "), names.join(", "));
-    let insert = format!("INSERT INTO \"{}\" ({names}) VALUES ({placeholders})", table.name);
+    let insert = format!(
+        "INSERT INTO \"{}\" ({names}) VALUES ({placeholders})",
+        table.name
+    );
     let mut insert = transaction.prepare(&insert).map_err(describe)?;
-    rows(table, &mut |row| insert.execute(params_from_iter(row)).map(|_| ()).map_err(describe))
+    rows(table, &mut |row| {
+        insert
+            .execute(params_from_iter(row))
+            .map(|_| ())
+            .map_err(describe)
+    })
 }
 
 fn type_name(column_type: ColumnType) -> &'static str {

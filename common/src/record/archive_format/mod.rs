@@ -67,7 +67,9 @@ pub fn encode_entry(entry: &RunLogEntry, out: &mut Vec<u8>) {
 pub fn decode_entry(bytes: &[u8]) -> Result<(RunLogEntry, usize), ArchiveDecodeError> {
     match encoding::decode_first(bytes)? {
         (RunLogEntry::Repeated(repeated), _) if !repeated.is_valid() => {
-            Err(ArchiveDecodeError::FoldedFrames { count: repeated.count })
+            Err(ArchiveDecodeError::FoldedFrames {
+                count: repeated.count,
+            })
         }
         decoded => Ok(decoded),
     }
@@ -102,7 +104,11 @@ impl SegmentWriter {
         }
         let bytes = envelope::seal(EnvelopeKind::Segment, SEGMENT_VERSION, &self.body);
         let digest = Digest::of(&bytes);
-        let info = SegmentInfo { digest, bytes: bytes.len() as u64, entries: self.entries };
+        let info = SegmentInfo {
+            digest,
+            bytes: bytes.len() as u64,
+            entries: self.entries,
+        };
         self.body.clear();
         self.entries = 0;
         Some((info, bytes))
@@ -115,7 +121,10 @@ pub fn verify_segment(info: &SegmentInfo, bytes: &[u8]) -> Result<(), ArchiveDec
     if found == info.digest {
         Ok(())
     } else {
-        Err(ArchiveDecodeError::DigestMismatch { expected: info.digest, found })
+        Err(ArchiveDecodeError::DigestMismatch {
+            expected: info.digest,
+            found,
+        })
     }
 }
 

@@ -41,7 +41,10 @@ fn an_archive_matches_the_golden_files() {
         node.exported = vec!["n".into()];
     }
     let (info, bytes) = sealed(&run_log);
-    assert_eq!(read(&info, &dagmar_golden::frozen("segment-v1.bin", &bytes)), Ok(run_log));
+    assert_eq!(
+        read(&info, &dagmar_golden::frozen("segment-v1.bin", &bytes)),
+        Ok(run_log)
+    );
     let golden = dagmar_golden::frozen("manifest-v1.bin", &seal_manifest(&fixture::manifest()));
     assert_eq!(open_manifest(&golden), Ok(fixture::manifest()));
 }
@@ -76,22 +79,35 @@ fn a_long_run_log_is_split_into_bounded_segments() {
     let mut infos = Vec::new();
     let text: Arc<str> = "x".repeat(60 << 10).into();
     for index in 0..200 {
-        let node = NodeRecord { reason: text.clone(), ..fixture::plain_node(&format!("s{index}")) };
+        let node = NodeRecord {
+            reason: text.clone(),
+            ..fixture::plain_node(&format!("s{index}"))
+        };
         infos.extend(writer.push(&RunLogEntry::Node(node)).map(|(info, _)| info));
     }
     infos.extend(writer.finish().map(|(info, _)| info));
     assert_eq!(infos.len(), 3);
-    assert!(infos.iter().all(|info| info.bytes <= SEGMENT_BYTES_MAX as u64));
+    assert!(
+        infos
+            .iter()
+            .all(|info| info.bytes <= SEGMENT_BYTES_MAX as u64)
+    );
     assert_eq!(infos.iter().map(|info| info.entries).sum::<u32>(), 200);
     assert!(writer.finish().is_none());
 }
 
 #[test]
 fn equal_frames_are_folded_and_unfolded() {
-    let mut run_log =
-        vec![RunLogEntry::Node(NodeRecord { frame_count: 10, ..fixture::plain_node("m") })];
+    let mut run_log = vec![RunLogEntry::Node(NodeRecord {
+        frame_count: 10,
+        ..fixture::plain_node("m")
+    })];
     for item in 0..10 {
-        let status = if item == 6 { NodeStatus::Failed } else { NodeStatus::Succeeded };
+        let status = if item == 6 {
+            NodeStatus::Failed
+        } else {
+            NodeStatus::Succeeded
+        };
         run_log.push(RunLogEntry::Frame(FrameRecord {
             path: format!("m.{item}").into(),
             label: format!("label {item}").into(),
@@ -106,8 +122,16 @@ fn equal_frames_are_folded_and_unfolded() {
 
     let folded = fold(&run_log);
     let shapes: Vec<String> = folded.iter().map(shape).collect();
-    let expected =
-        ["m", "m[0..6]", "frame m.6", "m.6.a", "m.6.b", "m[7..10]", "z"].map(str::to_owned);
+    let expected = [
+        "m",
+        "m[0..6]",
+        "frame m.6",
+        "m.6.a",
+        "m.6.b",
+        "m[7..10]",
+        "z",
+    ]
+    .map(str::to_owned);
     assert_eq!(shapes, expected);
     assert_eq!(unfolded(folded), run_log);
 }
@@ -116,14 +140,26 @@ fn equal_frames_are_folded_and_unfolded() {
 fn frames_with_composites_inside_are_not_folded() {
     let frame = |path: &str| {
         let status = NodeStatus::Succeeded;
-        RunLogEntry::Frame(FrameRecord { path: path.into(), label: "".into(), status })
+        RunLogEntry::Frame(FrameRecord {
+            path: path.into(),
+            label: "".into(),
+            status,
+        })
     };
     let node = |path: &str| RunLogEntry::Node(fixture::plain_node(path));
-    let inner =
-        |path: &str| RunLogEntry::Node(NodeRecord { frame_count: 2, ..fixture::plain_node(path) });
+    let inner = |path: &str| {
+        RunLogEntry::Node(NodeRecord {
+            frame_count: 2,
+            ..fixture::plain_node(path)
+        })
+    };
     let mut run_log = vec![inner("m")];
     for outer in ["m.0", "m.1"] {
-        run_log.extend([frame(outer), node(&format!("{outer}.a")), inner(&format!("{outer}.n"))]);
+        run_log.extend([
+            frame(outer),
+            node(&format!("{outer}.a")),
+            inner(&format!("{outer}.n")),
+        ]);
         for item in 0..2 {
             run_log.extend([
                 frame(&format!("{outer}.n.{item}")),
@@ -143,8 +179,11 @@ fn frames_with_composites_inside_are_not_folded() {
             format!("{o}.z"),
         ]
     };
-    let expected: Vec<String> =
-        ["m".to_owned()].into_iter().chain(outer("m.0")).chain(outer("m.1")).collect();
+    let expected: Vec<String> = ["m".to_owned()]
+        .into_iter()
+        .chain(outer("m.0"))
+        .chain(outer("m.1"))
+        .collect();
     assert_eq!(shapes, expected);
     assert_eq!(unfolded(folded), run_log);
 }
@@ -191,7 +230,12 @@ fn shape(entry: &RunLogEntry) -> String {
     match entry {
         RunLogEntry::Node(node) => node.path.to_string(),
         RunLogEntry::Frame(frame) => format!("frame {}", frame.path),
-        RunLogEntry::Repeated(RepeatedFrames { composite, first_index: first, count, .. }) => {
+        RunLogEntry::Repeated(RepeatedFrames {
+            composite,
+            first_index: first,
+            count,
+            ..
+        }) => {
             format!("{composite}[{first}..{}]", first + count)
         }
     }

@@ -17,12 +17,16 @@ pub(super) fn write<W: Write>(
     lister: &dyn ArtifactLister,
 ) -> io::Result<()> {
     json.array_field("data_catalog")?;
-    let inputs = node.deciding_attempt().map_or(&[][..], |attempt| &attempt.parameters);
+    let inputs = node
+        .deciding_attempt()
+        .map_or(&[][..], |attempt| &attempt.parameters);
     let (inputs, outputs) = (artifacts_in(inputs), artifacts_in(&node.outputs));
     write_stage(json, "get", &inputs, &|visit| {
         lister.selected_files(&inputs, &names.input_patterns(node), visit)
     })?;
-    write_stage(json, "put", &outputs, &|visit| lister.all_files(&outputs, visit))?;
+    write_stage(json, "put", &outputs, &|visit| {
+        lister.all_files(&outputs, visit)
+    })?;
     json.end_array()
 }
 
@@ -39,7 +43,10 @@ fn write_stage<W: Write>(
             written = begin_entry(json, stage, &display_path(path), content.hash, content.size)
                 .and_then(|()| json.end_object());
             // This only ends the listing; the caller gets the error of the output.
-            written.as_ref().copied().map_err(|error| Error::new(Code::Storage, error.to_string()))
+            written
+                .as_ref()
+                .copied()
+                .map_err(|error| Error::new(Code::Storage, error.to_string()))
         });
         written?;
         match listed {

@@ -82,7 +82,10 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
 
     /// Without this, the environments of steps are written as `null`.
     pub fn with_environments(self, read_environment: ReadEnvironment<'a>) -> Self {
-        RunLogWriter { read_environment, ..self }
+        RunLogWriter {
+            read_environment,
+            ..self
+        }
     }
 
     pub fn entry(&mut self, entry: RunLogEntry) -> io::Result<()> {
@@ -109,8 +112,13 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         for (name, value) in record.context.origin_fields() {
             run_config::write_field(&mut self.json, name, &value)?;
         }
-        step::write_parameters(&mut self.json, "parameters_at_start", &record.initial_parameters)?;
-        self.json.text_field("submitted", &display::format_time(record.submitted_at))?;
+        step::write_parameters(
+            &mut self.json,
+            "parameters_at_start",
+            &record.initial_parameters,
+        )?;
+        self.json
+            .text_field("submitted", &display::format_time(record.submitted_at))?;
         write_time(&mut self.json, "ended", record.ended_at)?;
         write_counts(&mut self.json, &record.counts)?;
         self.json.object_field("log_indices")?;
@@ -135,7 +143,8 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
     }
 
     fn node(&mut self, node: NodeRecord) -> io::Result<()> {
-        self.environments.extend(HostEnvironment::named_in(&node.outputs));
+        self.environments
+            .extend(HostEnvironment::named_in(&node.outputs));
         let parent = node.path.rsplit_once('.').map(|(parent, _)| parent);
         self.close_until(|open| match (open, parent) {
             (Some(OpenObject::Frame { path }), Some(parent)) => &**path == parent,
@@ -164,7 +173,8 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         })?;
         self.json.object_field(&path)?;
         self.json.text_field("internal_name", &path)?;
-        self.json.text_field("status", display::node_status(status))?;
+        self.json
+            .text_field("status", display::node_status(status))?;
         self.json.text_field("label", label)?;
         self.json.object_field("steps")?;
         self.open.push(OpenObject::Frame { path });

@@ -55,7 +55,10 @@ fn services(context: &RunContext) -> Json {
     });
     let store = |service_type, store: &Option<StoreConfig>, location_key: &str| {
         let store = store.as_ref()?;
-        let address = store.target.as_ref().and_then(|target| target.address.as_ref());
+        let address = store
+            .target
+            .as_ref()
+            .and_then(|target| target.address.as_ref());
         let options = with_address(json!({ location_key: store.location }), address, "url");
         Some(service(service_type, &store.kind, options))
     };
@@ -101,10 +104,17 @@ fn extensions(context: &RunContext) -> Json {
     let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let submitter = context.submitter.as_ref();
     let notifier = context.notifier.as_ref().map(|notifier| {
-        let when = if notifier.failures_only { "failure" } else { "always" };
+        let when = if notifier.failures_only {
+            "failure"
+        } else {
+            "always"
+        };
         with_address(json!({ "when": when }), context.notifier_address(), "url")
     });
-    let nested = context.nested_files.iter().map(|(file, digest)| (file, digest.to_string()));
+    let nested = context
+        .nested_files
+        .iter()
+        .map(|(file, digest)| (file, digest.to_string()));
     json!({
         "submitter": submitter.map(|submitter| json!({ "name": submitter.name, "role": text(&submitter.role) })),
         "first_submitted": context.first_submit_time.map(|time| time.rfc3339()),
@@ -123,7 +133,11 @@ fn extensions(context: &RunContext) -> Json {
 
 /// The fields of an object that are not null.
 fn non_null_fields(object: &Json) -> impl Iterator<Item = (&String, &Json)> {
-    object.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null())
+    object
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(_, value)| !value.is_null())
 }
 
 fn write_fields<W: Write>(json: &mut JsonWriter<W>, object: &Json) -> io::Result<()> {
@@ -166,10 +180,15 @@ fn write_section<W: Write>(
     number: SectionNo,
     branch: &str,
 ) -> io::Result<()> {
-    let Some(section) = graph.sections.get(number.0 as usize) else { return json.raw("null") };
+    let Some(section) = graph.sections.get(number.0 as usize) else {
+        return json.raw("null");
+    };
     let is_root = number == SectionNo(0);
     json.begin_object()?;
-    json.text_field("start_at", start_node(section).map_or("", |node| section.name(node)))?;
+    json.text_field(
+        "start_at",
+        start_node(section).map_or("", |node| section.name(node)),
+    )?;
     json.text_field("name", if is_root { &graph.name } else { "" })?;
     json.text_field("description", if is_root { &graph.description } else { "" })?;
     match graph.time_limit.filter(|_| is_root) {
@@ -181,7 +200,14 @@ fn write_section<W: Write>(
     json.object_field("steps")?;
     for node in section.nodes() {
         let condition = graph.condition(number, node);
-        write_step(json, graph, section, node, (branch, condition), &needs[node.0 as usize])?;
+        write_step(
+            json,
+            graph,
+            section,
+            node,
+            (branch, condition),
+            &needs[node.0 as usize],
+        )?;
     }
     json.end_object()?;
     json.end_object()
@@ -189,7 +215,9 @@ fn write_section<W: Write>(
 
 /// The first declared head without incoming edges.
 fn start_node(section: &Section) -> Option<NodeNo> {
-    section.nodes().find(|node| section.is_head(*node) && section.incoming(*node) == 0)
+    section
+        .nodes()
+        .find(|node| section.is_head(*node) && section.incoming(*node) == 0)
 }
 
 /// For each node, the nodes that it needs.
@@ -214,15 +242,21 @@ fn write_step<W: Write>(
     needs: &[NodeNo],
 ) -> io::Result<()> {
     let (name, kind) = (section.name(node), section.kind(node));
-    let internal_name =
-        if branch.is_empty() { name.to_owned() } else { format!("{branch}.{name}") };
+    let internal_name = if branch.is_empty() {
+        name.to_owned()
+    } else {
+        format!("{branch}.{name}")
+    };
     json.object_field(name)?;
     json.text_field("type", step_type(graph, kind))?;
     json.text_field("name", name)?;
     json.text_field("internal_name", &internal_name)?;
     json.text_field("internal_branch_name", branch)?;
     json.field("is_composite", matches!(kind, NodeKind::Composite(_)))?;
-    for (kind, key) in [(EdgeKind::Next, "next"), (EdgeKind::OnFailure, "on_failure")] {
+    for (kind, key) in [
+        (EdgeKind::Next, "next"),
+        (EdgeKind::OnFailure, "on_failure"),
+    ] {
         let target = section.edges(node).iter().find(|(found, _)| *found == kind);
         if let Some((_, target)) = target {
             json.text_field(key, section.name(target))?;
@@ -245,7 +279,9 @@ fn write_step<W: Write>(
         NodeKind::Composite(number) => write_composite(json, graph, number, &internal_name)?,
         NodeKind::Wait(number) => {
             let wait = graph.wait(number);
-            wait.keys().iter().try_for_each(|(key, text)| json.text_field(key, text))?;
+            wait.keys()
+                .iter()
+                .try_for_each(|(key, text)| json.text_field(key, text))?;
             if !wait.show().is_empty() {
                 write_strings(json, "show", wait.show())?;
             }
@@ -290,7 +326,8 @@ fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()>
     }
     if let Some(poll) = task.poll {
         json.object_field("poll")?;
-        poll.keys().try_for_each(|(key, text)| json.text_field(key, &text))?;
+        poll.keys()
+            .try_for_each(|(key, text)| json.text_field(key, &text))?;
         json.end_object()?;
     }
     if !task.returns.is_empty() {
@@ -329,7 +366,13 @@ fn write_environment<W: Write>(
     json: &mut JsonWriter<W>,
     environment: &TaskEnvironment,
 ) -> io::Result<()> {
-    let TaskEnvironment { env, working_dir, container, python, executor } = environment;
+    let TaskEnvironment {
+        env,
+        working_dir,
+        container,
+        python,
+        executor,
+    } = environment;
     let executor = &executor.as_ref().map(Plugin::type_name);
     if !env.is_empty() {
         json.object_field("env")?;
@@ -338,9 +381,11 @@ fn write_environment<W: Write>(
         }
         json.end_object()?;
     }
-    for (key, text) in
-        [("working_dir", working_dir), ("container", container), ("executor", executor)]
-    {
+    for (key, text) in [
+        ("working_dir", working_dir),
+        ("container", container),
+        ("executor", executor),
+    ] {
         if let Some(text) = text {
             json.text_field(key, text)?;
         }
@@ -397,7 +442,14 @@ fn write_composite<W: Write>(
         json.field("max_parallel", max)?;
     }
     match &composite.mode {
-        CompositeMode::Map { body, items, index_as, reducer, allowance, .. } => {
+        CompositeMode::Map {
+            body,
+            items,
+            index_as,
+            reducer,
+            allowance,
+            ..
+        } => {
             write_items(json, items)?;
             if let Some(allowance) = allowance {
                 match allowance.max {
@@ -413,7 +465,12 @@ fn write_composite<W: Write>(
                 reducer.and_then(|section| reducer_of(graph, section)),
             )?;
             json.key("branch")?;
-            write_section(json, graph, *body, &format!("{internal_name}.map_variable_placeholder"))
+            write_section(
+                json,
+                graph,
+                *body,
+                &format!("{internal_name}.map_variable_placeholder"),
+            )
         }
         CompositeMode::Parallel { branches, .. } => {
             write_branches(json, graph, branches, internal_name)
@@ -428,7 +485,12 @@ fn write_composite<W: Write>(
                 &format!("{internal_name}.{}", composite.frame_key(0, *body)),
             )
         }
-        CompositeMode::Dynamic { parameter, arguments, sections, .. } => {
+        CompositeMode::Dynamic {
+            parameter,
+            arguments,
+            sections,
+            ..
+        } => {
             json.text_field("from", parameter)?;
             write_arguments(json, arguments)?;
             json.object_field("branches")?;
@@ -438,17 +500,31 @@ fn write_composite<W: Write>(
             }
             json.end_object()
         }
-        CompositeMode::Conditional { parameter, branches, has_default } => {
+        CompositeMode::Conditional {
+            parameter,
+            branches,
+            has_default,
+        } => {
             json.text_field("parameter", parameter)?;
             json.field("has_default", has_default)?;
             write_branches(json, graph, branches, internal_name)
         }
-        CompositeMode::Loop { body, max_iterations, break_on, index_as } => {
+        CompositeMode::Loop {
+            body,
+            max_iterations,
+            break_on,
+            index_as,
+        } => {
             json.field("max_iterations", max_iterations)?;
             write_optional(json, "break_on", break_on.as_deref())?;
             write_optional(json, "index_as", index_as.as_deref())?;
             json.key("branch")?;
-            write_section(json, graph, *body, &format!("{internal_name}.loop_variable_placeholder"))
+            write_section(
+                json,
+                graph,
+                *body,
+                &format!("{internal_name}.loop_variable_placeholder"),
+            )
         }
     }
 }
@@ -457,7 +533,11 @@ fn write_arguments<W: Write>(
     json: &mut JsonWriter<W>,
     arguments: &[StepArgument],
 ) -> io::Result<()> {
-    if arguments.is_empty() { Ok(()) } else { write_with(json, arguments) }
+    if arguments.is_empty() {
+        Ok(())
+    } else {
+        write_with(json, arguments)
+    }
 }
 
 fn write_with<W: Write>(json: &mut JsonWriter<W>, arguments: &[StepArgument]) -> io::Result<()> {
@@ -473,7 +553,9 @@ fn write_with<W: Write>(json: &mut JsonWriter<W>, arguments: &[StepArgument]) ->
 
 /// The function that reduces the lists of a map.
 fn reducer_of(graph: &Graph, section: SectionNo) -> Option<&str> {
-    let NodeKind::Task(task) = graph.section(section).kind(NodeNo(0)) else { return None };
+    let NodeKind::Task(task) = graph.section(section).kind(NodeNo(0)) else {
+        return None;
+    };
     match &graph.task(task).function {
         Function::Process(TaskCommand::Python(function)) => Some(&function.path),
         _ => None,

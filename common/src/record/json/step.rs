@@ -85,15 +85,21 @@ pub(super) fn write_tail<W: Write>(
     lister: &dyn ArtifactLister,
 ) -> io::Result<()> {
     data_catalog::write(json, node, names, lister)?;
-    if let Some((_, files)) =
-        node.outputs.iter().find(|(name, _)| OutputKind::UnstoredFiles.matches(name))
+    if let Some((_, files)) = node
+        .outputs
+        .iter()
+        .find(|(name, _)| OutputKind::UnstoredFiles.matches(name))
     {
         json.field("left_behind", files.raw_json())?;
     }
     if let Some(status) = CacheStatus::find(&node.outputs) {
         json.field("cache", Value::from_json(&status.to_json()).raw_json())?;
     }
-    if let Some((_, blob)) = node.outputs.iter().find(|(name, _)| OutputKind::Trace.matches(name)) {
+    if let Some((_, blob)) = node
+        .outputs
+        .iter()
+        .find(|(name, _)| OutputKind::Trace.matches(name))
+    {
         json.field("trace", blob.raw_json())?;
     }
     if let Some(blob) = HostEnvironment::named_in(&node.outputs) {
@@ -129,7 +135,10 @@ pub(super) fn write_parameters<W: Write>(
     values: &[(Arc<str>, Value)],
 ) -> io::Result<()> {
     json.object_field(name)?;
-    for (name, value) in values.iter().filter(|(name, _)| OutputKind::Parameter.matches(name)) {
+    for (name, value) in values
+        .iter()
+        .filter(|(name, _)| OutputKind::Parameter.matches(name))
+    {
         json.field(name, value.raw_json())?;
     }
     json.end_object()
@@ -164,7 +173,11 @@ fn write_attempt<W: Write>(
     let has_ended = attempt.status != AttemptStatus::Running;
     json.begin_object()?;
     json.field("attempt_number", attempt.number)?;
-    write_time(json, "start_time", has_start_time.then_some(attempt.started_at))?;
+    write_time(
+        json,
+        "start_time",
+        has_start_time.then_some(attempt.started_at),
+    )?;
     let end = (has_start_time && has_ended).then(|| attempt.started_at.plus(attempt.duration));
     write_time(json, "end_time", end)?;
     json.text_field("duration", &display::format_span(attempt.duration))?;
@@ -175,7 +188,10 @@ fn write_attempt<W: Write>(
         None => write_attempt_parameters(json, attempt, header)?,
     }
     let context = &header.record.context;
-    write_snapshot(json, context.snapshot_at(&node.path, Some(attempt.started_at)))?;
+    write_snapshot(
+        json,
+        context.snapshot_at(&node.path, Some(attempt.started_at)),
+    )?;
     json.key("code_identity")?;
     match node.code_identity(context, header.code, attempt) {
         Some(code) => write_code_identity(json, code)?,
@@ -214,7 +230,10 @@ fn write_usage<W: Write>(json: &mut JsonWriter<W>, usage: &ResourceUsage) -> io:
     json.begin_object()?;
     json.field("cpu_seconds", usage.cpu_time.0 as f64 / 1e6)?;
     json.field("peak_memory_bytes", usage.peak_memory)?;
-    json.field("requested_cpus", f64::from(usage.requested_cpu_millis) / 1e3)?;
+    json.field(
+        "requested_cpus",
+        f64::from(usage.requested_cpu_millis) / 1e3,
+    )?;
     match usage.requested_memory {
         0 => json.field("requested_memory_bytes", "null")?,
         bytes => json.field("requested_memory_bytes", bytes)?,
@@ -261,7 +280,10 @@ fn write_attempt_parameters<W: Write>(
     attempt: &AttemptRecord,
     header: RunLogHeader<'_>,
 ) -> io::Result<()> {
-    let overlay = attempt.parameters.iter().filter(|(name, _)| !OutputKind::File.matches(name));
+    let overlay = attempt
+        .parameters
+        .iter()
+        .filter(|(name, _)| !OutputKind::File.matches(name));
     let (mut overlay, mut omitted) = (overlay.peekable(), Vec::new());
     json.object_field("parameters")?;
     for (name, value) in &header.record.initial_parameters {

@@ -14,9 +14,15 @@ pub struct StepIndex<'a> {
 impl<'a> StepIndex<'a> {
     pub fn of(graph: &'a Graph) -> Self {
         let index = |section: &'a crate::graph::Section| {
-            section.nodes().map(|node| (section.name(node), node)).collect()
+            section
+                .nodes()
+                .map(|node| (section.name(node), node))
+                .collect()
         };
-        StepIndex { graph, sections: graph.sections.iter().map(index).collect() }
+        StepIndex {
+            graph,
+            sections: graph.sections.iter().map(index).collect(),
+        }
     }
 
     /// The node at a dot path.
@@ -32,7 +38,9 @@ impl<'a> StepIndex<'a> {
 
     /// The patterns of the files that a step may have got.
     pub(super) fn input_patterns(&self, node: &NodeRecord) -> Vec<String> {
-        let Some(NodeKind::Task(task)) = self.kind(&node.path) else { return Vec::new() };
+        let Some(NodeKind::Task(task)) = self.kind(&node.path) else {
+            return Vec::new();
+        };
         let recorded = |name: &str| node.deciding_attempt()?.parameter(name).cloned();
         self.graph.task(task).recorded_input_patterns(&recorded)
     }
@@ -48,7 +56,9 @@ impl<'a> StepIndex<'a> {
 
     /// The noun for a frame of the composite at a dot path; None if frame numbers are meaningless.
     pub fn frame_noun(&self, path: &str) -> Option<&'static str> {
-        let Some(NodeKind::Composite(composite)) = self.kind(path) else { return None };
+        let Some(NodeKind::Composite(composite)) = self.kind(path) else {
+            return None;
+        };
         match &self.graph.composite(composite).mode {
             CompositeMode::Map { .. } => Some("item"),
             CompositeMode::Parallel { .. } => Some("branch"),
@@ -63,13 +73,20 @@ impl<'a> StepIndex<'a> {
             None => (path, None),
         };
         let node = *self.sections.get(section.0 as usize)?.get(name)?;
-        let Some(rest) = rest else { return Some((section, node)) };
+        let Some(rest) = rest else {
+            return Some((section, node));
+        };
         let kind = self.graph.section(section).kind(node);
-        let NodeKind::Composite(composite) = kind else { return None };
+        let NodeKind::Composite(composite) = kind else {
+            return None;
+        };
         let (key, rest) = rest.split_once('.')?;
         let frames = self.graph.composite(composite).frames_with_key(key);
         // Of several generated sections, the newest counts.
-        frames.into_iter().rev().find_map(|(_, section)| self.find(section, rest))
+        frames
+            .into_iter()
+            .rev()
+            .find_map(|(_, section)| self.find(section, rest))
     }
 }
 

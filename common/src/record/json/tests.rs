@@ -56,8 +56,16 @@ fn render(entries: Vec<RunLogEntry>, is_interrupted: bool) -> io::Result<serde_j
         hold: Some(crate::record::RunHold::Interrupted),
         ..record.clone()
     };
-    let record = if is_interrupted { &interrupted } else { &record };
-    let header = RunLogHeader { record, graph: &graph, code: &code };
+    let record = if is_interrupted {
+        &interrupted
+    } else {
+        &record
+    };
+    let header = RunLogHeader {
+        record,
+        graph: &graph,
+        code: &code,
+    };
     let mut writer = RunLogWriter::begin(Vec::new(), header, &NoListings)?;
     for entry in entries {
         writer.entry(entry)?;
@@ -66,7 +74,12 @@ fn render(entries: Vec<RunLogEntry>, is_interrupted: bool) -> io::Result<serde_j
 }
 
 fn keys(value: &serde_json::Value) -> String {
-    let keys: Vec<&str> = value.as_object().unwrap().keys().map(String::as_str).collect();
+    let keys: Vec<&str> = value
+        .as_object()
+        .unwrap()
+        .keys()
+        .map(String::as_str)
+        .collect();
     keys.join(" ")
 }
 
@@ -109,7 +122,10 @@ fn magnus_keys_come_first_and_in_their_order() {
     });
     assert_eq!(attempt["usage"], usage);
     assert_eq!(attempt["duration"], "0:00:00.009299");
-    assert_eq!(attempt["parameters"], serde_json::json!({"items": [1, 2], "n": 4, "x": 1}));
+    assert_eq!(
+        attempt["parameters"],
+        serde_json::json!({"items": [1, 2], "n": 4, "x": 1})
+    );
     assert_eq!(step["attempts"][1]["attempt_number"], 2);
 
     let skipped = &document["steps"]["report"];
@@ -126,9 +142,15 @@ fn map_items_are_listed_under_branches_with_their_text() {
     assert_eq!(keys(&map["branches"]), "m.0 m.1");
     let branch = &map["branches"]["m.1"];
     assert_eq!(keys(branch), "internal_name status label steps");
-    assert_eq!((&branch["status"], &branch["label"]), (&"FAIL".into(), &"2".into()));
+    assert_eq!(
+        (&branch["status"], &branch["label"]),
+        (&"FAIL".into(), &"2".into())
+    );
     let inner = &branch["steps"]["m.1.w"];
-    assert_eq!((&inner["name"], &inner["internal_name"]), (&"w".into(), &"m.1.w".into()));
+    assert_eq!(
+        (&inner["name"], &inner["internal_name"]),
+        (&"w".into(), &"m.1.w".into())
+    );
     assert_eq!(inner["step_type"], "task");
     assert_eq!(inner["attempts"][0]["message"], "killed by SIGKILL");
 }
@@ -147,8 +169,14 @@ fn the_configuration_contains_the_graph_as_a_dag() {
     assert_eq!(configuration["executor"]["service_name"], "local");
     assert_eq!(configuration["submitter"]["name"], "anna");
     let dag = &configuration["dag"];
-    assert_eq!(keys(dag), "start_at name description max_time internal_branch_name steps");
-    assert_eq!((&dag["start_at"], &dag["name"]), (&"extract".into(), &"hello".into()));
+    assert_eq!(
+        keys(dag),
+        "start_at name description max_time internal_branch_name steps"
+    );
+    assert_eq!(
+        (&dag["start_at"], &dag["name"]),
+        (&"extract".into(), &"hello".into())
+    );
     let map = &dag["steps"]["m"];
     assert_eq!(map["needs"], serde_json::json!(["extract"]));
     assert_eq!(map["is_composite"], true);
@@ -163,7 +191,11 @@ fn a_long_initial_value_is_not_repeated_at_each_attempt() {
     let long = crate::value::Value::text(&"x".repeat(5_000));
     let short = crate::value::Value::infer("4");
     record.initial_parameters = vec![("long".into(), long), ("n".into(), short)];
-    let document = RunLogHeader { record: &record, graph: &graph, code: &[] };
+    let document = RunLogHeader {
+        record: &record,
+        graph: &graph,
+        code: &[],
+    };
     let mut writer = RunLogWriter::begin(Vec::new(), document, &NoListings).unwrap();
     for entry in fixture::run_log() {
         writer.entry(entry).unwrap();
@@ -171,8 +203,14 @@ fn a_long_initial_value_is_not_repeated_at_each_attempt() {
     let document: serde_json::Value = serde_json::from_slice(&writer.finish().unwrap()).unwrap();
     let attempt = &document["steps"]["extract"]["attempts"][0];
     assert_eq!(attempt["parameters"], serde_json::json!({"n": 4, "x": 1}));
-    assert_eq!(attempt["parameters_as_at_start"], serde_json::json!(["long"]));
-    assert_eq!(document["steps"]["extract"]["code_identities"], serde_json::json!([]));
+    assert_eq!(
+        attempt["parameters_as_at_start"],
+        serde_json::json!(["long"])
+    );
+    assert_eq!(
+        document["steps"]["extract"]["code_identities"],
+        serde_json::json!([])
+    );
 }
 
 #[test]

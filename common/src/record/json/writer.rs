@@ -14,7 +14,12 @@ pub struct JsonWriter<W> {
 
 impl<W: Write> JsonWriter<W> {
     pub fn new(out: W) -> Self {
-        JsonWriter { out, depth: 0, is_first: true, after_key: false }
+        JsonWriter {
+            out,
+            depth: 0,
+            is_first: true,
+            after_key: false,
+        }
     }
 
     pub fn begin_object(&mut self) -> io::Result<()> {
@@ -53,7 +58,9 @@ impl<W: Write> JsonWriter<W> {
 
     /// Writes a value with each field of its objects on a line of its own.
     pub fn value(&mut self, value: &serde_json::Value) -> io::Result<()> {
-        let Some(fields) = value.as_object() else { return self.raw(value) };
+        let Some(fields) = value.as_object() else {
+            return self.raw(value);
+        };
         self.begin_object()?;
         for (name, field) in fields {
             self.key(name)?;

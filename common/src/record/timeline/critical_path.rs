@@ -40,13 +40,21 @@ pub(super) fn critical_nodes(graph: &Graph, number: SectionNo, ends: &[NodeEnd])
     let section = graph.section(number);
     let end = |node: NodeNo| ends[node.0 as usize];
     let ranked = |node: NodeNo| Some((end(node).lateness?, section.rank(node), node));
-    let ends_section =
-        |node: NodeNo| graph.condition(number, node).is_some_and(|it| it.ends_section);
+    let ends_section = |node: NodeNo| {
+        graph
+            .condition(number, node)
+            .is_some_and(|it| it.ends_section)
+    };
     let reached = || section.nodes().filter(|node| !end(*node).is_skipped);
     // A finalizer depends on all other steps, without edges.
-    let before_finalizers = reached().filter(|node| !ends_section(*node)).filter_map(ranked).max();
-    let mut latest_dependency: Vec<_> =
-        section.nodes().map(|node| before_finalizers.filter(|_| ends_section(node))).collect();
+    let before_finalizers = reached()
+        .filter(|node| !ends_section(*node))
+        .filter_map(ranked)
+        .max();
+    let mut latest_dependency: Vec<_> = section
+        .nodes()
+        .map(|node| before_finalizers.filter(|_| ends_section(node)))
+        .collect();
     for node in section.nodes() {
         for target in section.edges(node).targets {
             let latest = &mut latest_dependency[target.0 as usize];

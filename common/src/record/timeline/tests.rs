@@ -26,8 +26,15 @@ fn rows_of(record: &RunRecord, path: &str, statuses: &[NodeStatus]) -> Vec<Strin
     let time =
         |at: Option<WallTime>| at.map_or("-".to_owned(), |at| (at.0 - SUBMIT_TIME).to_string());
     let row = |row: &TimelineRow| {
-        let times = [row.ready_at, row.started_at, row.ended_at].map(time).join(" ");
-        format!("{} {:?} {times} {}", row.path, row.status, row.counts.total())
+        let times = [row.ready_at, row.started_at, row.ended_at]
+            .map(time)
+            .join(" ");
+        format!(
+            "{} {:?} {times} {}",
+            row.path,
+            row.status,
+            row.counts.total()
+        )
     };
     timeline.rows.iter().map(row).collect()
 }
@@ -47,7 +54,15 @@ fn a_step_is_ready_when_everything_before_it_has_ended() {
 #[test]
 fn attempts_before_a_retry_count_for_reused_steps_only() {
     let submitted_at = WallTime(SUBMIT_TIME + 5_000);
-    let rows = rows_of(&RunRecord { generation: 1, submitted_at, ..fixture::record() }, "", &[]);
+    let rows = rows_of(
+        &RunRecord {
+            generation: 1,
+            submitted_at,
+            ..fixture::record()
+        },
+        "",
+        &[],
+    );
     assert_eq!(rows[0], "extract Succeeded 5000 1000 10299 0");
     assert_eq!(rows[1], "m Failed - - - 2");
 }
@@ -60,7 +75,10 @@ fn rows_with(
 ) -> Vec<TimelineRow> {
     let mut graph = graph();
     let section = graph.section(SectionNo(0));
-    let node = section.nodes().find(|node| section.name(*node) == name).unwrap();
+    let node = section
+        .nodes()
+        .find(|node| section.name(*node) == name)
+        .unwrap();
     graph.conditions = vec![Condition {
         section: SectionNo(0),
         node,
@@ -88,14 +106,24 @@ fn rows_with(
             change(node);
         }
     }
-    let query = TimelineQuery { limit: 10, ..TimelineQuery::default() };
+    let query = TimelineQuery {
+        limit: 10,
+        ..TimelineQuery::default()
+    };
     let entries = run_log.into_iter().map(Ok::<_, ()>);
-    timeline(&graph, &fixture::record(), entries, &query).unwrap().rows
+    timeline(&graph, &fixture::record(), entries, &query)
+        .unwrap()
+        .rows
 }
 
 fn approved(at: WallTime) -> Option<Box<ApprovalDecision>> {
     let (by, comment) = ("anna".to_owned(), String::new());
-    Some(Box::new(ApprovalDecision { is_approved: true, user: by, comment, decided_at: at }))
+    Some(Box::new(ApprovalDecision {
+        is_approved: true,
+        user: by,
+        comment,
+        decided_at: at,
+    }))
 }
 
 #[test]
@@ -105,7 +133,10 @@ fn an_approval_ends_at_its_decision() {
         node.attempts.clear();
         node.approval = approved(decided_at);
     });
-    assert_eq!((rows[0].ended_at, rows[1].ready_at), (Some(decided_at), Some(decided_at)));
+    assert_eq!(
+        (rows[0].ended_at, rows[1].ready_at),
+        (Some(decided_at), Some(decided_at))
+    );
 }
 
 #[test]
@@ -113,7 +144,10 @@ fn a_finalizer_is_ready_when_its_section_has_ended() {
     let rows = rows_with("report", (None, true), |node| {
         let started_at = WallTime(SUBMIT_TIME + 20_000);
         node.status = NodeStatus::Succeeded;
-        node.attempts = vec![AttemptRecord { started_at, ..fixture::attempt(1, None) }];
+        node.attempts = vec![AttemptRecord {
+            started_at,
+            ..fixture::attempt(1, None)
+        }];
     });
     assert_eq!(rows[2].ready_at, Some(WallTime(SUBMIT_TIME + 10_299)));
 }
@@ -122,15 +156,23 @@ fn a_finalizer_is_ready_when_its_section_has_ended() {
 fn an_unreported_start_defaults_to_the_ready_time() {
     let rows = rows_with("extract", (None, false), |node| {
         node.status = NodeStatus::Leased;
-        node.attempts.iter_mut().for_each(|attempt| attempt.started_at = WallTime::default());
+        node.attempts
+            .iter_mut()
+            .for_each(|attempt| attempt.started_at = WallTime::default());
     });
     let (row, submitted_at) = (&rows[0], Some(WallTime(SUBMIT_TIME)));
-    assert_eq!((row.started_at, Some(row.attempts[0].started_at)), (submitted_at, submitted_at));
+    assert_eq!(
+        (row.started_at, Some(row.attempts[0].started_at)),
+        (submitted_at, submitted_at)
+    );
 }
 
 #[test]
 fn a_path_selects_its_direct_children() {
-    assert_eq!(rows("m", &[]), ["m.0 Succeeded - - - 1", "m.1 Failed 10299 1000 10299 1"]);
+    assert_eq!(
+        rows("m", &[]),
+        ["m.0 Succeeded - - - 1", "m.1 Failed 10299 1000 10299 1"]
+    );
     assert_eq!(rows("m.1", &[]), ["m.1.w Failed 10299 1000 10299 0"]);
     assert_eq!(rows("extract", &[]), ["extract Succeeded 0 1000 10299 0"]);
     assert_eq!(rows("m", &[NodeStatus::Succeeded]).len(), 1);
@@ -140,32 +182,55 @@ fn a_path_selects_its_direct_children() {
 #[test]
 fn steps_of_an_iteration_are_ready_when_the_iteration_before_has_ended() {
     let mut run_log = fixture::run_log();
-    let RunLogEntry::Node(first) = &mut run_log[3] else { panic!("the step of frame 0") };
+    let RunLogEntry::Node(first) = &mut run_log[3] else {
+        panic!("the step of frame 0")
+    };
     let started_at = WallTime(SUBMIT_TIME + 20_000);
-    first.attempts = vec![AttemptRecord { started_at, ..fixture::attempt(1, None) }];
+    first.attempts = vec![AttemptRecord {
+        started_at,
+        ..fixture::attempt(1, None)
+    }];
     let ready = |graph: &Graph| {
         ["m.0", "m.1"].map(|path| {
-            let query = TimelineQuery { path: path.into(), limit: 1, ..Default::default() };
+            let query = TimelineQuery {
+                path: path.into(),
+                limit: 1,
+                ..Default::default()
+            };
             let entries = run_log.iter().cloned().map(Ok::<_, ()>);
-            let rows = timeline(graph, &fixture::record(), entries, &query).unwrap().rows;
+            let rows = timeline(graph, &fixture::record(), entries, &query)
+                .unwrap()
+                .rows;
             rows[0].ready_at.unwrap().0 - SUBMIT_TIME
         })
     };
     let (mut graph, body) = (graph(), SectionNo(1));
     assert_eq!(ready(&graph), [10_299, 10_299], "map items are independent");
-    graph.composites[0].mode =
-        CompositeMode::Loop { body, max_iterations: 2, break_on: None, index_as: None };
+    graph.composites[0].mode = CompositeMode::Loop {
+        body,
+        max_iterations: 2,
+        break_on: None,
+        index_as: None,
+    };
     assert_eq!(ready(&graph), [10_299, 29_299]);
 }
 
 #[test]
 fn a_frame_lasts_until_an_approval_inside_is_decided() {
     let (mut run_log, decided_at) = (fixture::run_log(), WallTime(SUBMIT_TIME + 20_871));
-    let RunLogEntry::Node(first) = &mut run_log[3] else { panic!("the step of frame 0") };
+    let RunLogEntry::Node(first) = &mut run_log[3] else {
+        panic!("the step of frame 0")
+    };
     first.approval = approved(decided_at);
-    let query = TimelineQuery { path: "m".into(), limit: 1, ..Default::default() };
+    let query = TimelineQuery {
+        path: "m".into(),
+        limit: 1,
+        ..Default::default()
+    };
     let entries = run_log.into_iter().map(Ok::<_, ()>);
-    let rows = timeline(&graph(), &fixture::record(), entries, &query).unwrap().rows;
+    let rows = timeline(&graph(), &fixture::record(), entries, &query)
+        .unwrap()
+        .rows;
     assert_eq!(
         (rows[0].started_at, rows[0].ended_at),
         (Some(WallTime(SUBMIT_TIME + 10_299)), Some(decided_at))
@@ -174,9 +239,16 @@ fn a_frame_lasts_until_an_approval_inside_is_decided() {
 
 /// The paths of the critical rows, in the order of `failed_first`.
 fn critical(graph: &Graph, run_log: &[RunLogEntry], path: &str) -> String {
-    let query = TimelineQuery { path: path.into(), limit: 9, failed_first: true, ..<_>::default() };
+    let query = TimelineQuery {
+        path: path.into(),
+        limit: 9,
+        failed_first: true,
+        ..<_>::default()
+    };
     let entries = run_log.iter().cloned().map(Ok::<_, ()>);
-    let rows = timeline(graph, &fixture::record(), entries, &query).unwrap().rows;
+    let rows = timeline(graph, &fixture::record(), entries, &query)
+        .unwrap()
+        .rows;
     let rows = rows.iter().filter(|row| row.is_critical);
     rows.map(|row| &*row.path).collect::<Vec<_>>().join(" ")
 }
@@ -189,7 +261,11 @@ fn the_critical_path_follows_the_dependency_that_ended_last() {
     for (from, to) in [(slow, join), (quick, join), (quick, side)] {
         section.edge(from, EdgeKind::Needs, to);
     }
-    let graph = Graph { sections: vec![section.finish()], ..Graph::default() }.finish();
+    let graph = Graph {
+        sections: vec![section.finish()],
+        ..Graph::default()
+    }
+    .finish();
     let path_if_side_is = |status: NodeStatus| {
         let ended = |(name, index): (&str, u64)| NodeRecord {
             end_index: Some(LogIndex(index)),
@@ -209,7 +285,11 @@ fn the_critical_path_continues_into_the_last_item_or_every_iteration() {
     let paths = |graph: &Graph| ["", "m", "m.0", "m.1"].map(|path| critical(graph, &run_log, path));
     assert_eq!(paths(&graph), ["m extract", "m.1", "", "m.1.w"]);
     let body = SectionNo(1);
-    graph.composites[0].mode =
-        CompositeMode::Loop { body, max_iterations: 2, break_on: None, index_as: None };
+    graph.composites[0].mode = CompositeMode::Loop {
+        body,
+        max_iterations: 2,
+        break_on: None,
+        index_as: None,
+    };
     assert_eq!(paths(&graph), ["m extract", "m.1 m.0", "m.0.w", "m.1.w"]);
 }

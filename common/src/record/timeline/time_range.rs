@@ -24,16 +24,28 @@ impl TimeRange {
         // The start of a running attempt is 0 until its worker reports it.
         let start = start_time(node, since).filter(|start| start.0 > 0);
         let is_decided = node.status.has_ended() && (start.is_some() || node.approval.is_some());
-        let bounds = Bounds { start, end: end_time(node).filter(|_| is_decided) };
+        let bounds = Bounds {
+            start,
+            end: end_time(node).filter(|_| is_decided),
+        };
         if start.or(bounds.end) >= Some(since) {
-            TimeRange { current: bounds, ..TimeRange::default() }
+            TimeRange {
+                current: bounds,
+                ..TimeRange::default()
+            }
         } else {
-            TimeRange { kept: bounds, ..TimeRange::default() }
+            TimeRange {
+                kept: bounds,
+                ..TimeRange::default()
+            }
         }
     }
 
     pub fn include(&mut self, other: TimeRange) {
-        for (own, other) in [(&mut self.current, other.current), (&mut self.kept, other.kept)] {
+        for (own, other) in [
+            (&mut self.current, other.current),
+            (&mut self.kept, other.kept),
+        ] {
             own.start = own.start.into_iter().chain(other.start).min();
             own.end = own.end.max(other.end);
         }
@@ -49,6 +61,10 @@ impl TimeRange {
     }
 
     fn bounds(&self) -> Bounds {
-        if self.current == Bounds::default() { self.kept } else { self.current }
+        if self.current == Bounds::default() {
+            self.kept
+        } else {
+            self.current
+        }
     }
 }

@@ -36,7 +36,11 @@ pub struct BucketReader {
 
 impl BucketReader {
     pub fn new(allowed: AllowedInputs) -> BucketReader {
-        BucketReader { allowed, clients: Mutex::default(), runtime: OnceLock::new() }
+        BucketReader {
+            allowed,
+            clients: Mutex::default(),
+            runtime: OnceLock::new(),
+        }
     }
 
     /// An object that has changed or is gone is a [`Code::NotFound`] error. Blocks; call it outside
@@ -44,7 +48,11 @@ impl BucketReader {
     pub fn download(&self, downloads: &[Download]) -> Result<(), Error> {
         let transfers = downloads.iter().map(|download| {
             let url = self.allowed_url(&download.object)?;
-            Ok(Transfer { store: self.client(&url)?, url, download })
+            Ok(Transfer {
+                store: self.client(&url)?,
+                url,
+                download,
+            })
         });
         let transfers: Vec<Transfer<'_>> = transfers.collect::<Result<_, Error>>()?;
         self.runtime()?.block_on(run_all(&transfers))
@@ -86,7 +94,9 @@ pub(super) async fn run_all(transfers: &[Transfer<'_>]) -> Result<(), Error> {
         starts.map(move |start| Ok((transfer, start..size.min(start.saturating_add(RANGE_BYTES)))))
     });
     let copy = |(transfer, range)| Transfer::copy_with_retries(transfer, range);
-    stream::iter(ranges).try_for_each_concurrent(CONCURRENT_REQUESTS, copy).await
+    stream::iter(ranges)
+        .try_for_each_concurrent(CONCURRENT_REQUESTS, copy)
+        .await
 }
 
 pub(super) struct Transfer<'a> {
@@ -136,13 +146,17 @@ impl Transfer<'_> {
                 Err(error) => return Ok(Err(self.read_error(&error))),
             };
             let length = (range.end - range.start).min(chunk.len() as u64);
-            file.write_all_at(&chunk[..length as usize], range.start).map_err(write_error)?;
+            file.write_all_at(&chunk[..length as usize], range.start)
+                .map_err(write_error)?;
             range.start += length;
         }
         if range.is_empty() {
             return Ok(Ok(()));
         }
-        Ok(Err(Error::new(Code::Unreachable, format!("the download of {} ended early", self.url))))
+        Ok(Err(Error::new(
+            Code::Unreachable,
+            format!("the download of {} ended early", self.url),
+        )))
     }
 
     fn is_pinned(&self, found: &ObjectMeta) -> bool {
@@ -164,7 +178,11 @@ impl Transfer<'_> {
             // A range beyond the end of an object that has shrunk has no error of its own.
             _ if self.download.size > RANGE_BYTES
                 && self.download.object.version.is_none()
-                && self.store.head(&self.url.key).await.is_ok_and(|it| !self.is_pinned(&it)) =>
+                && self
+                    .store
+                    .head(&self.url.key)
+                    .await
+                    .is_ok_and(|it| !self.is_pinned(&it)) =>
             {
                 self.stale("has changed")
             }
@@ -177,7 +195,10 @@ impl Transfer<'_> {
     }
 
     fn stale(&self, what: &str) -> Error {
-        Error::new(Code::NotFound, format!("{} {what} since the run was submitted", self.url))
-            .with_help("start a new run to use the current objects")
+        Error::new(
+            Code::NotFound,
+            format!("{} {what} since the run was submitted", self.url),
+        )
+        .with_help("start a new run to use the current objects")
     }
 }

@@ -61,7 +61,9 @@ pub(super) async fn list(store: &dyn ObjectStore, url: &ObjectUrl) -> Result<Tre
     let mut objects = store.list(Some(&url.key));
     while let Some(object) = objects.next().await {
         let object = object.map_err(|error| list_error(url, &error))?;
-        let Some(path) = relative_path(url, &object.location)? else { continue };
+        let Some(path) = relative_path(url, &object.location)? else {
+            continue;
+        };
         name_bytes += path.len() + object.location.as_ref().len();
         if entries.len() == TREE_ENTRIES_MAX || name_bytes > TREE_NAMES_BYTES_MAX {
             return Err(too_large().at(url.to_string()));
@@ -87,8 +89,9 @@ fn relative_path(url: &ObjectUrl, key: &Key) -> Result<Option<String>, Error> {
     let names: Vec<_> = key.prefix_match(&url.key).into_iter().flatten().collect();
     let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
     if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
-        return Err(not_a_directory(url)
-            .with_detail(format!("`{key}` has a name of more than {NAME_BYTES_MAX} bytes")));
+        return Err(not_a_directory(url).with_detail(format!(
+            "`{key}` has a name of more than {NAME_BYTES_MAX} bytes"
+        )));
     }
     Ok((!names.is_empty()).then(|| names.join("/")))
 }
@@ -101,7 +104,9 @@ fn is_empty_file(entry: &Entry) -> bool {
 /// `DIR`. This sorts the entries, and removes the markers of directories that are not empty.
 fn drop_parent_markers(url: &ObjectUrl, entries: &mut Vec<Entry>) -> Result<(), Error> {
     entries.sort_unstable_by(|a, b| {
-        a.path.cmp(&b.path).then_with(|| is_empty_file(b).cmp(&is_empty_file(a)))
+        a.path
+            .cmp(&b.path)
+            .then_with(|| is_empty_file(b).cmp(&is_empty_file(a)))
     });
     let mut conflict = None;
     entries.dedup_by(|next, kept| {
@@ -116,7 +121,10 @@ fn drop_parent_markers(url: &ObjectUrl, entries: &mut Vec<Entry>) -> Result<(), 
     });
     conflict.map_or(Ok(()), |path| {
         Err(not_a_directory(url)
-            .with_detail(format!("`{}` is both an object and a prefix", path.display()))
+            .with_detail(format!(
+                "`{}` is both an object and a prefix",
+                path.display()
+            ))
             .with_help("rename one of them, or pass a longer prefix"))
     })
 }
@@ -127,7 +135,10 @@ async fn find_empty_directories(
     url: &ObjectUrl,
     entries: &mut [Entry],
 ) -> Result<(), Error> {
-    let empty = entries.iter().enumerate().filter(|(_, entry)| is_empty_file(entry));
+    let empty = entries
+        .iter()
+        .enumerate()
+        .filter(|(_, entry)| is_empty_file(entry));
     let markers: HashSet<usize> = stream::iter(empty)
         .map(|(index, entry)| async move {
             let object = head(store, url, &key_of(url, &entry.path)?).await?;
@@ -137,7 +148,9 @@ async fn find_empty_directories(
         .try_filter_map(|marker| std::future::ready(Ok(marker)))
         .try_collect()
         .await?;
-    markers.into_iter().for_each(|index| entries[index].kind = EntryKind::EmptyDir);
+    markers
+        .into_iter()
+        .for_each(|index| entries[index].kind = EntryKind::EmptyDir);
     Ok(())
 }
 
@@ -162,7 +175,13 @@ pub(super) async fn head(
 }
 
 fn pin(input: &ObjectUrl, object: ObjectMeta) -> Result<FileContent, Error> {
-    let ObjectMeta { location, size, e_tag, version, .. } = object;
+    let ObjectMeta {
+        location,
+        size,
+        e_tag,
+        version,
+        ..
+    } = object;
     let url = format!("{}/{location}", input.bucket);
     if e_tag.is_none() && version.is_none() {
         return Err(Error::new(Code::BadProject, format!("cannot pin {url}"))
@@ -170,10 +189,19 @@ fn pin(input: &ObjectUrl, object: ObjectMeta) -> Result<FileContent, Error> {
             .with_help("download the data, and pass its path"));
     }
     let e_tag = e_tag.map(|e_tag| unquoted(&e_tag).to_owned());
-    let object = BucketObject { url, e_tag, version };
+    let object = BucketObject {
+        url,
+        e_tag,
+        version,
+    };
     let hash = object.identity(size);
     let location = FileLocation::Bucket(Arc::new(object));
-    Ok(FileContent { hash, size, is_executable: false, location })
+    Ok(FileContent {
+        hash,
+        size,
+        is_executable: false,
+        location,
+    })
 }
 
 fn list_error(url: &ObjectUrl, error: &StoreError) -> Error {

@@ -23,7 +23,9 @@ pub enum Provider {
 impl Provider {
     pub fn of(url: &str) -> Option<Provider> {
         let providers = [Provider::S3, Provider::Google, Provider::Azure];
-        providers.into_iter().find(|provider| url.starts_with(provider.scheme()))
+        providers
+            .into_iter()
+            .find(|provider| url.starts_with(provider.scheme()))
     }
 
     fn scheme(self) -> &'static str {
@@ -89,8 +91,18 @@ impl Bucket {
         let (name, rest) = location.split_once('/').unwrap_or((location, ""));
         // Clients put the name into host names and paths without escaping it.
         let is_name = name.starts_with(|first: char| first.is_ascii_alphanumeric())
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
-        is_name.then(|| (Bucket { provider, name: name.to_owned() }, rest))
+            && name
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+        is_name.then(|| {
+            (
+                Bucket {
+                    provider,
+                    name: name.to_owned(),
+                },
+                rest,
+            )
+        })
     }
 
     /// Creates a client without sending a request. Credentials come from the environment or the
@@ -100,7 +112,10 @@ impl Bucket {
         endpoint: Option<&str>,
         retry_timeout: Duration,
     ) -> Result<Arc<dyn ObjectStore>, StoreError> {
-        let retry = RetryConfig { retry_timeout, ..RetryConfig::default() };
+        let retry = RetryConfig {
+            retry_timeout,
+            ..RetryConfig::default()
+        };
         let options = |endpoint: Option<String>| {
             ClientOptions::new()
                 .with_allow_http(endpoint.is_some_and(|endpoint| endpoint.starts_with("http:")))
@@ -115,7 +130,12 @@ impl Bucket {
                 }
                 let endpoint = builder.get_config_value(&AmazonS3ConfigKey::S3Endpoint);
                 let endpoint = endpoint.or(builder.get_config_value(&AmazonS3ConfigKey::Endpoint));
-                Arc::new(builder.with_client_options(options(endpoint)).with_retry(retry).build()?)
+                Arc::new(
+                    builder
+                        .with_client_options(options(endpoint))
+                        .with_retry(retry)
+                        .build()?,
+                )
             }
             Provider::Google => {
                 let mut builder =
@@ -124,7 +144,12 @@ impl Bucket {
                     builder = builder.with_base_url(endpoint);
                 }
                 let endpoint = builder.get_config_value(&GoogleConfigKey::BaseUrl);
-                Arc::new(builder.with_client_options(options(endpoint)).with_retry(retry).build()?)
+                Arc::new(
+                    builder
+                        .with_client_options(options(endpoint))
+                        .with_retry(retry)
+                        .build()?,
+                )
             }
             Provider::Azure => {
                 let mut builder = MicrosoftAzureBuilder::from_env().with_container_name(&self.name);
@@ -132,7 +157,12 @@ impl Bucket {
                     builder = builder.with_endpoint(endpoint.to_owned());
                 }
                 let endpoint = builder.get_config_value(&AzureConfigKey::Endpoint);
-                Arc::new(builder.with_client_options(options(endpoint)).with_retry(retry).build()?)
+                Arc::new(
+                    builder
+                        .with_client_options(options(endpoint))
+                        .with_retry(retry)
+                        .build()?,
+                )
             }
         })
     }

@@ -20,8 +20,12 @@ pub struct ObjectUrl {
 
 impl ObjectUrl {
     pub fn parse(text: &str) -> Result<ObjectUrl, Error> {
-        let invalid =
-            || Error::new(Code::Usage, format!("invalid bucket URL {}", text.escape_debug()));
+        let invalid = || {
+            Error::new(
+                Code::Usage,
+                format!("invalid bucket URL {}", text.escape_debug()),
+            )
+        };
         let (bucket, key) = Bucket::split(text).ok_or_else(|| {
             invalid().with_help("use s3://BUCKET/KEY, gs://BUCKET/KEY or az://CONTAINER/KEY")
         })?;
@@ -63,11 +67,16 @@ impl AllowedInputs {
     pub(super) fn check(&self, url: &ObjectUrl) -> Result<(), Error> {
         match self {
             AllowedInputs::Below(prefixes) if !prefixes.iter().any(|it| it.contains(url)) => {
-                let parent = ObjectUrl { key: url.key.parent().unwrap_or_default(), ..url.clone() };
-                Err(Error::new(Code::Forbidden, format!("this worker may not read {url}"))
-                    .with_help(format!(
-                        "ask the operator to start the worker with `--allow-input {parent}`"
-                    )))
+                let parent = ObjectUrl {
+                    key: url.key.parent().unwrap_or_default(),
+                    ..url.clone()
+                };
+                Err(
+                    Error::new(Code::Forbidden, format!("this worker may not read {url}"))
+                        .with_help(format!(
+                            "ask the operator to start the worker with `--allow-input {parent}`"
+                        )),
+                )
             }
             _ => Ok(()),
         }

@@ -18,7 +18,9 @@ use crate::store_errors;
 const FILE_SCHEME: &str = "file://";
 /// The longest key in S3. It also bounds the depth of a walk.
 const PATH_BYTES_MAX: usize = 1_024;
-const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+const DIRECTORY: OFlags = OFlags::RDONLY
+    .union(OFlags::DIRECTORY)
+    .union(OFlags::CLOEXEC);
 
 /// A prefix in normal form.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,13 +57,21 @@ impl WatchedPrefix {
         let is_plain = |path: &&Path| {
             path.is_absolute() && path.components().all(|part| part != Component::ParentDir)
         };
-        let path = text.strip_prefix(FILE_SCHEME).map(Path::new).filter(is_plain);
-        path.map(|path| WatchedPrefix::Directory(path.components().collect())).ok_or_else(|| {
-            Error::new(Code::Usage, format!("invalid prefix {}", text.escape_debug())).with_help(
-                "use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, or \
+        let path = text
+            .strip_prefix(FILE_SCHEME)
+            .map(Path::new)
+            .filter(is_plain);
+        path.map(|path| WatchedPrefix::Directory(path.components().collect()))
+            .ok_or_else(|| {
+                Error::new(
+                    Code::Usage,
+                    format!("invalid prefix {}", text.escape_debug()),
+                )
+                .with_help(
+                    "use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, or \
                  file:///DIRECTORY without `..`",
-            )
-        })
+                )
+            })
     }
 
     /// How long an object must be unchanged to be complete. Unlike an object in a bucket, a file is
@@ -92,10 +102,13 @@ impl WatchedPrefix {
                 walked.map_err(|errno| self.directory_error(errno))?;
                 Ok(selected)
             }
-            _ => Err(Error::new(Code::Forbidden, format!("the coordinator may not list {self}"))
-                .with_help(format!(
-                    "ask the operator to start the coordinators with `--allow-input {self}`"
-                ))),
+            _ => Err(Error::new(
+                Code::Forbidden,
+                format!("the coordinator may not list {self}"),
+            )
+            .with_help(format!(
+                "ask the operator to start the coordinators with `--allow-input {self}`"
+            ))),
         }
     }
 
@@ -108,7 +121,11 @@ impl WatchedPrefix {
     }
 
     fn directory_error(&self, errno: Errno) -> Error {
-        let code = if errno == Errno::NOENT { Code::NotFound } else { Code::Storage };
+        let code = if errno == Errno::NOENT {
+            Code::NotFound
+        } else {
+            Code::Storage
+        };
         Error::new(code, format!("the coordinator cannot list {self}"))
             .with_detail(describe_io_error(&io::Error::from(errno)))
             .with_help("use a directory, not a symbolic link, that every coordinator can read")
@@ -132,15 +149,34 @@ async fn list_bucket<T>(
     let (mut objects, mut selected) = (store.list(Some(&url.key)), Vec::new());
     while let Some(object) = objects.next().await {
         let object = object.map_err(|it| store_errors::error(&url.to_string(), "listing", &it))?;
-        let names: Vec<_> = object.location.prefix_match(&url.key).into_iter().flatten().collect();
-        let path = names.iter().map(AsRef::as_ref).collect::<Vec<&str>>().join("/");
+        let names: Vec<_> = object
+            .location
+            .prefix_match(&url.key)
+            .into_iter()
+            .flatten()
+            .collect();
+        let path = names
+            .iter()
+            .map(AsRef::as_ref)
+            .collect::<Vec<&str>>()
+            .join("/");
         if path.is_empty() || path.ends_with("_$folder$") {
             continue;
         }
-        let tag = object.e_tag.as_deref().map(unquoted).or(object.version.as_deref());
+        let tag = object
+            .e_tag
+            .as_deref()
+            .map(unquoted)
+            .or(object.version.as_deref());
         let modified = WallTime(object.last_modified.timestamp_micros());
         let version = format!("{} {}", tag.unwrap_or_default(), modified.0);
-        let Some(item) = select(ListedObject { path, version, modified }) else { continue };
+        let Some(item) = select(ListedObject {
+            path,
+            version,
+            modified,
+        }) else {
+            continue;
+        };
         // The marker `DIR/` is listed as `DIR`. Only a request tells it from an empty object.
         if object.size > 0 || head(store, url, &object.location).await?.is_some() {
             selected.push(item);
@@ -153,7 +189,12 @@ async fn list_bucket<T>(
 fn open_below(root: &Path, path: &Path) -> Result<OwnedFd, Errno> {
     let mut directory = openat(CWD, root, DIRECTORY, Mode::empty())?;
     for name in path.iter().skip(root.iter().count()) {
-        directory = openat(&directory, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?;
+        directory = openat(
+            &directory,
+            name,
+            DIRECTORY | OFlags::NOFOLLOW,
+            Mode::empty(),
+        )?;
     }
     Ok(directory)
 }
@@ -166,7 +207,9 @@ fn walk(
 ) -> Result<(), Errno> {
     for entry in Dir::read_from(directory)? {
         let entry = entry?;
-        let Ok(name) = entry.file_name().to_str() else { continue };
+        let Ok(name) = entry.file_name().to_str() else {
+            continue;
+        };
         let path = format!("{prefix}{name}");
         if name.starts_with('.') || name.contains(char::is_control) || path.len() > PATH_BYTES_MAX {
             continue;
@@ -179,8 +222,15 @@ fn walk(
             FileType::RegularFile => {
                 let version = format!("{} {}", stat.st_size, stat.st_mtime_nsec);
                 let micros = (stat.st_mtime_nsec / 1_000) as i64;
-                let modified = stat.st_mtime.saturating_mul(1_000_000).saturating_add(micros);
-                visit(ListedObject { path, version, modified: WallTime(modified) });
+                let modified = stat
+                    .st_mtime
+                    .saturating_mul(1_000_000)
+                    .saturating_add(micros);
+                visit(ListedObject {
+                    path,
+                    version,
+                    modified: WallTime(modified),
+                });
             }
             FileType::Directory => {
                 match openat(directory, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty()) {
@@ -217,7 +267,14 @@ mod tests {
             let [allowed, prefix] = [allowed, url].map(|it| WatchedPrefix::parse(it).unwrap());
             assert_eq!(allowed.contains(&prefix), expected, "{url}");
         }
-        for url in ["file:///data/in/../x", "s3://b/in/../x", "file://data", "/data", "s3://", ""] {
+        for url in [
+            "file:///data/in/../x",
+            "s3://b/in/../x",
+            "file://data",
+            "/data",
+            "s3://",
+            "",
+        ] {
             assert!(WatchedPrefix::parse(url).is_err(), "{url}");
         }
     }
@@ -234,7 +291,11 @@ mod tests {
         symlink("../private/key", dir.path().join("in/key")).unwrap();
         let prefix = |name: &str| WatchedPrefix::Directory(dir.path().join(name));
         let allowed = AllowedPrefixes::Below(vec![prefix("in")]);
-        let list = |name| prefix(name).list(&allowed, |it| Some(it.path)).map_err(|it| it.code);
+        let list = |name| {
+            prefix(name)
+                .list(&allowed, |it| Some(it.path))
+                .map_err(|it| it.code)
+        };
         assert_eq!(list("in"), Ok(vec!["sub/a".to_owned()]));
         assert_eq!(list("in/link"), Err(Code::Storage));
         assert_eq!(list("in/missing"), Err(Code::NotFound));
@@ -246,7 +307,10 @@ mod tests {
         let (store, url) = (InMemory::new(), ObjectUrl::parse("s3://b/in/").unwrap());
         let listed = runtime().unwrap().block_on(async {
             for key in ["in/d/_SUCCESS", "in/d_$folder$", "inner/a"] {
-                store.put(&object_store::path::Path::parse(key).unwrap(), "".into()).await.unwrap();
+                store
+                    .put(&object_store::path::Path::parse(key).unwrap(), "".into())
+                    .await
+                    .unwrap();
             }
             list_bucket(&store, &url, |object| Some(object.path)).await
         });

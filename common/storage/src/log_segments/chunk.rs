@@ -54,7 +54,11 @@ impl ChunkBuilder {
     }
 
     pub fn fence(&self) -> Fence {
-        Fence(self.bytes.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)))
+        Fence(
+            self.bytes
+                .first_chunk()
+                .map_or(0, |bytes| u64::from_le_bytes(*bytes)),
+        )
     }
 
     pub fn is_empty(&self) -> bool {
@@ -67,7 +71,12 @@ impl ChunkBuilder {
 
     /// Adds bytes to the last record if they belong to it, else as a new one.
     pub fn push(&mut self, text: LogText<&[u8]>) {
-        let LogText { stream, at, omitted_bytes, bytes } = text;
+        let LogText {
+            stream,
+            at,
+            omitted_bytes,
+            bytes,
+        } = text;
         let at = at.map_or(0, |at| at.0);
         let header = match self.last {
             Some((header, last, since))
@@ -106,7 +115,9 @@ impl ChunkBuilder {
     }
 
     pub fn records(&self) -> ChunkRecords<'_> {
-        ChunkRecords { rest: &self.bytes[FENCE_BYTES..] }
+        ChunkRecords {
+            rest: &self.bytes[FENCE_BYTES..],
+        }
     }
 }
 
@@ -116,7 +127,11 @@ pub fn open_first(bytes: &[u8]) -> Result<(Fence, ChunkRecords<'_>, &[u8]), Enve
     let Some((fence, rest)) = body.split_first_chunk() else {
         return Err(EnvelopeError::BadMagic);
     };
-    Ok((Fence(u64::from_le_bytes(*fence)), ChunkRecords { rest }, remainder))
+    Ok((
+        Fence(u64::from_le_bytes(*fence)),
+        ChunkRecords { rest },
+        remainder,
+    ))
 }
 
 /// The chunk with the same length and its text zeroed.
@@ -148,7 +163,12 @@ pub fn complete_chunks(bytes: &[u8]) -> Result<Vec<(Fence, Range<usize>)>, Envel
 
 /// The fence in a chunk's header, without verifying the checksum.
 pub fn fence_of(header: &[u8; HEADER_BYTES + FENCE_BYTES]) -> Fence {
-    Fence(header[HEADER_BYTES..].iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte)))
+    Fence(
+        header[HEADER_BYTES..]
+            .iter()
+            .rev()
+            .fold(0, |sum, byte| sum << 8 | u64::from(*byte)),
+    )
 }
 
 /// An iterator over records, in the order in which they were read from the task.
@@ -169,8 +189,15 @@ impl<'a> Iterator for ChunkRecords<'a> {
         let (bytes, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
         self.rest = rest;
         let mut others = [LogStream::Stderr, LogStream::Metrics].into_iter();
-        let stream = others.find(|it| stream_number(*it) == *stream).unwrap_or(LogStream::Stdout);
-        Some(LogText { stream, at: (at != 0).then_some(WallTime(at)), omitted_bytes, bytes })
+        let stream = others
+            .find(|it| stream_number(*it) == *stream)
+            .unwrap_or(LogStream::Stdout);
+        Some(LogText {
+            stream,
+            at: (at != 0).then_some(WallTime(at)),
+            omitted_bytes,
+            bytes,
+        })
     }
 }
 
@@ -187,7 +214,12 @@ mod tests {
     use super::*;
 
     fn text(stream: LogStream, at: i64, omitted_bytes: u64, bytes: &[u8]) -> LogText<&[u8]> {
-        LogText { stream, at: Some(WallTime(at)), omitted_bytes, bytes }
+        LogText {
+            stream,
+            at: Some(WallTime(at)),
+            omitted_bytes,
+            bytes,
+        }
     }
 
     #[test]
@@ -214,14 +246,22 @@ mod tests {
             text(Stdout, 1_008, 0, b"c"),
             text(Stdout, 1_008, 9, b"after a gap"),
         ];
-        assert_eq!((fence, records.collect::<Vec<_>>()), (Fence(5), expected.to_vec()));
+        assert_eq!(
+            (fence, records.collect::<Vec<_>>()),
+            (Fence(5), expected.to_vec())
+        );
         assert_eq!(rest, b"after");
     }
 
     /// Later versions must be able to read these bytes.
     #[test]
     fn a_chunk_matches_the_golden_file() {
-        let records = || [text(LogStream::Stderr, 3, 4, b"x"), text(LogStream::Stdout, 5, 0, b"y")];
+        let records = || {
+            [
+                text(LogStream::Stderr, 3, 4, b"x"),
+                text(LogStream::Stdout, 5, 0, b"y"),
+            ]
+        };
         let (mut body, mut out) = (ChunkBuilder::new(Fence(258)), Vec::new());
         for record in records() {
             body.push(record);
@@ -229,6 +269,9 @@ mod tests {
         body.seal_into(&mut out);
         let golden = dagmar_golden::frozen("log-chunk-v1.bin", &out);
         let (fence, read, _) = open_first(&golden).unwrap();
-        assert_eq!((fence, read.collect::<Vec<_>>()), (Fence(258), records().to_vec()));
+        assert_eq!(
+            (fence, read.collect::<Vec<_>>()),
+            (Fence(258), records().to_vec())
+        );
     }
 }

@@ -70,11 +70,16 @@ pub fn read(
         return Ok(());
     }
     let range = location.offset..location.offset.saturating_add(location.length);
-    walk(directory, location.segment, range, &mut |_, chunk_fence, records| {
-        if chunk_fence == fence {
-            records.for_each(&mut *visit);
-        }
-    })
+    walk(
+        directory,
+        location.segment,
+        range,
+        &mut |_, chunk_fence, records| {
+            if chunk_fence == fence {
+                records.for_each(&mut *visit);
+            }
+        },
+    )
 }
 
 /// Reads the output of an attempt without an outcome, whose worker was killed. A torn chunk at the
@@ -98,7 +103,9 @@ pub fn chunks_in(
     number: u32,
 ) -> Result<Vec<(Fence, Range<u64>)>, LogSegmentError> {
     let mut chunks = Vec::new();
-    visit_chunks(directory, number, &mut |range, fence, _| chunks.push((fence, range)))?;
+    visit_chunks(directory, number, &mut |range, fence, _| {
+        chunks.push((fence, range))
+    })?;
     Ok(chunks)
 }
 
@@ -108,11 +115,16 @@ pub fn visit_chunks(
     number: u32,
     visit: &mut dyn FnMut(Range<u64>, Fence, chunk::ChunkPayload),
 ) -> Result<(), LogSegmentError> {
-    let walked = walk(directory, number, 0..u64::MAX, &mut |range, fence, records| {
-        let mut payload = chunk::ChunkPayload::default();
-        records.for_each(|text| payload.add(text));
-        visit(range, fence, payload);
-    });
+    let walked = walk(
+        directory,
+        number,
+        0..u64::MAX,
+        &mut |range, fence, records| {
+            let mut payload = chunk::ChunkPayload::default();
+            records.for_each(|text| payload.add(text));
+            visit(range, fence, payload);
+        },
+    );
     match walked {
         Err(LogSegmentError::Damaged(_, EnvelopeError::Torn { .. })) => Ok(()),
         walked => walked,
@@ -133,28 +145,43 @@ pub fn redact(
         return Ok(());
     }
     let chunks = chunks_in(directory, number)?;
-    let mut chunks = chunks.iter().filter(|(fence, _)| attempts.contains(fence)).peekable();
+    let mut chunks = chunks
+        .iter()
+        .filter(|(fence, _)| attempts.contains(fence))
+        .peekable();
     if chunks.peek().is_none() {
         return Ok(());
     }
     let path = segment_path(directory, number);
-    let file = File::options().read(true).write(true).open(path).map_err(LogSegmentError::Read)?;
-    let written =
-        file.metadata().and_then(|stat| stat.modified()).map_err(LogSegmentError::Read)?;
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .open(path)
+        .map_err(LogSegmentError::Read)?;
+    let written = file
+        .metadata()
+        .and_then(|stat| stat.modified())
+        .map_err(LogSegmentError::Read)?;
     for (_, range) in chunks {
         let mut bytes = vec![0; (range.end - range.start) as usize];
-        file.read_exact_at(&mut bytes, range.start).map_err(LogSegmentError::Read)?;
+        file.read_exact_at(&mut bytes, range.start)
+            .map_err(LogSegmentError::Read)?;
         let redacted =
             chunk::redacted(&bytes).map_err(|error| LogSegmentError::Damaged(number, error))?;
-        file.write_all_at(&redacted, range.start).map_err(LogSegmentError::Read)?;
+        file.write_all_at(&redacted, range.start)
+            .map_err(LogSegmentError::Read)?;
     }
     // The age of a segment decides when it is removed.
-    file.set_modified(written).and_then(|()| file.sync_all()).map_err(LogSegmentError::Read)
+    file.set_modified(written)
+        .and_then(|()| file.sync_all())
+        .map_err(LogSegmentError::Read)
 }
 
 /// Whether these segments contain the whole range, starting with a chunk of its attempt.
 pub fn contains(directory: &Path, location: &LogRange) -> bool {
-    let Ok(file) = File::open(segment_path(directory, location.segment)) else { return false };
+    let Ok(file) = File::open(segment_path(directory, location.segment)) else {
+        return false;
+    };
     let length = file.metadata().map_or(0, |metadata| metadata.len());
     let mut header = [0; HEADER_BYTES + chunk::FENCE_BYTES];
     length >= location.offset + location.length
@@ -167,7 +194,12 @@ pub fn locate(directory: &Path, fence: Fence) -> Result<Option<LogRange>, LogSeg
     let mut location: Option<LogRange> = None;
     search_chunks(directory, |segment, chunk, chunk_fence, _| {
         if chunk_fence == fence {
-            let first = LogRange { fence, segment, offset: chunk.start, ..LogRange::default() };
+            let first = LogRange {
+                fence,
+                segment,
+                offset: chunk.start,
+                ..LogRange::default()
+            };
             let location = location.get_or_insert(first);
             location.length = chunk.end - location.offset;
         }
@@ -211,7 +243,9 @@ fn walk(
     let (mut buffer, mut filled, mut next) = (vec![0; size], 0, range.start);
     loop {
         let remaining = range.end.saturating_sub(next + filled as u64);
-        let capacity = usize::try_from(remaining).unwrap_or(usize::MAX).min(buffer.len() - filled);
+        let capacity = usize::try_from(remaining)
+            .unwrap_or(usize::MAX)
+            .min(buffer.len() - filled);
         let offset = next + filled as u64;
         let read = match file.read_at(&mut buffer[filled..filled + capacity], offset) {
             Ok(read) => read,

@@ -40,7 +40,9 @@ impl SharedStore {
         let mut parts = WriteMultipart::new_with_chunk_size(upload, part_bytes as usize);
         loop {
             let mut part = Vec::with_capacity(part_bytes as usize);
-            let read = Read::by_ref(&mut file).take(part_bytes).read_to_end(&mut part);
+            let read = Read::by_ref(&mut file)
+                .take(part_bytes)
+                .read_to_end(&mut part);
             if read.map_err(read_error)? == 0 {
                 return Ok(parts.finish().await.map(|_| ()));
             }
@@ -73,7 +75,8 @@ impl SharedStore {
         for _ in 0..ATTEMPTS_MAX {
             let fetched = match &self.directory {
                 Some(directory) => {
-                    self.copy_out(directory.join(self.key(blob).as_ref()), to.clone()).await?
+                    self.copy_out(directory.join(self.key(blob).as_ref()), to.clone())
+                        .await?
                 }
                 None => self.fetch_parts(blob, &to).await?,
             };
@@ -103,14 +106,18 @@ impl SharedStore {
                 copy.rewind()?;
                 hash(copy)
             });
-            hashed.map(Some).map_err(|error| Error::storage("copy a blob to", &to, &error))
+            hashed
+                .map(Some)
+                .map_err(|error| Error::storage("copy a blob to", &to, &error))
         };
         joined(spawn_blocking(copy_and_hash).await)?
     }
 
     /// Returns the hash of what arrived; None if the object is missing or truncated.
     async fn fetch_parts(&self, blob: Digest, to: &Path) -> Result<Option<Digest>, Error> {
-        let Some(size) = self.size_of(blob, Duration::MAX).await? else { return Ok(None) };
+        let Some(size) = self.size_of(blob, Duration::MAX).await? else {
+            return Ok(None);
+        };
         let write_error = |error| Error::storage("write", to, &error);
         let (mut file, mut hash) = (File::create(to).map_err(write_error)?, Sha256::new());
         let (mut requests, mut requested) = (VecDeque::new(), 0);
@@ -139,7 +146,8 @@ impl SharedStore {
     }
 
     pub(super) fn wrong_hash(&self, blob: Digest, hash: Digest) -> Error {
-        self.damaged(blob).with_detail(format!("its content has the hash {hash}"))
+        self.damaged(blob)
+            .with_detail(format!("its content has the hash {hash}"))
     }
 }
 
@@ -153,5 +161,8 @@ fn copy_durably(mut source: File, to: &Path) -> io::Result<()> {
 }
 
 fn directory_error(error: io::Error) -> StoreError {
-    StoreError::Generic { store: "directory", source: error.into() }
+    StoreError::Generic {
+        store: "directory",
+        source: error.into(),
+    }
 }

@@ -33,7 +33,9 @@ impl TracedCode {
     ) -> TracedCode {
         let (mut modules, mut are_only_imported) = (Vec::new(), Vec::new());
         for same in inputs.chunk_by(|a, b| a.path == b.path) {
-            let Some(Input { path, observed }) = same.last() else { continue };
+            let Some(Input { path, observed }) = same.last() else {
+                continue;
+            };
             let is_source = || path.as_path().extension() == Some(OsStr::new("py"));
             let hash = match observed {
                 Observation::Module(hash) => Some(*hash),
@@ -44,7 +46,10 @@ impl TracedCode {
                 _ => None,
             };
             if let Some(hash) = hash {
-                modules.push(ImportedModule { path: path.as_path(), hash });
+                modules.push(ImportedModule {
+                    path: path.as_path(),
+                    hash,
+                });
                 are_only_imported
                     .push(same.len() == 1 && matches!(observed, Observation::Module(_)));
             }
@@ -53,10 +58,15 @@ impl TracedCode {
             return TracedCode::default();
         }
         let found = fingerprints_in(view, &modules, &entry);
-        let found =
-            found.iter().zip(are_only_imported).map(|(it, counts)| it.clone().filter(|_| counts));
+        let found = found
+            .iter()
+            .zip(are_only_imported)
+            .map(|(it, counts)| it.clone().filter(|_| counts));
         let paths = modules.iter().map(|module| TracedPath::new(module.path));
-        TracedCode { entry, modules: paths.zip(found).collect() }
+        TracedCode {
+            entry,
+            modules: paths.zip(found).collect(),
+        }
     }
 
     pub fn fingerprint(&self, path: &TracedPath) -> Option<&Fingerprint> {
@@ -68,7 +78,10 @@ impl TracedCode {
         let modules = self.modules.iter().map(|(path, _)| {
             // No source has the default hash, so a missing module makes all definitions count.
             let hash = view.module(path).and_then(|state| state.hash());
-            ImportedModule { path: path.as_path(), hash: hash.unwrap_or_default() }
+            ImportedModule {
+                path: path.as_path(),
+                hash: hash.unwrap_or_default(),
+            }
         });
         fingerprints_in(view, &Vec::from_iter(modules), &self.entry)
     }
@@ -79,11 +92,15 @@ impl TracedCode {
         path: &TracedPath,
         current: impl FnOnce() -> &'f Fingerprints,
     ) -> Option<Vec<Change>> {
-        let (old, new) = (self.fingerprint(path)?, current()[self.index_of(path)?].as_ref()?);
+        let (old, new) = (
+            self.fingerprint(path)?,
+            current()[self.index_of(path)?].as_ref()?,
+        );
         let pairs = old.definitions.iter().zip(&new.definitions);
         let edited = pairs.filter(|(old, new)| old.0 == new.0 && old.1 != new.1);
-        let mut changes: Vec<_> =
-            edited.map(|((name, _), _)| Change::Redefined(path.clone(), name.clone())).collect();
+        let mut changes: Vec<_> = edited
+            .map(|((name, _), _)| Change::Redefined(path.clone(), name.clone()))
+            .collect();
         if old.rest != new.rest || changes.is_empty() && old != new {
             changes.push(Change::Modified(path.clone()));
         }
@@ -91,7 +108,9 @@ impl TracedCode {
     }
 
     fn index_of(&self, path: &TracedPath) -> Option<usize> {
-        self.modules.binary_search_by(|(other, _)| other.cmp(path)).ok()
+        self.modules
+            .binary_search_by(|(other, _)| other.cmp(path))
+            .ok()
     }
 }
 
@@ -100,7 +119,9 @@ fn fingerprints_in(
     modules: &[ImportedModule<'_>],
     entry: &EntryPoints,
 ) -> Fingerprints {
-    fingerprints(modules, entry, &|module| view.source(&TracedPath::new(module.path), module.hash))
+    fingerprints(modules, entry, &|module| {
+        view.source(&TracedPath::new(module.path), module.hash)
+    })
 }
 
 /// The source of a module in a snapshot, for [`FileView::source`].

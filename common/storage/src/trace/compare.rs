@@ -159,9 +159,13 @@ impl Listing {
             _ => return Some(vec![Change::Modified(path.clone())]),
         };
         let only_in = |names: &[EntryName], others: &[EntryName], change: fn(_) -> _| {
-            let names =
-                names.iter().filter(|it| self.counts(it) && others.binary_search(it).is_err());
-            names.take(CHANGES_MAX).map(|name| change(path.join(name))).collect::<Vec<Change>>()
+            let names = names
+                .iter()
+                .filter(|it| self.counts(it) && others.binary_search(it).is_err());
+            names
+                .take(CHANGES_MAX)
+                .map(|name| change(path.join(name)))
+                .collect::<Vec<Change>>()
         };
         let added = only_in(&current, &self.names, Change::Added);
         Some([added, only_in(&self.names, &current, Change::Removed)].concat())

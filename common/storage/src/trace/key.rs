@@ -56,9 +56,17 @@ impl StepKey {
     /// The parts that differ, or that only one key has. Salted parts are left out if the salts
     /// differ.
     pub fn differences<'a>(&'a self, other: &'a StepKey) -> impl Iterator<Item = &'a KeyPart> {
-        let added = other.parts.keys().filter(|part| !self.parts.contains_key(part));
-        let changed = self.parts.keys().filter(|it| self.parts.get(it) != other.parts.get(it));
-        changed.chain(added).filter(|part| self.salt == other.salt || !part.is_salted())
+        let added = other
+            .parts
+            .keys()
+            .filter(|part| !self.parts.contains_key(part));
+        let changed = self
+            .parts
+            .keys()
+            .filter(|it| self.parts.get(it) != other.parts.get(it));
+        changed
+            .chain(added)
+            .filter(|part| self.salt == other.salt || !part.is_salted())
     }
 }
 
@@ -99,7 +107,13 @@ impl fmt::Display for KeyPart {
 
 impl Salt {
     pub fn hash(&self, bytes: &[u8]) -> Digest {
-        Digest(Sha256::new().chain_update(self.0).chain_update(bytes).finalize().into())
+        Digest(
+            Sha256::new()
+                .chain_update(self.0)
+                .chain_update(bytes)
+                .finalize()
+                .into(),
+        )
     }
 
     /// Shows whether two traces have the same salt, without revealing it.

@@ -49,7 +49,10 @@ impl FileHashes {
 
     /// Remembers hashes in `directory`. Call it with the rights of that directory's owner.
     pub fn persisted_in(directory: &Path) -> FileHashes {
-        FileHashes { memo: HashMemo::new(directory, Path::new("/")), ..FileHashes::default() }
+        FileHashes {
+            memo: HashMemo::new(directory, Path::new("/")),
+            ..FileHashes::default()
+        }
     }
 
     /// The same for a caller that reads files with the rights of another user: only this call and
@@ -57,14 +60,19 @@ impl FileHashes {
     pub fn loaded_from(directory: &Path) -> FileHashes {
         let hashes = FileHashes::persisted_in(directory);
         hashes.persisted();
-        FileHashes { unsaved: Some(Mutex::default()), ..hashes }
+        FileHashes {
+            unsaved: Some(Mutex::default()),
+            ..hashes
+        }
     }
 
     /// Writes the hashes that are new since the last call.
     pub fn save(&self) {
         let Some(unsaved) = &self.unsaved else { return };
         let unsaved = std::mem::take(&mut *unsaved.lock().unwrap_or_else(PoisonError::into_inner));
-        unsaved.into_iter().for_each(|(stamp, hash)| self.memo.append(stamp, hash));
+        unsaved
+            .into_iter()
+            .for_each(|(stamp, hash)| self.memo.append(stamp, hash));
     }
 
     /// The state of a path, with the metadata that belongs to it. Fails if the file is being
@@ -73,7 +81,11 @@ impl FileHashes {
         let state = |metadata: &Metadata| {
             Ok(if metadata.is_file() {
                 let (size, is_executable) = (metadata.len(), metadata.mode() & 0o100 != 0);
-                FileState::File { hash: self.hash(path, metadata)?, size, is_executable }
+                FileState::File {
+                    hash: self.hash(path, metadata)?,
+                    size,
+                    is_executable,
+                }
             } else if metadata.is_symlink() {
                 FileState::Link(fs::read_link(path)?.into_os_string().into_vec())
             } else if metadata.is_dir() {
@@ -97,8 +109,10 @@ impl FileHashes {
         if let Some(known) = recent.or_else(persisted) {
             return Ok(known);
         }
-        let (started_at, file) =
-            (SystemTime::now(), checked(open_outside_proc(path, FLAGS)?.into())?);
+        let (started_at, file) = (
+            SystemTime::now(),
+            checked(open_outside_proc(path, FLAGS)?.into())?,
+        );
         let digest = hash(file.try_clone()?)?;
         if FileStamp::of(&file.metadata()?) != stamp {
             return Err(io::Error::other("the file changed while it was read"));
@@ -150,7 +164,10 @@ fn state_of_error(error: io::Error) -> io::Result<FileState> {
 
 impl FileView for LiveFiles<'_> {
     fn state(&self, path: &TracedPath) -> Option<FileState> {
-        self.hashes.state(&self.project.join(path.as_path())).ok().map(|(state, _)| state)
+        self.hashes
+            .state(&self.project.join(path.as_path()))
+            .ok()
+            .map(|(state, _)| state)
     }
 
     fn list(&self, path: &TracedPath) -> Option<Vec<EntryName>> {
@@ -171,7 +188,9 @@ pub fn list_directory(path: &Path) -> io::Result<Vec<EntryName>> {
         let name = OsStr::from_bytes(entry.file_name().to_bytes());
         let kind = match entry.file_type() {
             FileType::Unknown => statat(directory.fd()?, name, AtFlags::SYMLINK_NOFOLLOW)
-                .map_or(FileType::Unknown, |found| FileType::from_raw_mode(found.st_mode)),
+                .map_or(FileType::Unknown, |found| {
+                    FileType::from_raw_mode(found.st_mode)
+                }),
             kind => kind,
         };
         if name != "." && name != ".." {

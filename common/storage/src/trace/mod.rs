@@ -178,30 +178,45 @@ impl Trace {
     /// The output with which an attempt names its trace.
     pub fn output(blob: Digest) -> OutputValue {
         let (key, value) = (OutputKind::Trace.key(""), Value::text(&blob.to_string()));
-        OutputValue { key, value, source: OutputSource::File }
+        OutputValue {
+            key,
+            value,
+            source: OutputSource::File,
+        }
     }
 
     /// The blob of the trace, if this output names one.
     pub fn named_by(key: &str, value: &Value) -> Option<Digest> {
-        OutputKind::Trace.matches(key).then(|| Digest::from_hex(&value.unquoted()))?
+        OutputKind::Trace
+            .matches(key)
+            .then(|| Digest::from_hex(&value.unquoted()))?
     }
 
     /// The blob of the trace among the outputs of a step.
     pub fn named_in(outputs: &[(impl AsRef<str>, Value)]) -> Option<Digest> {
-        outputs.iter().find_map(|(key, value)| Trace::named_by(key.as_ref(), value))
+        outputs
+            .iter()
+            .find_map(|(key, value)| Trace::named_by(key.as_ref(), value))
     }
 
     pub fn load_shared_inputs(&self, source: &dyn BlobSource) -> Result<SharedInputs, Error> {
-        self.shared_inputs.map_or(Ok(SharedInputs::default()), |it| SharedInputs::load(source, it))
+        self.shared_inputs
+            .map_or(Ok(SharedInputs::default()), |it| {
+                SharedInputs::load(source, it)
+            })
     }
 
     pub fn load_written_files(&self, source: &dyn BlobSource) -> Result<Tree, Error> {
-        self.written_files.map_or(Ok(Tree::default()), |root| Tree::load_root(source, root))
+        self.written_files
+            .map_or(Ok(Tree::default()), |root| Tree::load_root(source, root))
     }
 
     /// False if the step may have read or written files that the trace does not have.
     pub fn is_complete(&self) -> bool {
-        !self.doubts.iter().any(|doubt| matches!(doubt, Doubt::NotTraced(_)))
+        !self
+            .doubts
+            .iter()
+            .any(|doubt| matches!(doubt, Doubt::NotTraced(_)))
     }
 }
 
@@ -251,7 +266,10 @@ impl fmt::Display for Doubt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Doubt::ModifiedInput(path) => {
-                write!(f, "the step changed {path}, which it had read or appended to")
+                write!(
+                    f,
+                    "the step changed {path}, which it had read or appended to"
+                )
             }
             Doubt::ChangedWhileRunning(path) => write!(f, "{path} changed while the step ran"),
             Doubt::ReadSpecialFile(path) => write!(f, "the step used the pipe or device {path}"),
@@ -274,8 +292,11 @@ where
     T: for<'a> bincode::BorrowDecode<'a, ()>,
 {
     let invalid = |reason: &dyn fmt::Display| {
-        Error::new(Code::BadProject, format!("blob {blob} is not a valid trace"))
-            .with_detail(reason.to_string())
+        Error::new(
+            Code::BadProject,
+            format!("blob {blob} is not a valid trace"),
+        )
+        .with_detail(reason.to_string())
     };
     let file = source.open_for_loading(blob)?;
     let _charge = Load::for_file(source.load_budget(), &file, TRACE_COPIES)?;

@@ -49,11 +49,18 @@ impl Ord for TracedPath {
     fn cmp(&self, other: &Self) -> Ordering {
         // Each attempt sorts thousands of library files, whose paths share a long prefix.
         const WORD_BYTES: usize = 8;
-        let words =
-            self.0.as_chunks::<WORD_BYTES>().0.iter().zip(other.0.as_chunks::<WORD_BYTES>().0);
+        let words = self
+            .0
+            .as_chunks::<WORD_BYTES>()
+            .0
+            .iter()
+            .zip(other.0.as_chunks::<WORD_BYTES>().0);
         let skipped = words.take_while(|(ours, theirs)| ours == theirs).count() * WORD_BYTES;
         let rank = |byte: &u8| if *byte == b'/' { 0 } else { *byte };
-        self.0[skipped..].iter().map(rank).cmp(other.0[skipped..].iter().map(rank))
+        self.0[skipped..]
+            .iter()
+            .map(rank)
+            .cmp(other.0[skipped..].iter().map(rank))
     }
 }
 
@@ -115,8 +122,16 @@ mod tests {
     #[test]
     fn paths_sort_as_in_a_tree_whatever_their_common_prefix() {
         for length in 0..20 {
-            let sorted = ["a", "a/b", "a/long-name/a", "a/long-name.py", "a-b", "ab", "b"]
-                .map(|rest| TracedPath::new("p".repeat(length) + rest));
+            let sorted = [
+                "a",
+                "a/b",
+                "a/long-name/a",
+                "a/long-name.py",
+                "a-b",
+                "ab",
+                "b",
+            ]
+            .map(|rest| TracedPath::new("p".repeat(length) + rest));
             for (i, left) in sorted.iter().enumerate() {
                 for (j, right) in sorted.iter().enumerate() {
                     assert_eq!(left.cmp(right), i.cmp(&j), "{left} and {right}");

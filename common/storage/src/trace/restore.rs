@@ -74,7 +74,9 @@ impl Restoration {
                 FileState::Directory => {
                     let names = view.list(path).ok_or_else(unknown)?;
                     let names = names.iter().filter(|name| name.as_os_str() != BYTECODE_DIR);
-                    names.map(|name| path.join(name)).find(|child| !is_deleted(child))
+                    names
+                        .map(|name| path.join(name))
+                        .find(|child| !is_deleted(child))
                 }
                 _ => Some(path.clone()),
             };
@@ -82,7 +84,9 @@ impl Restoration {
                 return Err(Conflict::WouldLose(lost));
             }
             let is_replaced = entry.is_some() && current != FileState::Directory;
-            restoration.writes.push((write.clone(), current != FileState::Absent && !is_replaced));
+            restoration
+                .writes
+                .push((write.clone(), current != FileState::Absent && !is_replaced));
             restoration.files.extend(entry.cloned());
         }
         Ok(restoration)
@@ -106,8 +110,15 @@ impl Restoration {
         if self.is_empty() {
             return Ok(());
         }
-        let project = project.canonicalize().map_err(|it| Error::storage("find", project, &it))?;
-        for (write, _) in self.writes.iter().rev().filter(|(_, is_in_the_way)| *is_in_the_way) {
+        let project = project
+            .canonicalize()
+            .map_err(|it| Error::storage("find", project, &it))?;
+        for (write, _) in self
+            .writes
+            .iter()
+            .rev()
+            .filter(|(_, is_in_the_way)| *is_in_the_way)
+        {
             let path = locate(&project, &write.path)?;
             remove(&path).map_err(|error| Error::storage("remove", &path, &error))?;
         }
@@ -136,7 +147,10 @@ impl Restoration {
 /// The place of a path in the canonical directory `project`. Fails if a link leads out of it.
 fn locate(project: &Path, path: &TracedPath) -> Result<PathBuf, Error> {
     let location = project.join(path.as_path());
-    let nearest = location.ancestors().skip(1).find_map(|dir| dir.canonicalize().ok());
+    let nearest = location
+        .ancestors()
+        .skip(1)
+        .find_map(|dir| dir.canonicalize().ok());
     if nearest.is_some_and(|dir| dir.starts_with(project)) {
         Ok(location)
     } else {

@@ -9,7 +9,11 @@ use crate::tree::Entry;
 
 fn file(text: &str) -> FileState {
     let (hash, size) = (Digest::of(text.as_bytes()), text.len() as u64);
-    FileState::File { hash, size, is_executable: false }
+    FileState::File {
+        hash,
+        size,
+        is_executable: false,
+    }
 }
 
 fn project(files: &[(&str, &str)]) -> TempDir {
@@ -24,8 +28,14 @@ fn project(files: &[(&str, &str)]) -> TempDir {
 
 fn changes(path: &str, observed: Observation, files: &[(&str, &str)]) -> Vec<String> {
     let (project, hashes) = (project(files), FileHashes::default());
-    let view = LiveFiles { project: project.path(), hashes: &hashes };
-    let input = Input { path: TracedPath::new(path), observed };
+    let view = LiveFiles {
+        project: project.path(),
+        hashes: &hashes,
+    };
+    let input = Input {
+        path: TracedPath::new(path),
+        observed,
+    };
     let comparison = Comparison::of([&input], &view, Some(&Salt([1; 32])));
     assert_eq!(comparison.unknown, None);
     comparison.changes.iter().map(Change::to_string).collect()
@@ -37,7 +47,10 @@ fn files_count_by_content() {
     assert!(changes("a", read(), &[("a", "1")]).is_empty());
     assert_eq!(changes("a", read(), &[("a", "2")]), ["a changed"]);
     assert_eq!(changes("a", read(), &[]), ["a was removed"]);
-    assert_eq!(changes("a", Observation::State(FileState::Absent), &[("a", "")]), ["a was added"]);
+    assert_eq!(
+        changes("a", Observation::State(FileState::Absent), &[("a", "")]),
+        ["a was added"]
+    );
 }
 
 #[test]
@@ -50,10 +63,18 @@ fn an_imported_module_counts_by_its_fingerprint_unless_it_was_also_read() {
             observed: observed.clone(),
         };
         let inputs = Vec::from_iter(inputs.iter().map(input));
-        let (project, hashes) =
-            (project(&[("flow.py", flow), ("plugin.py", "other()")]), FileHashes::default());
-        let view = LiveFiles { project: project.path(), hashes: &hashes };
-        let entry = EntryPoints { function: Some("own".to_owned()), ..EntryPoints::default() };
+        let (project, hashes) = (
+            project(&[("flow.py", flow), ("plugin.py", "other()")]),
+            FileHashes::default(),
+        );
+        let view = LiveFiles {
+            project: project.path(),
+            hashes: &hashes,
+        };
+        let entry = EntryPoints {
+            function: Some("own".to_owned()),
+            ..EntryPoints::default()
+        };
         let code = TracedCode::of(entry, &inputs, &view, |_| false);
         fs::write(project.path().join("flow.py"), flow.replace(from, to)).unwrap();
         let changes = Comparison::with_code(&inputs, &code, &view, None).changes;
@@ -62,27 +83,45 @@ fn an_imported_module_counts_by_its_fingerprint_unless_it_was_also_read() {
     let edits = [["3", "4"], ["2", "4"], ["1", "4"], ["3", "("]];
     assert_eq!(
         edits.map(|edit| compare(std::slice::from_ref(&imported), edit)),
-        ["", "source of own in flow.py changed", "flow.py changed", "flow.py changed"]
+        [
+            "",
+            "source of own in flow.py changed",
+            "flow.py changed",
+            "flow.py changed"
+        ]
     );
     // The step has imported the snapshot's version, and read the edited one.
     let read = ("flow.py", Observation::State(file(&flow.replace('3', "4"))));
-    assert_eq!(compare(&[read, imported.clone()], ["3", "4"]), "flow.py changed");
+    assert_eq!(
+        compare(&[read, imported.clone()], ["3", "4"]),
+        "flow.py changed"
+    );
     let plugin = ("plugin.py", Observation::State(file("other()")));
-    assert_eq!(compare(&[imported, plugin], ["3", "4"]), "source of other in flow.py changed");
+    assert_eq!(
+        compare(&[imported, plugin], ["3", "4"]),
+        "source of other in flow.py changed"
+    );
 }
 
 #[test]
 fn credentials_count_by_their_salted_hash() {
     let salted = FileState::Credential(Salt([1; 32]).hash(&Digest::of(b"1").0));
     assert!(changes("a", Observation::State(salted.clone()), &[("a", "1")]).is_empty());
-    assert_eq!(changes("a", Observation::State(salted.clone()), &[("a", "2")]), ["a changed"]);
+    assert_eq!(
+        changes("a", Observation::State(salted.clone()), &[("a", "2")]),
+        ["a changed"]
+    );
     assert_eq!(salted.matches(&file("1"), None), None);
 }
 
 #[test]
 fn a_listing_names_new_and_missing_entries_but_not_the_own_ones() {
     let names = |name: &str| vec![EntryName::new(name.as_ref(), false)];
-    let listing = Listing { names: names("a"), ignored: names("out"), ..Listing::default() };
+    let listing = Listing {
+        names: names("a"),
+        ignored: names("out"),
+        ..Listing::default()
+    };
     let files = [("d/b", ""), ("d/out", ""), ("d/__pycache__/x", "")];
     assert_eq!(
         changes("d", Observation::Listing(listing), &files),
@@ -115,7 +154,11 @@ fn the_encoding_of_a_key_is_stable() {
         &[7; 32],
     ];
     assert_eq!(
-        StepKey { parts, salt: Digest::default() }.digest(|_| true),
+        StepKey {
+            parts,
+            salt: Digest::default()
+        }
+        .digest(|_| true),
         Digest::of(&fields.concat())
     );
 }
@@ -127,12 +170,27 @@ fn restore(files: &[(&str, &str)]) -> Result<TempDir, Conflict> {
     let (mut writer, hash) = (store.writer().unwrap(), Digest::of(b"new"));
     crate::tree::BlobSink::put_bytes(&mut writer, hash, b"new".to_vec()).unwrap();
     writer.commit().unwrap();
-    let content = FileContent { hash, size: 3, is_executable: false, location: FileLocation::Blob };
+    let content = FileContent {
+        hash,
+        size: 3,
+        is_executable: false,
+        location: FileLocation::Blob,
+    };
     let stored = Tree::new(vec![Entry::file("out", content)]).unwrap();
-    let writes = [("old", FileState::Absent), ("old/a", FileState::Absent), ("out", file("new"))];
-    let writes =
-        writes.map(|(path, state)| Write { path: TracedPath::new(path), state, mode: 0o600 });
-    let view = LiveFiles { project: project.path(), hashes: &hashes };
+    let writes = [
+        ("old", FileState::Absent),
+        ("old/a", FileState::Absent),
+        ("out", file("new")),
+    ];
+    let writes = writes.map(|(path, state)| Write {
+        path: TracedPath::new(path),
+        state,
+        mode: 0o600,
+    });
+    let view = LiveFiles {
+        project: project.path(),
+        hashes: &hashes,
+    };
     let is_held = |_: &TracedPath, hash| hash == Digest::of(b"held");
     Restoration::plan((&writes, &stored), &view, None, &is_held)?
         .apply(&store, project.path())
@@ -143,7 +201,10 @@ fn restore(files: &[(&str, &str)]) -> Result<TempDir, Conflict> {
 #[test]
 fn a_restoration_repeats_writes_and_deletions() {
     let project = restore(&[("old/a", "held"), ("out", "held")]).unwrap();
-    assert_eq!(fs::read_to_string(project.path().join("out")).unwrap(), "new");
+    assert_eq!(
+        fs::read_to_string(project.path().join("out")).unwrap(),
+        "new"
+    );
     assert!(!project.path().join("old").exists());
 }
 
@@ -158,14 +219,23 @@ fn a_restoration_loses_no_content() {
 #[test]
 fn a_view_reads_nothing_through_proc() {
     let (project, hashes) = (project(&[("closed/key", "1")]), FileHashes::default());
-    let view = LiveFiles { project: project.path(), hashes: &hashes };
+    let view = LiveFiles {
+        project: project.path(),
+        hashes: &hashes,
+    };
     let open = fs::File::open(project.path().join("closed")).unwrap();
     let descriptor = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&open));
     std::os::unix::fs::symlink(descriptor, project.path().join("link")).unwrap();
 
-    let hash = |path: &str| view.state(&TracedPath::new(path)).and_then(|state| state.hash());
+    let hash = |path: &str| {
+        view.state(&TracedPath::new(path))
+            .and_then(|state| state.hash())
+    };
     assert_eq!(hash("closed/key"), Some(Digest::of(b"1")));
     assert_eq!([hash("link/key"), hash("/proc/self/maps")], [None, None]);
     let count = |path: &str| view.list(&TracedPath::new(path)).map(|names| names.len());
-    assert_eq!([count("closed"), count("link"), count("/proc/self/fd")], [Some(1), None, None]);
+    assert_eq!(
+        [count("closed"), count("link"), count("/proc/self/fd")],
+        [Some(1), None, None]
+    );
 }

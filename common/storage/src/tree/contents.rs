@@ -29,7 +29,10 @@ enum Opened {
 
 impl<'a> ContentReader<'a> {
     pub fn new(source: &'a dyn BlobSource) -> Self {
-        ContentReader { source, packs: HashMap::new() }
+        ContentReader {
+            source,
+            packs: HashMap::new(),
+        }
     }
 
     /// Lets a remote source fetch the blobs of these files together.
@@ -48,7 +51,9 @@ impl<'a> ContentReader<'a> {
             Opened::Bytes(bytes) => Ok(bytes),
             Opened::Blob(mut file) => {
                 let mut bytes = Vec::new();
-                file.read_to_end(&mut bytes).map(|_| bytes).map_err(read_error(content.hash))
+                file.read_to_end(&mut bytes)
+                    .map(|_| bytes)
+                    .map_err(read_error(content.hash))
             }
         }
     }
@@ -83,8 +88,10 @@ impl<'a> ContentReader<'a> {
             FileLocation::Blob => return self.open_blob(content),
             FileLocation::Unstored if size == 0 => return Ok(Opened::Bytes(Vec::new())),
             FileLocation::Unstored => {
-                return Err(Error::new(Code::NotFound, format!("file {hash:.12} is unavailable"))
-                    .with_detail(HASH_ONLY));
+                return Err(
+                    Error::new(Code::NotFound, format!("file {hash:.12} is unavailable"))
+                        .with_detail(HASH_ONLY),
+                );
             }
             FileLocation::Bucket(object) => {
                 return Err(Error::new(
@@ -97,7 +104,11 @@ impl<'a> ContentReader<'a> {
         if self.packs.len() >= OPEN_PACKS_MAX && !self.packs.contains_key(&pack) {
             self.packs.clear();
         }
-        let file = match self.packs.entry(pack).or_insert_with(|| self.source.open_blob(pack)) {
+        let file = match self
+            .packs
+            .entry(pack)
+            .or_insert_with(|| self.source.open_blob(pack))
+        {
             Ok(file) => file,
             Err(error) => {
                 let error = error.clone();
@@ -143,14 +154,19 @@ pub struct StoredContents<'a> {
 
 impl<'a> StoredContents<'a> {
     pub fn new(store: &'a BlobStore) -> Self {
-        StoredContents { store, packed: OnceCell::new() }
+        StoredContents {
+            store,
+            packed: OnceCell::new(),
+        }
     }
 
     /// Whether the store has an intact copy of this content.
     pub fn holds(&self, hash: Digest) -> bool {
         hash == Digest::of(b"")
             || self.store.read(hash).is_ok()
-            || self.packed(hash).is_some_and(|it| ContentReader::new(self.store).read(it).is_ok())
+            || self
+                .packed(hash)
+                .is_some_and(|it| ContentReader::new(self.store).read(it).is_ok())
     }
 
     /// The place of this content in a pack.
@@ -170,7 +186,12 @@ impl<'a> StoredContents<'a> {
                 File::open(self.store.path(*blob)).and_then(|mut it| it.read_exact(&mut start));
             read.is_ok() && format::is_node_header(&start)
         };
-        let nodes = self.store.list().unwrap_or_default().into_iter().filter(is_node);
+        let nodes = self
+            .store
+            .list()
+            .unwrap_or_default()
+            .into_iter()
+            .filter(is_node);
         let files = nodes.flat_map(|blob| format::files_in_leaf(self.store, blob));
         let packed = files.filter(|file| matches!(file.location, FileLocation::Packed { .. }));
         packed.map(|file| (file.hash, file)).collect()

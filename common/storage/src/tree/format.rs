@@ -50,7 +50,12 @@ struct Leaf {
 
 #[derive(Encode, Decode)]
 enum StoredKind {
-    File { hash: Digest, size: u64, is_executable: bool, location: StoredLocation },
+    File {
+        hash: Digest,
+        size: u64,
+        is_executable: bool,
+        location: StoredLocation,
+    },
     Link(Vec<u8>),
     EmptyDir,
 }
@@ -83,7 +88,10 @@ pub(super) fn encode(
     let (mut leaves, mut rest) = (Vec::new(), entries);
     while let Some(first) = rest.first() {
         let (leaf, after) = rest.split_at(first_leaf_length(rest));
-        leaves.push((bytes_of(&first.path).to_vec(), store_node(Node::Leaf(Leaf::of(leaf)))?));
+        leaves.push((
+            bytes_of(&first.path).to_vec(),
+            store_node(Node::Leaf(Leaf::of(leaf)))?,
+        ));
         rest = after;
     }
     store_node(Node::Branch(leaves))
@@ -95,7 +103,9 @@ fn first_leaf_length(entries: &[Entry]) -> usize {
         u16::from_le_bytes([low, high]).is_multiple_of(LEAF_BOUNDARY_ODDS)
     };
     let longest = entries.len().min(LEAF_ENTRIES_MAX);
-    (LEAF_ENTRIES_MIN..longest).find(|index| is_boundary(&entries[*index])).unwrap_or(longest)
+    (LEAF_ENTRIES_MIN..longest)
+        .find(|index| is_boundary(&entries[*index]))
+        .unwrap_or(longest)
 }
 
 /// Visits the entries at, above or below `path` in order. It loads one leaf at a time, and only the
@@ -162,7 +172,9 @@ impl EntryReader {
             if !std::mem::replace(&mut self.is_prefetched, true) && self.leaves.len() > 0 {
                 source.prefetch(self.leaves.as_slice())?;
             }
-            let Some(blob) = self.leaves.next() else { return Ok(None) };
+            let Some(blob) = self.leaves.next() else {
+                return Ok(None);
+            };
             match read_node(source, blob)? {
                 (Node::Leaf(leaf), charge) if !leaf.entries.is_empty() => {
                     self.load(leaf, charge)?
@@ -199,7 +211,11 @@ pub(crate) fn visit_node(
         Node::Branch(leaves) => Ok(leaves.into_iter().map(|(_, leaf)| leaf).collect()),
         Node::Leaf(leaf) => {
             for entry in leaf.into_entries() {
-                entry?.content().and_then(BlobUse::of).into_iter().for_each(&mut *visit);
+                entry?
+                    .content()
+                    .and_then(BlobUse::of)
+                    .into_iter()
+                    .for_each(&mut *visit);
             }
             Ok(Vec::new())
         }
@@ -242,8 +258,12 @@ fn has_valid_lengths(body: &[u8]) -> bool {
 
 /// The files of a blob that is a leaf; none for any other blob.
 pub(super) fn files_in_leaf(source: &dyn BlobSource, blob: Digest) -> Vec<FileContent> {
-    let Ok((Node::Leaf(leaf), _charge)) = read_node(source, blob) else { return Vec::new() };
-    leaf.into_entries().filter_map(|entry| entry.ok()?.content().cloned()).collect()
+    let Ok((Node::Leaf(leaf), _charge)) = read_node(source, blob) else {
+        return Vec::new();
+    };
+    leaf.into_entries()
+        .filter_map(|entry| entry.ok()?.content().cloned())
+        .collect()
 }
 
 /// Whether a blob that starts with these bytes is a part of a listing.
@@ -256,7 +276,12 @@ impl Leaf {
         let (mut leaf, mut indices) = (Leaf::default(), HashMap::new());
         for Entry { path, kind } in entries {
             let kind = match kind {
-                EntryKind::File(FileContent { hash, size, is_executable, location }) => {
+                EntryKind::File(FileContent {
+                    hash,
+                    size,
+                    is_executable,
+                    location,
+                }) => {
                     let location = match location {
                         FileLocation::Blob => StoredLocation::Blob,
                         FileLocation::Packed { pack, offset } => {
@@ -264,7 +289,10 @@ impl Leaf {
                                 leaf.packs.push(**pack);
                                 leaf.packs.len() as u32 - 1
                             });
-                            StoredLocation::Packed { pack, offset: *offset }
+                            StoredLocation::Packed {
+                                pack,
+                                offset: *offset,
+                            }
                         }
                         FileLocation::Bucket(object) => {
                             StoredLocation::Bucket(Box::new((**object).clone()))
@@ -272,7 +300,12 @@ impl Leaf {
                         FileLocation::Unstored => StoredLocation::Unstored,
                     };
                     let (hash, size, is_executable) = (*hash, *size, *is_executable);
-                    StoredKind::File { hash, size, is_executable, location }
+                    StoredKind::File {
+                        hash,
+                        size,
+                        is_executable,
+                        location,
+                    }
                 }
                 EntryKind::Link(target) => StoredKind::Link(bytes_of(target).to_vec()),
                 EntryKind::EmptyDir => StoredKind::EmptyDir,
@@ -286,7 +319,12 @@ impl Leaf {
         let packs: Vec<Arc<Pack>> = self.packs.into_iter().map(Arc::new).collect();
         self.entries.into_iter().map(move |(path, kind)| {
             let kind = match kind {
-                StoredKind::File { hash, size, is_executable, location } => {
+                StoredKind::File {
+                    hash,
+                    size,
+                    is_executable,
+                    location,
+                } => {
                     let location = match location {
                         StoredLocation::Blob => FileLocation::Blob,
                         StoredLocation::Packed { pack, offset } => {
@@ -297,12 +335,20 @@ impl Leaf {
                         StoredLocation::Bucket(object) => FileLocation::Bucket(object.into()),
                         StoredLocation::Unstored => FileLocation::Unstored,
                     };
-                    EntryKind::File(FileContent { hash, size, is_executable, location })
+                    EntryKind::File(FileContent {
+                        hash,
+                        size,
+                        is_executable,
+                        location,
+                    })
                 }
                 StoredKind::Link(target) => EntryKind::Link(path_of(&target).into()),
                 StoredKind::EmptyDir => EntryKind::EmptyDir,
             };
-            Ok(Entry { path: path_of(&path).into(), kind })
+            Ok(Entry {
+                path: path_of(&path).into(),
+                kind,
+            })
         })
     }
 }
@@ -334,8 +380,16 @@ mod tests {
             read_node(&store, blob).is_ok()
         };
         let leaf = |packs, entries| {
-            let packs = vec![Pack { blob: Digest::default(), size: 1 }; packs];
-            let entries = (0..entries).map(|_| (Vec::new(), StoredKind::EmptyDir)).collect();
+            let packs = vec![
+                Pack {
+                    blob: Digest::default(),
+                    size: 1
+                };
+                packs
+            ];
+            let entries = (0..entries)
+                .map(|_| (Vec::new(), StoredKind::EmptyDir))
+                .collect();
             is_read(Node::Leaf(Leaf { packs, entries }))
         };
         let branch = |leaves| is_read(Node::Branch(vec![(Vec::new(), Digest::default()); leaves]));
@@ -346,25 +400,47 @@ mod tests {
 
     #[test]
     fn a_tree_matches_the_golden_files() {
-        let pack = Arc::new(Pack { blob: Digest([2; 32]), size: 900 });
+        let pack = Arc::new(Pack {
+            blob: Digest([2; 32]),
+            size: 900,
+        });
         let (e_tag, version) = (Some("e".to_owned()), Some("v".to_owned()));
-        let object = Arc::new(BucketObject { url: "s3://data/c".to_owned(), e_tag, version });
+        let object = Arc::new(BucketObject {
+            url: "s3://data/c".to_owned(),
+            e_tag,
+            version,
+        });
         let file = |path: &str, location| {
             let hash = Digest([1; 32]);
-            Entry::file(path, FileContent { hash, size: 300, is_executable: true, location })
+            Entry::file(
+                path,
+                FileContent {
+                    hash,
+                    size: 300,
+                    is_executable: true,
+                    location,
+                },
+            )
         };
         let leaf = vec![
             file("a", FileLocation::Blob),
             file("b", FileLocation::Packed { pack, offset: 5 }),
             file("c", FileLocation::Bucket(object)),
             file("d", FileLocation::Unstored),
-            Entry { path: Path::new("e").into(), kind: EntryKind::Link(Path::new("a").into()) },
-            Entry { path: Path::new("f").into(), kind: EntryKind::EmptyDir },
+            Entry {
+                path: Path::new("e").into(),
+                kind: EntryKind::Link(Path::new("a").into()),
+            },
+            Entry {
+                path: Path::new("f").into(),
+                kind: EntryKind::EmptyDir,
+            },
         ];
         let branch = (0..5_000).map(|index| file(&format!("{index:04}"), FileLocation::Blob));
-        for (name, entries) in
-            [("tree-leaf-v1.bin", leaf), ("tree-branch-v1.bin", branch.collect())]
-        {
+        for (name, entries) in [
+            ("tree-leaf-v1.bin", leaf),
+            ("tree-branch-v1.bin", branch.collect()),
+        ] {
             let dir = tempfile::TempDir::new().unwrap();
             let store = BlobStore::open(dir.path()).unwrap();
             let (mut writer, mut root) = (store.writer().unwrap(), Vec::new());
@@ -377,7 +453,12 @@ mod tests {
             encode(&entries, &mut store_node).unwrap();
             writer.commit().unwrap();
             let golden = Digest::of(&dagmar_golden::frozen(name, &root));
-            assert_eq!(crate::tree::Tree::load_root(&store, golden).unwrap().entries(), entries);
+            assert_eq!(
+                crate::tree::Tree::load_root(&store, golden)
+                    .unwrap()
+                    .entries(),
+                entries
+            );
         }
     }
 }

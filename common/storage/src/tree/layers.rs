@@ -43,7 +43,10 @@ impl From<&Artifact> for Layer {
             Artifact::File(file) => LayerContent::File(file.content()),
             Artifact::Tree(artifact) => LayerContent::Tree(artifact.tree),
         };
-        Layer { path: artifact.path().into(), content }
+        Layer {
+            path: artifact.path().into(),
+            content,
+        }
     }
 }
 
@@ -105,23 +108,47 @@ impl Overlay {
                     (EntryKind::EmptyDir, Rest::Closed(tree))
                 }
             };
-            heads.push(Head { entry: Entry { path: path.into(), kind }, layer, rest });
+            heads.push(Head {
+                entry: Entry {
+                    path: path.into(),
+                    kind,
+                },
+                layer,
+                rest,
+            });
         }
         source.prefetch(&roots)?;
-        Ok(Overlay { path: path.to_owned(), heads, above: Vec::new(), pending: None, loaded: 0 })
+        Ok(Overlay {
+            path: path.to_owned(),
+            heads,
+            above: Vec::new(),
+            pending: None,
+            loaded: 0,
+        })
     }
 
     pub fn next(&mut self, source: &dyn BlobSource) -> Result<Option<Entry>, Error> {
         while let Some(Head { entry, layer, rest }) = self.heads.pop() {
             self.advance(source, &entry.path, layer, rest)?;
-            while self.above.pop_if(|(upper, _)| !entry.path.starts_with(upper)).is_some() {}
+            while self
+                .above
+                .pop_if(|(upper, _)| !entry.path.starts_with(upper))
+                .is_some()
+            {}
             let floor = self.above.last().map_or(0, |(_, floor)| *floor);
             if layer < floor || entry.path.as_os_str().is_empty() {
                 continue;
             }
-            let floor = if entry.kind == EntryKind::EmptyDir { floor } else { layer };
+            let floor = if entry.kind == EntryKind::EmptyDir {
+                floor
+            } else {
+                layer
+            };
             self.above.push((entry.path.clone(), floor));
-            let previous = self.pending.take().filter(|it| !entry.path.starts_with(&it.path));
+            let previous = self
+                .pending
+                .take()
+                .filter(|it| !entry.path.starts_with(&it.path));
             self.pending = Some(entry);
             if previous.is_some() {
                 return Ok(previous);
@@ -150,13 +177,22 @@ impl Overlay {
             }
         };
         let (base, reader) = &mut *open;
-        let Some(Entry { path, kind }) = reader.next(source)? else { return Ok(()) };
+        let Some(Entry { path, kind }) = reader.next(source)? else {
+            return Ok(());
+        };
         self.loaded += reader.loaded;
         if self.loaded > LOADED_ENTRIES_MAX {
             return Err(too_large());
         }
-        let entry = Entry { path: base.join(path).into(), kind };
-        self.heads.push(Head { entry, layer, rest: Rest::Open(open) });
+        let entry = Entry {
+            path: base.join(path).into(),
+            kind,
+        };
+        self.heads.push(Head {
+            entry,
+            layer,
+            rest: Rest::Open(open),
+        });
         Ok(())
     }
 }

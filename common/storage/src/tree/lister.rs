@@ -26,7 +26,10 @@ struct Selection {
 
 impl<'a> StoreLister<'a> {
     pub fn new(source: &'a dyn BlobSource) -> Self {
-        StoreLister { source, last: RefCell::default() }
+        StoreLister {
+            source,
+            last: RefCell::default(),
+        }
     }
 
     /// Visits the visible entries in the order of their paths.
@@ -51,7 +54,10 @@ pub fn select_all(
     patterns: &[String],
 ) -> Result<Vec<Entry>, Error> {
     let mut entries = Vec::new();
-    for pattern in patterns.iter().filter_map(|text| PathPattern::new(text).ok()) {
+    for pattern in patterns
+        .iter()
+        .filter_map(|text| PathPattern::new(text).ok())
+    {
         let selected = select(source, artifacts, &pattern)?.into_entries();
         if entries.is_empty() {
             entries = selected;
@@ -85,7 +91,10 @@ impl ArtifactLister for StoreLister<'_> {
                 patterns: patterns.to_vec(),
             },
         };
-        selection.entries.iter().try_for_each(|entry| visit_file(entry, visit))?;
+        selection
+            .entries
+            .iter()
+            .try_for_each(|entry| visit_file(entry, visit))?;
         self.last.replace(Some(selection));
         Ok(())
     }
@@ -98,13 +107,18 @@ impl ArtifactLister for StoreLister<'_> {
         let left = overlay(self.source, left, Path::new(""))?;
         let mut left = left.entries().iter().peekable();
         let mut report = |path: &Path, kinds: [Option<&EntryKind>; 2]| {
-            visit(PathDifference { path, values: kinds.map(|kind| kind.map(describe)) });
+            visit(PathDifference {
+                path,
+                values: kinds.map(|kind| kind.map(describe)),
+            });
         };
         self.for_each_visible(right, &mut |right| {
             while let Some(removed) = left.next_if(|left| left.path < right.path) {
                 report(&removed.path, [Some(&removed.kind), None]);
             }
-            let earlier = left.next_if(|left| left.path == right.path).map(|left| &left.kind);
+            let earlier = left
+                .next_if(|left| left.path == right.path)
+                .map(|left| &left.kind);
             if !earlier.is_some_and(|earlier| has_same_content(earlier, &right.kind)) {
                 report(&right.path, [earlier, Some(&right.kind)]);
             }
@@ -116,7 +130,9 @@ impl ArtifactLister for StoreLister<'_> {
 }
 
 fn visit_file(entry: &Entry, visit: FileVisitor<'_>) -> Result<(), Error> {
-    entry.content().map_or(Ok(()), |content| visit(&entry.path, content))
+    entry
+        .content()
+        .map_or(Ok(()), |content| visit(&entry.path, content))
 }
 
 fn has_same_content(left: &EntryKind, right: &EntryKind) -> bool {

@@ -87,7 +87,10 @@ pub enum EntryKind {
 
 impl Entry {
     pub fn file(path: impl Into<PathBuf>, content: FileContent) -> Entry {
-        Entry { path: path.into().into(), kind: EntryKind::File(content) }
+        Entry {
+            path: path.into().into(),
+            kind: EntryKind::File(content),
+        }
     }
 
     pub fn content(&self) -> Option<&FileContent> {
@@ -105,8 +108,15 @@ impl Entry {
     fn name_bytes(&self) -> usize {
         let other_names = match &self.kind {
             EntryKind::Link(target) => target.as_os_str().len(),
-            EntryKind::File(FileContent { location: FileLocation::Bucket(object), .. }) => {
-                let texts = [Some(&object.url), object.e_tag.as_ref(), object.version.as_ref()];
+            EntryKind::File(FileContent {
+                location: FileLocation::Bucket(object),
+                ..
+            }) => {
+                let texts = [
+                    Some(&object.url),
+                    object.e_tag.as_ref(),
+                    object.version.as_ref(),
+                ];
                 texts.into_iter().flatten().map(String::len).sum()
             }
             EntryKind::File(_) | EntryKind::EmptyDir => 0,
@@ -120,8 +130,13 @@ impl Tree {
     pub fn new(mut entries: Vec<Entry>) -> Result<Tree, Error> {
         entries.sort_unstable_by(|a, b| a.path.cmp(&b.path));
         let mut validator = Validator::default();
-        entries.iter().try_for_each(|entry| validator.check(entry))?;
-        Ok(Tree { entries, charge: Charge::default() })
+        entries
+            .iter()
+            .try_for_each(|entry| validator.check(entry))?;
+        Ok(Tree {
+            entries,
+            charge: Charge::default(),
+        })
     }
 
     /// Loads the tree whose listing is the blob `root`.
@@ -162,7 +177,10 @@ impl Tree {
             load.grow(entry_bytes)?;
             entries.push(entry);
         }
-        Ok(Tree { entries, charge: load.finish() })
+        Ok(Tree {
+            entries,
+            charge: load.finish(),
+        })
     }
 
     /// Loads a tree, and checks that it is what the reference claims.
@@ -196,11 +214,16 @@ impl Tree {
     }
 
     pub fn files(&self) -> impl Iterator<Item = (&Path, &FileContent)> {
-        self.entries.iter().filter_map(|entry| Some((&*entry.path, entry.content()?)))
+        self.entries
+            .iter()
+            .filter_map(|entry| Some((&*entry.path, entry.content()?)))
     }
 
     pub fn get(&self, path: &Path) -> Option<&Entry> {
-        let index = self.entries.binary_search_by(|entry| (*entry.path).cmp(path)).ok()?;
+        let index = self
+            .entries
+            .binary_search_by(|entry| (*entry.path).cmp(path))
+            .ok()?;
         Some(&self.entries[index])
     }
 
@@ -222,7 +245,11 @@ impl Tree {
             // Nothing is below a link, so a link on the path is the last entry that is not after it.
             let before = &self.entries[..self.entries.partition_point(|it| *it.path <= *path)];
             let above = before.last().filter(|entry| path.starts_with(&entry.path));
-            let Some(Entry { path: link, kind: EntryKind::Link(target) }) = above else {
+            let Some(Entry {
+                path: link,
+                kind: EntryKind::Link(target),
+            }) = above
+            else {
                 return Some(path);
             };
             path = through_link(&path, link, target);
@@ -235,7 +262,8 @@ impl Tree {
 
     /// The total size of the files.
     pub fn size(&self) -> u64 {
-        self.files().fold(0, |sum, (_, content)| sum.saturating_add(content.size))
+        self.files()
+            .fold(0, |sum, (_, content)| sum.saturating_add(content.size))
     }
 
     /// The blobs that hold the contents of the files.
@@ -247,11 +275,13 @@ impl Tree {
 
     /// The sizes of the [`content_blobs`](Self::content_blobs), as the listing claims them.
     pub fn blob_sizes(&self) -> HashMap<Digest, u64> {
-        let sizes = self.files().filter_map(|(_, content)| match &content.location {
-            FileLocation::Blob => Some((content.hash, content.size)),
-            FileLocation::Packed { pack, .. } => Some((pack.blob, pack.size.into())),
-            FileLocation::Bucket(_) | FileLocation::Unstored => None,
-        });
+        let sizes = self
+            .files()
+            .filter_map(|(_, content)| match &content.location {
+                FileLocation::Blob => Some((content.hash, content.size)),
+                FileLocation::Packed { pack, .. } => Some((pack.blob, pack.size.into())),
+                FileLocation::Bucket(_) | FileLocation::Unstored => None,
+            });
         sizes.collect()
     }
 
@@ -262,7 +292,11 @@ impl Tree {
             hash.update(path.as_os_str().as_bytes());
             match kind {
                 EntryKind::File(content) => {
-                    hash.update(if content.is_executable { b"\0x" } else { b"\0f" });
+                    hash.update(if content.is_executable {
+                        b"\0x"
+                    } else {
+                        b"\0f"
+                    });
                     hash.update(content.size.to_le_bytes());
                     hash.update(content.hash.0);
                 }
@@ -295,11 +329,20 @@ impl Tree {
             blobs.insert(blob);
             sink.put_bytes(blob, bytes).map(|()| blob)
         })?;
-        Ok(StoredTree { reference: self.reference(root), tree: self, blobs })
+        Ok(StoredTree {
+            reference: self.reference(root),
+            tree: self,
+            blobs,
+        })
     }
 
     fn reference(&self, root: Digest) -> TreeRef {
-        TreeRef { root, hash: self.hash(), files: self.files().count() as u64, size: self.size() }
+        TreeRef {
+            root,
+            hash: self.hash(),
+            files: self.files().count() as u64,
+            size: self.size(),
+        }
     }
 }
 
@@ -320,7 +363,11 @@ impl Validator {
         }
         // A path sorts directly before its descendants. Without this check, a file could be written
         // through a link.
-        if self.previous.as_ref().is_some_and(|it| **path < **it || path.starts_with(it)) {
+        if self
+            .previous
+            .as_ref()
+            .is_some_and(|it| **path < **it || path.starts_with(it))
+        {
             return reject("is out of order, repeated, or below a file or link");
         }
         if matches!(kind, EntryKind::Link(target) if !stays_inside(path, target)) {
@@ -332,7 +379,8 @@ impl Validator {
         if self.entries > TREE_ENTRIES_MAX || self.name_bytes > TREE_NAMES_BYTES_MAX {
             return Err(too_large());
         }
-        path.as_ref().clone_into(self.previous.get_or_insert_default());
+        path.as_ref()
+            .clone_into(self.previous.get_or_insert_default());
         Ok(())
     }
 }
@@ -340,7 +388,10 @@ impl Validator {
 /// Rewrites a path that is at or below `link`, so that it no longer leads through that link.
 pub fn through_link(path: &Path, link: &Path, target: &Path) -> PathBuf {
     let mut resolved = link.parent().unwrap_or(link).to_owned();
-    for component in target.components().chain(path.components().skip(link.iter().count())) {
+    for component in target
+        .components()
+        .chain(path.components().skip(link.iter().count()))
+    {
         match component {
             Component::ParentDir => _ = resolved.pop(),
             Component::Normal(name) => resolved.push(name),
@@ -354,7 +405,10 @@ pub fn through_link(path: &Path, link: &Path, target: &Path) -> PathBuf {
 /// after a name its meaning depends on whether that name is a link.
 pub fn stays_inside(link: &Path, target: &Path) -> bool {
     let depth = link.components().count().saturating_sub(1);
-    let mut components = target.components().filter(|it| *it != Component::CurDir).peekable();
+    let mut components = target
+        .components()
+        .filter(|it| *it != Component::CurDir)
+        .peekable();
     let mut up = 0;
     while components.next_if_eq(&Component::ParentDir).is_some() {
         up += 1;

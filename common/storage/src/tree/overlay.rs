@@ -17,7 +17,9 @@ pub fn overlay(
     artifacts: &[Artifact],
     path: &Path,
 ) -> Result<Tree, Error> {
-    combine(source, artifacts, path, &|entry| entry.path.starts_with(path))
+    combine(source, artifacts, path, &|entry| {
+        entry.path.starts_with(path)
+    })
 }
 
 /// The entries that a pattern matches. A link whose target is not among them becomes a copy of that
@@ -28,14 +30,19 @@ pub fn select(
     pattern: &PathPattern,
 ) -> Result<Tree, Error> {
     let base = Path::new(pattern.base());
-    let mut tree = combine(source, artifacts, base, &|entry| pattern.matches(&entry.path))?;
+    let mut tree = combine(source, artifacts, base, &|entry| {
+        pattern.matches(&entry.path)
+    })?;
 
     let is_dangling = |entry: &Entry| {
         matches!(entry.kind, EntryKind::Link(_))
-            && tree.follow_links(&entry.path).is_some_and(|it| tree.below(&it).is_empty())
+            && tree
+                .follow_links(&entry.path)
+                .is_some_and(|it| tree.below(&it).is_empty())
     };
-    let dangling: Vec<usize> =
-        (0..tree.entries.len()).filter(|index| is_dangling(&tree.entries[*index])).collect();
+    let dangling: Vec<usize> = (0..tree.entries.len())
+        .filter(|index| is_dangling(&tree.entries[*index]))
+        .collect();
     if !dangling.is_empty() {
         let all = overlay(source, artifacts, Path::new(""))?;
         for index in dangling {

@@ -41,7 +41,10 @@ impl Fixture {
     fn put(&self, name: &str, earlier: Option<&StoredTree>) -> StoredTree {
         let (root, mut sink) = (self.path(name), self.store.writer().unwrap());
         let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
-        earlier.iter().flat_map(|it| it.tree.files()).for_each(|(_, file)| writer.reuse(file));
+        earlier
+            .iter()
+            .flat_map(|it| it.tree.files())
+            .for_each(|(_, file)| writer.reuse(file));
         let mut walk = Walk::new(&root);
         walk.may_follow = Box::new(|_| true);
         for found in walk {
@@ -56,9 +59,16 @@ impl Fixture {
                 Found::EmptyDir => EntryKind::EmptyDir,
                 Found::Unsupported(reason) => panic!("{}", reason.error(&path)),
             };
-            writer.add_entry(Entry { path: path.into(), kind }).unwrap();
+            writer
+                .add_entry(Entry {
+                    path: path.into(),
+                    kind,
+                })
+                .unwrap();
         }
-        let stored = writer.finish(&mut |path| File::open(root.join(path))).unwrap();
+        let stored = writer
+            .finish(&mut |path| File::open(root.join(path)))
+            .unwrap();
         sink.commit().unwrap();
         stored
     }
@@ -69,33 +79,61 @@ impl Fixture {
     }
 
     fn stored_bytes(&self) -> u64 {
-        self.store.sizes(&self.store.list().unwrap()).iter().map(|(_, size)| size).sum()
+        self.store
+            .sizes(&self.store.list().unwrap())
+            .iter()
+            .map(|(_, size)| size)
+            .sum()
     }
 
     fn artifact(&self, base: &str, files: &[(&str, &str)]) -> Artifact {
         let dir = TempDir::new_in(self.dir.path()).unwrap();
-        files.iter().for_each(|(name, text)| self.write(dir.path().join(name), text));
+        files
+            .iter()
+            .for_each(|(name, text)| self.write(dir.path().join(name), text));
         let tree = self.put(dir.path().to_str().unwrap(), None).reference;
-        Artifact::Tree(ArtifactTree { base: base.into(), tree, is_stored: true })
+        Artifact::Tree(ArtifactTree {
+            base: base.into(),
+            tree,
+            is_stored: true,
+        })
     }
 
     fn texts(&self, tree: &Tree) -> String {
         let mut reader = ContentReader::new(&self.store);
         let texts = tree.entries().iter().map(|entry| {
-            let text = entry.content().map(|it| reader.read(it).unwrap()).unwrap_or_default();
-            format!("{}={}", entry.path.display(), String::from_utf8(text).unwrap())
+            let text = entry
+                .content()
+                .map(|it| reader.read(it).unwrap())
+                .unwrap_or_default();
+            format!(
+                "{}={}",
+                entry.path.display(),
+                String::from_utf8(text).unwrap()
+            )
         });
         texts.collect::<Vec<_>>().join(" ")
     }
 }
 
 fn link(path: &str, target: &str) -> Entry {
-    Entry { path: Path::new(path).into(), kind: EntryKind::Link(Path::new(target).into()) }
+    Entry {
+        path: Path::new(path).into(),
+        kind: EntryKind::Link(Path::new(target).into()),
+    }
 }
 
 fn empty_file(path: &str) -> Entry {
     let (hash, location) = (Digest::of(b""), FileLocation::Unstored);
-    Entry::file(path, FileContent { hash, size: 0, is_executable: false, location })
+    Entry::file(
+        path,
+        FileContent {
+            hash,
+            size: 0,
+            is_executable: false,
+            location,
+        },
+    )
 }
 
 #[test]
@@ -116,10 +154,23 @@ fn every_kind_of_entry_round_trips() {
     fixture.get(&stored, "out").unwrap();
     assert_eq!(fixture.put("out", None).reference, stored.reference);
     assert_eq!(stored.reference.files, 6);
-    assert_eq!(fs::read_link(fixture.path("out/a/inner")).unwrap(), Path::new("../run"));
-    assert_eq!(fs::read(fixture.path("out/dir/weights")).unwrap(), b"followed");
+    assert_eq!(
+        fs::read_link(fixture.path("out/a/inner")).unwrap(),
+        Path::new("../run")
+    );
+    assert_eq!(
+        fs::read(fixture.path("out/dir/weights")).unwrap(),
+        b"followed"
+    );
     assert!(!fixture.path("out/file").is_symlink() && fixture.path("out/empty/deep").is_dir());
-    assert_ne!(fs::metadata(fixture.path("out/run")).unwrap().permissions().mode() & 0o100, 0);
+    assert_ne!(
+        fs::metadata(fixture.path("out/run"))
+            .unwrap()
+            .permissions()
+            .mode()
+            & 0o100,
+        0
+    );
 }
 
 #[test]
@@ -131,9 +182,18 @@ fn a_changed_file_is_all_that_is_stored_again() {
     let before = fixture.stored_bytes();
     fixture.write("in/01500", "changed");
     let second = fixture.put("in", Some(&first));
-    assert_eq!(second.tree.content_blobs().difference(&first.blobs).count(), 1);
-    assert!(fixture.stored_bytes() - before < 200_000, "one file, one leaf and the branch");
-    assert_eq!(second.reference.hash, fixture.put("in", None).reference.hash);
+    assert_eq!(
+        second.tree.content_blobs().difference(&first.blobs).count(),
+        1
+    );
+    assert!(
+        fixture.stored_bytes() - before < 200_000,
+        "one file, one leaf and the branch"
+    );
+    assert_eq!(
+        second.reference.hash,
+        fixture.put("in", None).reference.hash
+    );
     fixture.get(&second, "out").unwrap();
     assert_eq!(fs::read(fixture.path("out/01500")).unwrap(), b"changed");
 }
@@ -144,12 +204,18 @@ fn packs_that_are_mostly_unused_missing_or_corrupt_are_not_reused() {
     fixture.write_many("all", 50);
     fixture.write_many("few", 5);
     let all = fixture.put("all", None);
-    let [pack] = Vec::from_iter(all.tree.content_blobs())[..] else { panic!("one pack") };
+    let [pack] = Vec::from_iter(all.tree.content_blobs())[..] else {
+        panic!("one pack")
+    };
     assert!(!fixture.put("few", Some(&all)).blobs.contains(&pack));
     fixture.store.remove(&[pack]).unwrap();
-    fixture.get(&fixture.put("all", Some(&all)), "after removal").unwrap();
+    fixture
+        .get(&fixture.put("all", Some(&all)), "after removal")
+        .unwrap();
     fs::write(fixture.store.path(pack), "corrupt").unwrap();
-    fixture.get(&fixture.put("all", Some(&all)), "after corruption").unwrap();
+    fixture
+        .get(&fixture.put("all", Some(&all)), "after corruption")
+        .unwrap();
 }
 
 #[test]
@@ -162,7 +228,10 @@ fn a_flipped_byte_in_any_blob_is_detected() {
         let mut bytes = fs::read(fixture.store.path(blob)).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
         fs::write(fixture.store.path(blob), bytes).unwrap();
-        assert_eq!(fixture.get(&stored, &blob.to_string()).unwrap_err().code, Code::Damaged);
+        assert_eq!(
+            fixture.get(&stored, &blob.to_string()).unwrap_err().code,
+            Code::Damaged
+        );
     }
 }
 
@@ -171,10 +240,20 @@ fn a_listing_cannot_lie_about_a_packed_file() {
     let fixture = Fixture::new();
     fixture.write_many("in", 2);
     let stored = fixture.put("in", None);
-    let files: Vec<_> = stored.tree.files().map(|(_, content)| content.clone()).collect();
-    let forged = FileContent { hash: files[1].hash, ..files[0].clone() };
+    let files: Vec<_> = stored
+        .tree
+        .files()
+        .map(|(_, content)| content.clone())
+        .collect();
+    let forged = FileContent {
+        hash: files[1].hash,
+        ..files[0].clone()
+    };
     assert!(ContentReader::new(&fixture.store).read(&forged).is_err());
-    let claimed = TreeRef { hash: Digest::of(b"another directory"), ..stored.reference };
+    let claimed = TreeRef {
+        hash: Digest::of(b"another directory"),
+        ..stored.reference
+    };
     assert!(Tree::load(&fixture.store, &claimed).is_err());
 }
 
@@ -183,11 +262,25 @@ fn the_files_of_a_missing_pack_may_be_blobs_of_their_own() {
     let fixture = Fixture::new();
     fixture.write_many("in", 2);
     let stored = fixture.put("in", None);
-    let hashes: Vec<_> = stored.tree.files().map(|(_, content)| content.hash).collect();
-    assert!(hashes.iter().all(|hash| StoredContents::new(&fixture.store).holds(*hash)));
-    fixture.store.remove(&Vec::from_iter(stored.tree.content_blobs())).unwrap();
+    let hashes: Vec<_> = stored
+        .tree
+        .files()
+        .map(|(_, content)| content.hash)
+        .collect();
+    assert!(
+        hashes
+            .iter()
+            .all(|hash| StoredContents::new(&fixture.store).holds(*hash))
+    );
+    fixture
+        .store
+        .remove(&Vec::from_iter(stored.tree.content_blobs()))
+        .unwrap();
     assert!(!StoredContents::new(&fixture.store).holds(hashes[0]));
-    assert_eq!(fixture.get(&stored, "out").unwrap_err().code, Code::NotFound);
+    assert_eq!(
+        fixture.get(&stored, "out").unwrap_err().code,
+        Code::NotFound
+    );
     let mut writer = fixture.store.writer().unwrap();
     writer.add_file(&fixture.path("in/00000")).unwrap();
     writer.add_file(&fixture.path("in/00001")).unwrap();
@@ -210,10 +303,19 @@ fn trees_that_would_escape_are_rejected_when_built_and_when_loaded() {
     ] {
         assert!(Tree::new(entries.clone()).is_err(), "{entries:?}");
         let mut writer = fixture.store.writer().unwrap();
-        let root =
-            Tree { entries, ..Tree::default() }.store_listing(&mut writer).unwrap().reference.root;
+        let root = Tree {
+            entries,
+            ..Tree::default()
+        }
+        .store_listing(&mut writer)
+        .unwrap()
+        .reference
+        .root;
         writer.commit().unwrap();
-        assert_eq!(Tree::load_root(&fixture.store, root).unwrap_err().code, Code::BadProject);
+        assert_eq!(
+            Tree::load_root(&fixture.store, root).unwrap_err().code,
+            Code::BadProject
+        );
     }
 }
 
@@ -225,13 +327,18 @@ fn links_in_the_target_directory_do_not_lead_outside() {
     symlink("../outside", fixture.path("into/out")).unwrap();
     symlink("..", fixture.path("into/a/up")).unwrap();
     for existing in [Existing::Keep, Existing::ReplaceFiles, Existing::ReplaceAll] {
-        for entry in
-            [empty_file("out/secret"), empty_file("out/new/x"), link("a/up/l", "../outside")]
-        {
+        for entry in [
+            empty_file("out/secret"),
+            empty_file("out/new/x"),
+            link("a/up/l", "../outside"),
+        ] {
             let tree = Tree::new(vec![entry]).unwrap();
             let unpacked =
                 Unpacker::new(&fixture.store, existing).unpack(&tree, &fixture.path("into"));
-            assert!(unpacked.unwrap_err().message.contains("is outside"), "{tree:?}");
+            assert!(
+                unpacked.unwrap_err().message.contains("is outside"),
+                "{tree:?}"
+            );
         }
     }
     assert_eq!(fs::read_dir(fixture.path("outside")).unwrap().count(), 1);
@@ -250,7 +357,11 @@ fn a_walk_reports_what_a_tree_cannot_hold() {
     let mut walk = Walk::new(&root);
     walk.may_follow = Box::new(move |target| target.starts_with(&root));
     let found: Vec<Found> = walk.map(|found| found.unwrap().1).collect();
-    let reasons = [Unsupported::Cyclic, Unsupported::Dangling, Unsupported::Escaping];
+    let reasons = [
+        Unsupported::Cyclic,
+        Unsupported::Dangling,
+        Unsupported::Escaping,
+    ];
     let [cyclic, dangling, escaping] = reasons.map(Found::Unsupported);
     assert_eq!(found, [cyclic, Found::File, dangling, escaping]);
 }
@@ -259,16 +370,42 @@ fn a_walk_reports_what_a_tree_cannot_hold() {
 fn the_last_artifact_with_a_path_wins() {
     let fixture = Fixture::new();
     let artifacts = [
-        fixture
-            .artifact("out", &[("a", "1"), ("b", "1"), ("d/x", "1"), ("f", "1"), ("g/old", "1")]),
-        fixture.artifact("", &[("out/b", "2"), ("out/d", "2"), ("out/f/y", "2"), ("out/g", "2")]),
+        fixture.artifact(
+            "out",
+            &[
+                ("a", "1"),
+                ("b", "1"),
+                ("d/x", "1"),
+                ("f", "1"),
+                ("g/old", "1"),
+            ],
+        ),
+        fixture.artifact(
+            "",
+            &[
+                ("out/b", "2"),
+                ("out/d", "2"),
+                ("out/f/y", "2"),
+                ("out/g", "2"),
+            ],
+        ),
         fixture.artifact("out/g", &[("new", "3")]),
         fixture.artifact("empty", &[]),
     ];
     let at = |path| fixture.texts(&overlay(&fixture.store, &artifacts, Path::new(path)).unwrap());
-    assert_eq!(at(""), "empty= out/a=1 out/b=2 out/d=2 out/f/y=2 out/g/new=3");
-    assert_eq!((at("out/d/x"), at("out/g")), (String::new(), "out/g/new=3".to_owned()));
-    let selected = select(&fixture.store, &artifacts, &PathPattern::new("out/?").unwrap());
+    assert_eq!(
+        at(""),
+        "empty= out/a=1 out/b=2 out/d=2 out/f/y=2 out/g/new=3"
+    );
+    assert_eq!(
+        (at("out/d/x"), at("out/g")),
+        (String::new(), "out/g/new=3".to_owned())
+    );
+    let selected = select(
+        &fixture.store,
+        &artifacts,
+        &PathPattern::new("out/?").unwrap(),
+    );
     assert_eq!(fixture.texts(&selected.unwrap()), "out/a=1 out/b=2 out/d=2");
 }
 
@@ -278,10 +415,17 @@ fn a_link_that_is_selected_without_its_target_becomes_a_file() {
     fixture.write("in/v2/weights", "w");
     symlink("v2/weights", fixture.path("in/latest")).unwrap();
     let tree = fixture.put("in", None).reference;
-    let artifacts = [Artifact::Tree(ArtifactTree { base: "model".into(), tree, is_stored: true })];
+    let artifacts = [Artifact::Tree(ArtifactTree {
+        base: "model".into(),
+        tree,
+        is_stored: true,
+    })];
     let get = |text| select(&fixture.store, &artifacts, &PathPattern::new(text).unwrap()).unwrap();
     assert_eq!(fixture.texts(&get("model/latest")), "model/latest=w");
-    assert_eq!(fixture.texts(&get("model")), "model/latest= model/v2/weights=w");
+    assert_eq!(
+        fixture.texts(&get("model")),
+        "model/latest= model/v2/weights=w"
+    );
 }
 
 #[test]
@@ -289,21 +433,38 @@ fn any_part_of_a_large_listing_can_be_read_and_all_blobs_are_referenced() {
     let fixture = Fixture::new();
     let entries = (0..20_000).map(|n| empty_file(&format!("{}/{n}", n % 7)));
     let mut writer = fixture.store.writer().unwrap();
-    let stored = Tree::new(entries.collect()).unwrap().store_listing(&mut writer).unwrap();
+    let stored = Tree::new(entries.collect())
+        .unwrap()
+        .store_listing(&mut writer)
+        .unwrap();
     writer.commit().unwrap();
     assert!(stored.blobs.len() > 4);
-    for (path, expected) in [("", 20_000), ("3", 2_857), ("0/0", 1), ("6/19998", 1), ("7", 0)] {
+    for (path, expected) in [
+        ("", 20_000),
+        ("3", 2_857),
+        ("0/0", 1),
+        ("6/19998", 1),
+        ("7", 0),
+    ] {
         let mut count = 0;
         let mut visit = |_| {
             count += 1;
             Ok(())
         };
-        for_each_entry(&fixture.store, stored.reference.root, Path::new(path), &mut visit).unwrap();
+        for_each_entry(
+            &fixture.store,
+            stored.reference.root,
+            Path::new(path),
+            &mut visit,
+        )
+        .unwrap();
         assert_eq!(count, expected, "{path}");
     }
     let mut visited = BTreeMap::new();
     let mut visit = |used: BlobUse| _ = visited.insert(used.blob(), used);
-    References::new(&fixture.store, &mut visit).tree(stored.reference.root).unwrap();
+    References::new(&fixture.store, &mut visit)
+        .tree(stored.reference.root)
+        .unwrap();
     assert!(visited.keys().eq(&stored.blobs));
 }
 
@@ -315,9 +476,18 @@ fn links_are_followed_only_as_far_as_a_path_can_reach() {
     };
     let long = "x/".repeat(1_500);
     let (to_b, to_c) = (format!("b/{long}"), format!("c/{long}"));
-    let links = vec![link("a", &to_b), link("b", &to_c), link("d/e", "../f"), link("f", "g")];
+    let links = vec![
+        link("a", &to_b),
+        link("b", &to_c),
+        link("d/e", "../f"),
+        link("f", "g"),
+    ];
     let tree = Tree::new(links).unwrap();
     for (path, expected) in [("d/e/z", Some("g/z")), ("d/ee", Some("d/ee")), ("a", None)] {
-        assert_eq!(tree.follow_links(Path::new(path)), expected.map(PathBuf::from), "{path}");
+        assert_eq!(
+            tree.follow_links(Path::new(path)),
+            expected.map(PathBuf::from),
+            "{path}"
+        );
     }
 }

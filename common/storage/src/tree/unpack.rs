@@ -41,18 +41,33 @@ pub struct Unpacker<'a> {
 
 impl<'a> Unpacker<'a> {
     pub fn new(source: &'a dyn BlobSource, existing: Existing) -> Self {
-        Unpacker { source, existing, modified: None }
+        Unpacker {
+            source,
+            existing,
+            modified: None,
+        }
     }
 
     pub fn unpack(&self, tree: &Tree, into: &Path) -> Result<(), Error> {
         crate::files::create_dir_all(into)?;
-        let root = into.canonicalize().map_err(|error| Error::storage("find", into, &error))?;
+        let root = into
+            .canonicalize()
+            .map_err(|error| Error::storage("find", into, &error))?;
         check_identities(tree)?;
-        self.source.make_room(&root, self.footprint(tree, &root), &tree.blob_sizes())?;
+        self.source
+            .make_room(&root, self.footprint(tree, &root), &tree.blob_sizes())?;
         let reader = ContentReader::new(self.source);
         reader.prefetch(tree.files().map(|(_, content)| content))?;
-        let mut job = Job { options: *self, root, reader, dir: None, downloads: Vec::new() };
-        tree.entries().iter().try_for_each(|entry| job.write(entry))?;
+        let mut job = Job {
+            options: *self,
+            root,
+            reader,
+            dir: None,
+            downloads: Vec::new(),
+        };
+        tree.entries()
+            .iter()
+            .try_for_each(|entry| job.write(entry))?;
         job.download()
     }
 
@@ -63,13 +78,18 @@ impl<'a> Unpacker<'a> {
             if is_empty {
                 None
             } else {
-                fs::symlink_metadata(root.join(path)).ok().map(|it| it.len())
+                fs::symlink_metadata(root.join(path))
+                    .ok()
+                    .map(|it| it.len())
             }
         };
         let (mut footprint, mut previous) = (Footprint::default(), Path::new(""));
         for entry in tree.entries() {
-            let new_dirs =
-                entry.path.ancestors().skip(1).take_while(|dir| !previous.starts_with(dir));
+            let new_dirs = entry
+                .path
+                .ancestors()
+                .skip(1)
+                .take_while(|dir| !previous.starts_with(dir));
             new_dirs
                 .filter(|dir| size_in_place(dir).is_none())
                 .for_each(|_| footprint.add_entry(0));
@@ -77,9 +97,10 @@ impl<'a> Unpacker<'a> {
             match size_in_place(&entry.path) {
                 None => footprint.add_entry(size),
                 // The file stays, or frees its space when it is replaced.
-                Some(old) => {
-                    footprint.add(Footprint { bytes: size.saturating_sub(old), inodes: 0 })
-                }
+                Some(old) => footprint.add(Footprint {
+                    bytes: size.saturating_sub(old),
+                    inodes: 0,
+                }),
             }
             previous = &entry.path;
         }
@@ -89,15 +110,22 @@ impl<'a> Unpacker<'a> {
 
 /// Caches know files by their hash, so a file that is not read must not claim that of other data.
 fn check_identities(tree: &Tree) -> Result<(), Error> {
-    tree.files().try_for_each(|(path, content)| match &content.location {
-        FileLocation::Bucket(object) if object.identity(content.size) != content.hash => {
-            Err(invalid(format!("`{}` does not have the hash of its object", display_path(path))))
-        }
-        FileLocation::Unstored if content.size == 0 && content.hash != Digest::of(b"") => Err(
-            invalid(format!("`{}` does not have the hash of an empty file", display_path(path))),
-        ),
-        _ => Ok(()),
-    })
+    tree.files()
+        .try_for_each(|(path, content)| match &content.location {
+            FileLocation::Bucket(object) if object.identity(content.size) != content.hash => {
+                Err(invalid(format!(
+                    "`{}` does not have the hash of its object",
+                    display_path(path)
+                )))
+            }
+            FileLocation::Unstored if content.size == 0 && content.hash != Digest::of(b"") => {
+                Err(invalid(format!(
+                    "`{}` does not have the hash of an empty file",
+                    display_path(path)
+                )))
+            }
+            _ => Ok(()),
+        })
 }
 
 struct Job<'a> {
@@ -112,7 +140,10 @@ struct Job<'a> {
 
 impl Job<'_> {
     fn write(&mut self, Entry { path, kind }: &Entry) -> Result<(), Error> {
-        let (parent, name) = (path.parent().unwrap_or(path), path.file_name().unwrap_or_default());
+        let (parent, name) = (
+            path.parent().unwrap_or(path),
+            path.file_name().unwrap_or_default(),
+        );
         match kind {
             EntryKind::EmptyDir => self.make_dir(path, path).map(drop),
             EntryKind::File(content) => {
@@ -153,8 +184,9 @@ impl Job<'_> {
                 fs::create_dir(&path).map_err(to_error)?;
             } else if path.is_symlink() {
                 let target = path.canonicalize().map_err(to_error)?;
-                let inside =
-                    target.strip_prefix(&self.root).map_err(|_| escapes_directory(entry))?;
+                let inside = target
+                    .strip_prefix(&self.root)
+                    .map_err(|_| escapes_directory(entry))?;
                 real = inside.to_owned();
             }
         }
@@ -170,7 +202,10 @@ impl Job<'_> {
         } else {
             fs::symlink_metadata(path).ok()
         };
-        if found.as_ref().is_some_and(|found| has_content(path, found, content)) {
+        if found
+            .as_ref()
+            .is_some_and(|found| has_content(path, found, content))
+        {
             return Ok(());
         }
         if !content.is_available() {
@@ -181,12 +216,22 @@ impl Job<'_> {
             self.check(
                 name,
                 path,
-                if found.is_dir() { Existing::ReplaceAll } else { Existing::ReplaceFiles },
+                if found.is_dir() {
+                    Existing::ReplaceAll
+                } else {
+                    Existing::ReplaceFiles
+                },
             )?;
         }
         if is_private {
             let mode = if content.is_executable { 0o777 } else { 0o666 };
-            let create = || File::options().write(true).create_new(true).mode(mode).open(path);
+            let create = || {
+                File::options()
+                    .write(true)
+                    .create_new(true)
+                    .mode(mode)
+                    .open(path)
+            };
             let file = match create() {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                     self.remove_obstacle(name, path, Existing::ReplaceAll)?;
@@ -200,7 +245,9 @@ impl Job<'_> {
         let file = AtomicFile::create(path).map_err(to_error)?;
         self.fill(file.as_file(), file.temp_path(), content, false)?;
         if content.is_executable {
-            file.as_file().set_permissions(Permissions::from_mode(0o755)).map_err(to_error)?;
+            file.as_file()
+                .set_permissions(Permissions::from_mode(0o755))
+                .map_err(to_error)?;
         }
         file.commit(Durability::None).map(drop).map_err(to_error)
     }
@@ -214,18 +261,29 @@ impl Job<'_> {
     ) -> Result<(), Error> {
         if let FileLocation::Bucket(object) = &content.location {
             let (object, size) = (object.clone(), content.size);
-            self.downloads.push(Download { object, size, to: path.to_owned() });
+            self.downloads.push(Download {
+                object,
+                size,
+                to: path.to_owned(),
+            });
             let is_due = !may_defer || self.downloads.len() == DOWNLOAD_BATCH;
             return if is_due { self.download() } else { Ok(()) };
         }
         self.reader.copy(content, file, path)?;
-        let modified = self.options.modified.map_or(Ok(()), |time| file.set_modified(time));
+        let modified = self
+            .options
+            .modified
+            .map_or(Ok(()), |time| file.set_modified(time));
         modified.map_err(|error| Error::storage("write", path, &error))
     }
 
     fn download(&mut self) -> Result<(), Error> {
         let downloads = std::mem::take(&mut self.downloads);
-        if downloads.is_empty() { Ok(()) } else { self.options.source.download(&downloads) }
+        if downloads.is_empty() {
+            Ok(())
+        } else {
+            self.options.source.download(&downloads)
+        }
     }
 
     fn write_link(&mut self, name: &Path, path: &Path, target: &Path) -> Result<(), Error> {
@@ -233,7 +291,11 @@ impl Job<'_> {
             return Ok(());
         }
         if let Ok(found) = fs::symlink_metadata(path) {
-            let needed = if found.is_dir() { Existing::ReplaceAll } else { Existing::ReplaceFiles };
+            let needed = if found.is_dir() {
+                Existing::ReplaceAll
+            } else {
+                Existing::ReplaceFiles
+            };
             self.remove_obstacle(name, path, needed)?;
         }
         symlink(target, path).map_err(|error| Error::storage("write", path, &error))
@@ -263,8 +325,11 @@ impl Job<'_> {
             (_, Existing::ReplaceAll) => "one is a file and the other is a directory",
             (_, _) => "the existing file has different content",
         };
-        let message =
-            format!("cannot write `{}`: it conflicts with {}", display_path(name), path.display());
+        let message = format!(
+            "cannot write `{}`: it conflicts with {}",
+            display_path(name),
+            path.display()
+        );
         Err(Error::new(Code::BadProject, message)
             .with_detail(reason)
             .with_help("renaming one of them, or removing the existing path"))
@@ -274,7 +339,9 @@ impl Job<'_> {
 fn has_content(path: &Path, found: &fs::Metadata, content: &FileContent) -> bool {
     found.is_file()
         && found.len() == content.size
-        && regular_file::open(path).and_then(hash).is_ok_and(|found| found == content.hash)
+        && regular_file::open(path)
+            .and_then(hash)
+            .is_ok_and(|found| found == content.hash)
 }
 
 #[cfg(test)]
@@ -289,7 +356,15 @@ mod tests {
 
     fn file(path: &str, size: u64, location: FileLocation) -> Entry {
         let hash = Digest::of(path.as_bytes());
-        Entry::file(path, FileContent { hash, size, is_executable: false, location })
+        Entry::file(
+            path,
+            FileContent {
+                hash,
+                size,
+                is_executable: false,
+                location,
+            },
+        )
     }
 
     #[test]
@@ -297,26 +372,49 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = BlobStore::open(&dir.path().join("store")).unwrap();
         let files = [("a/b/1", 1), ("a/b/2", 4_097), ("a/c/3", 0), ("here", 5)];
-        let tree = Tree::new(files.map(|(path, size)| file(path, size, FileLocation::Blob)).into());
+        let tree = Tree::new(
+            files
+                .map(|(path, size)| file(path, size, FileLocation::Blob))
+                .into(),
+        );
         fs::write(dir.path().join("here"), "12345").unwrap();
         let footprint = Unpacker::new(&store, Existing::Keep).footprint(&tree.unwrap(), dir.path());
-        assert_eq!(footprint, Footprint { bytes: 3 * 4_096, inodes: 6 });
+        assert_eq!(
+            footprint,
+            Footprint {
+                bytes: 3 * 4_096,
+                inodes: 6
+            }
+        );
     }
 
     #[test]
     fn nothing_is_written_of_a_tree_that_is_too_large_or_forged() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, into) = (BlobStore::open(dir.path()).unwrap(), dir.path().join("into"));
-        let object =
-            BucketObject { url: "s3://b/k".into(), e_tag: Some("1".into()), version: None };
+        let (store, into) = (
+            BlobStore::open(dir.path()).unwrap(),
+            dir.path().join("into"),
+        );
+        let object = BucketObject {
+            url: "s3://b/k".into(),
+            e_tag: Some("1".into()),
+            version: None,
+        };
         for (entry, code) in [
             (file("a/huge", u64::MAX, FileLocation::Blob), Code::Storage),
-            (file("a/forged", 1, FileLocation::Bucket(Arc::new(object))), Code::BadProject),
+            (
+                file("a/forged", 1, FileLocation::Bucket(Arc::new(object))),
+                Code::BadProject,
+            ),
         ] {
             let tree = Tree::new(vec![entry]).unwrap();
-            let error =
-                Unpacker::new(&store, Existing::ReplaceAll).unpack(&tree, &into).unwrap_err();
-            assert_eq!((error.code, fs::read_dir(&into).unwrap().count()), (code, 0));
+            let error = Unpacker::new(&store, Existing::ReplaceAll)
+                .unpack(&tree, &into)
+                .unwrap_err();
+            assert_eq!(
+                (error.code, fs::read_dir(&into).unwrap().count()),
+                (code, 0)
+            );
         }
     }
 }

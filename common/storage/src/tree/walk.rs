@@ -67,7 +67,10 @@ impl Unsupported {
                 "write the data to a regular file",
             ),
             Unsupported::Dangling => ("is a link to a file that does not exist", "remove the link"),
-            Unsupported::Cyclic => ("is a link to a directory that contains it", "remove the link"),
+            Unsupported::Cyclic => (
+                "is a link to a directory that contains it",
+                "remove the link",
+            ),
         };
         Error::new(Code::BadProject, format!("`{}` {what}", display_path(path))).with_help(help)
     }
@@ -176,7 +179,12 @@ impl Walk {
             return Ok(Some(Found::EmptyDir));
         }
         entries.sort_unstable_by(|a, b| b.0.cmp(&a.0));
-        open.push(OpenDir { path: path.to_owned(), entries, followed, target });
+        open.push(OpenDir {
+            path: path.to_owned(),
+            entries,
+            followed,
+            target,
+        });
         Ok(None)
     }
 

@@ -38,7 +38,11 @@ pub trait BlobSink {
         path: &Path,
     ) -> Result<(), Error> {
         let is_same = self.put_file(file, path)? == (blob, size);
-        if is_same { Ok(()) } else { Err(changed_while_stored(path)) }
+        if is_same {
+            Ok(())
+        } else {
+            Err(changed_while_stored(path))
+        }
     }
 }
 
@@ -112,19 +116,34 @@ impl<'a> TreeWriter<'a> {
     /// Makes the tree retain no bytes but its own. The remaining files of a pack are packed again,
     /// apart from the new files, which are the most likely to change once more.
     pub fn reusing_only_whole_packs(self) -> Self {
-        TreeWriter { reuses_only_whole_packs: true, ..self }
+        TreeWriter {
+            reuses_only_whole_packs: true,
+            ..self
+        }
     }
 
     /// Offers a file of an earlier tree, so that an equal one is not stored again. Call it before
     /// any file is added.
     pub fn reuse(&mut self, content: &FileContent) {
-        assert!(self.entries.is_empty(), "the open pack would lose its index");
+        assert!(
+            self.entries.is_empty(),
+            "the open pack would lose its index"
+        );
         if let FileLocation::Packed { pack, offset } = &content.location {
             let pack = *self.earlier_packs.entry(pack.blob).or_insert_with(|| {
-                self.packs.push(PackState { pack: pack.clone(), is_earlier: true });
+                self.packs.push(PackState {
+                    pack: pack.clone(),
+                    is_earlier: true,
+                });
                 self.packs.len() as u32 - 1
             });
-            self.slots.insert(content.hash, Slot { pack, offset: *offset });
+            self.slots.insert(
+                content.hash,
+                Slot {
+                    pack,
+                    offset: *offset,
+                },
+            );
         }
     }
 
@@ -139,9 +158,12 @@ impl<'a> TreeWriter<'a> {
 
     /// Reads and adds a file. Returns its hash.
     pub fn add_file(&mut self, path: PathBuf, file: File) -> Result<Digest, Error> {
-        let metadata = file.metadata().map_err(|error| Error::storage("read", &path, &error))?;
+        let metadata = file
+            .metadata()
+            .map_err(|error| Error::storage("read", &path, &error))?;
         let (hash, size) = self.store(&path, file, metadata.len())?;
-        self.add_stored(path, hash, size, metadata.mode() & 0o100 != 0).map(|()| hash)
+        self.add_stored(path, hash, size, metadata.mode() & 0o100 != 0)
+            .map(|()| hash)
     }
 
     /// Adds a file whose hash is known. It is read in [`finish`](Self::finish), and only if the
@@ -166,8 +188,20 @@ impl<'a> TreeWriter<'a> {
         size: u64,
         is_executable: bool,
     ) -> Result<(), Error> {
-        let location = if size == 0 { FileLocation::Unstored } else { FileLocation::Blob };
-        self.add_entry(Entry::file(path, FileContent { hash, size, is_executable, location }))
+        let location = if size == 0 {
+            FileLocation::Unstored
+        } else {
+            FileLocation::Blob
+        };
+        self.add_entry(Entry::file(
+            path,
+            FileContent {
+                hash,
+                size,
+                is_executable,
+                location,
+            },
+        ))
     }
 
     /// Stores the first `size` bytes of a small file, or the whole of a large one.
@@ -188,8 +222,17 @@ impl<'a> TreeWriter<'a> {
         if size == 0 || self.slots.contains_key(&hash) {
             self.open_pack.truncate(start);
         } else {
-            self.slots.insert(hash, Slot { pack: self.packs.len() as u32, offset: start as u32 });
-            if self.pack_size.ends_after(self.open_pack.len() as u64, hash, size) {
+            self.slots.insert(
+                hash,
+                Slot {
+                    pack: self.packs.len() as u32,
+                    offset: start as u32,
+                },
+            );
+            if self
+                .pack_size
+                .ends_after(self.open_pack.len() as u64, hash, size)
+            {
                 self.close_pack()?;
             }
         }
@@ -201,8 +244,14 @@ impl<'a> TreeWriter<'a> {
             return Ok(());
         }
         let bytes = std::mem::take(&mut self.open_pack);
-        let pack = Pack { blob: Digest::of(&bytes), size: bytes.len() as u32 };
-        self.packs.push(PackState { pack: Arc::new(pack), is_earlier: false });
+        let pack = Pack {
+            blob: Digest::of(&bytes),
+            size: bytes.len() as u32,
+        };
+        self.packs.push(PackState {
+            pack: Arc::new(pack),
+            is_earlier: false,
+        });
         self.sink.put_bytes(pack.blob, bytes)
     }
 
@@ -217,14 +266,21 @@ impl<'a> TreeWriter<'a> {
         }
         let mut entries = std::mem::take(&mut self.entries);
         for Entry { path, kind } in &entries {
-            let EntryKind::File(FileContent { hash, size, location: FileLocation::Blob, .. }) =
-                kind
+            let EntryKind::File(FileContent {
+                hash,
+                size,
+                location: FileLocation::Blob,
+                ..
+            }) = kind
             else {
                 continue;
             };
             let is_small = *size <= PACKED_FILE_BYTES_MAX;
-            let is_needed =
-                if is_small { !self.slots.contains_key(hash) } else { missing.remove(hash) };
+            let is_needed = if is_small {
+                !self.slots.contains_key(hash)
+            } else {
+                missing.remove(hash)
+            };
             if is_needed {
                 let file = reopen(path).map_err(|error| Error::storage("read", path, &error))?;
                 if !is_small {
@@ -273,13 +329,18 @@ impl<'a> TreeWriter<'a> {
             }
         }
         let assumed: Vec<Digest> = needed.iter().chain(&self.assumed).copied().collect();
-        let missing = if assumed.is_empty() { Vec::new() } else { self.sink.missing(&assumed)? };
+        let missing = if assumed.is_empty() {
+            Vec::new()
+        } else {
+            self.sink.missing(&assumed)?
+        };
         let missing = HashSet::from_iter(missing);
         let is_lost = |PackState { pack, is_earlier }: &PackState| {
             *is_earlier && (!needed.contains(&pack.blob) || missing.contains(&pack.blob))
         };
         let lost: Vec<bool> = self.packs.iter().map(is_lost).collect();
-        self.slots.retain(|_, slot| lost.get(slot.pack as usize) != Some(&true));
+        self.slots
+            .retain(|_, slot| lost.get(slot.pack as usize) != Some(&true));
         Ok(missing)
     }
 }

@@ -54,21 +54,32 @@ impl LocalInput {
         given: &str,
     ) -> Result<Self, Error> {
         let (location, given) = (project.root().join(given), sanitize(given));
-        let path = location.canonicalize().map_err(|error| match error.kind() {
-            ErrorKind::NotFound if given.contains("://") => {
-                Error::new(Code::Usage, format!("unsupported URL `{given}`"))
-                    .with_help("use a path, or a URL that starts with s3://, gs:// or az://")
-            }
-            ErrorKind::NotFound => Error::new(Code::NotFound, format!("`{given}` does not exist"))
-                .with_detail(format!("relative paths start at {}", display_path(project.root())))
-                .with_help(format!("-p {}=PATH", sanitize(parameter))),
-            _ => Error::storage("read", &location, &error),
-        })?;
+        let path = location
+            .canonicalize()
+            .map_err(|error| match error.kind() {
+                ErrorKind::NotFound if given.contains("://") => {
+                    Error::new(Code::Usage, format!("unsupported URL `{given}`"))
+                        .with_help("use a path, or a URL that starts with s3://, gs:// or az://")
+                }
+                ErrorKind::NotFound => {
+                    Error::new(Code::NotFound, format!("`{given}` does not exist"))
+                        .with_detail(format!(
+                            "relative paths start at {}",
+                            display_path(project.root())
+                        ))
+                        .with_help(format!("-p {}=PATH", sanitize(parameter)))
+                }
+                _ => Error::storage("read", &location, &error),
+            })?;
         let metadata = fs::metadata(&path).map_err(read_error(&path))?;
         let wrong_type = |found: &str, expected: &str, kind: &str| {
-            Error::new(Code::Usage, format!("`{given}` is a {found}, not a {expected}")).with_help(
-                format!("pass a {expected}, or declare the parameter with `type: {kind}`"),
+            Error::new(
+                Code::Usage,
+                format!("`{given}` is a {found}, not a {expected}"),
             )
+            .with_help(format!(
+                "pass a {expected}, or declare the parameter with `type: {kind}`"
+            ))
         };
         let listing = match kind {
             _ if !metadata.is_dir() && !metadata.is_file() => {
@@ -79,8 +90,14 @@ impl LocalInput {
             _ if metadata.is_dir() => return Err(wrong_type("directory", "file", "dir")),
             _ => None,
         };
-        let memo = memo_dir().map(|dir| HashMemo::new(&dir, &path)).unwrap_or_default();
-        Ok(LocalInput { path, listing, memo })
+        let memo = memo_dir()
+            .map(|dir| HashMemo::new(&dir, &path))
+            .unwrap_or_default();
+        Ok(LocalInput {
+            path,
+            listing,
+            memo,
+        })
     }
 
     /// Also returns the listing of a directory.
@@ -92,7 +109,13 @@ impl LocalInput {
     ) -> Result<(DataRef, Option<Tree>), Error> {
         Ok(match self.listing.take() {
             Some(listing) => with_listing(name, self.store_dir(listing, sink, meter)?),
-            None => (DataRef::File { name, content: self.store_file(sink, meter)? }, None),
+            None => (
+                DataRef::File {
+                    name,
+                    content: self.store_file(sink, meter)?,
+                },
+                None,
+            ),
         })
     }
 
@@ -102,11 +125,18 @@ impl LocalInput {
         meter.add_work(size);
         let (hash, size) = match self.memo.load().hash(stamp) {
             Some(hash) if sink.missing(&[hash])?.is_empty() => (hash, size),
-            Some(hash) => sink.put_hashed(hash, size, file, &self.path).map(|()| (hash, size))?,
+            Some(hash) => sink
+                .put_hashed(hash, size, file, &self.path)
+                .map(|()| (hash, size))?,
             None => sink.put_file(file, &self.path)?,
         };
         let is_executable = is_executable(&metadata);
-        let content = FileContent { hash, size, is_executable, location: FileLocation::Blob };
+        let content = FileContent {
+            hash,
+            size,
+            is_executable,
+            location: FileLocation::Blob,
+        };
         self.memo.replace([(stamp, &content)].into_iter());
         Ok(content)
     }
@@ -120,11 +150,20 @@ impl LocalInput {
         let known = self.memo.load();
         let unknown = files.iter().filter(|file| known.hash(file.stamp).is_none());
         meter.add_work(unknown.map(|file| file.stamp.size).sum());
-        let mut sink = MeteredSink { inner: sink, meter, sizes: known.blob_sizes() };
+        let mut sink = MeteredSink {
+            inner: sink,
+            meter,
+            sizes: known.blob_sizes(),
+        };
         let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
         known.packed().for_each(|content| writer.reuse(&content));
         let mut stamps = Vec::with_capacity(files.len());
-        for ListedFile { path, stamp, is_executable } in files {
+        for ListedFile {
+            path,
+            stamp,
+            is_executable,
+        } in files
+        {
             if let Some(hash) = known.hash(stamp) {
                 writer.add_hashed(path.into(), hash, stamp.size, is_executable)?;
                 stamps.push(stamp);
@@ -140,10 +179,16 @@ impl LocalInput {
             stamps.push(stamp);
         }
         drop(known);
-        others.into_iter().try_for_each(|entry| writer.add_entry(entry))?;
+        others
+            .into_iter()
+            .try_for_each(|entry| writer.add_entry(entry))?;
         let stored = writer.finish(&mut |path| regular_file::open(&self.path.join(path)))?;
         // The packs may never arrive, but the next writer asks for each one before it reuses it.
-        self.memo.replace(stamps.into_iter().zip(stored.tree.files().map(|(_, content)| content)));
+        self.memo.replace(
+            stamps
+                .into_iter()
+                .zip(stored.tree.files().map(|(_, content)| content)),
+        );
         Ok(stored)
     }
 }
@@ -155,7 +200,9 @@ impl Listing {
         walk.may_follow = Box::new(|_| true);
         // `DAGMAR_DIR` may have given it another name.
         let state = project.state().canonicalize().ok();
-        let state = state.as_ref().and_then(|state| state.strip_prefix(root).ok());
+        let state = state
+            .as_ref()
+            .and_then(|state| state.strip_prefix(root).ok());
         let (mut listing, mut name_bytes) = (Listing::default(), 0);
         for found in walk {
             let (path, found) = found?;
@@ -187,13 +234,23 @@ impl Listing {
             Found::File => {
                 let metadata = metadata()?;
                 let (stamp, is_executable) = (FileStamp::of(&metadata), is_executable(&metadata));
-                self.files.push(ListedFile { path, stamp, is_executable });
+                self.files.push(ListedFile {
+                    path,
+                    stamp,
+                    is_executable,
+                });
             }
             Found::Link(target) => {
                 metadata()?;
-                self.others.push(Entry { path, kind: EntryKind::Link(target.into()) });
+                self.others.push(Entry {
+                    path,
+                    kind: EntryKind::Link(target.into()),
+                });
             }
-            Found::EmptyDir => self.others.push(Entry { path, kind: EntryKind::EmptyDir }),
+            Found::EmptyDir => self.others.push(Entry {
+                path,
+                kind: EntryKind::EmptyDir,
+            }),
             Found::Unsupported(reason) => return Err(reason.error(location)),
         }
         Ok(())
@@ -210,7 +267,8 @@ struct MeteredSink<'a> {
 impl BlobSink for MeteredSink<'_> {
     fn missing(&mut self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
         let missing = self.inner.missing(blobs)?;
-        self.meter.add_work(missing.iter().filter_map(|blob| self.sizes.get(blob)).sum());
+        self.meter
+            .add_work(missing.iter().filter_map(|blob| self.sizes.get(blob)).sum());
         Ok(missing)
     }
 
@@ -251,7 +309,11 @@ fn read_error(path: &Path) -> impl Fn(io::Error) -> Error {
 
 /// In the user's cache, because several projects and clusters may read the same data.
 fn memo_dir() -> Option<PathBuf> {
-    let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|it| it.is_absolute());
+    let variable = |name| {
+        std::env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|it| it.is_absolute())
+    };
     let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")))?;
     Some(cache.join("dagmar").join("hashes"))
 }
@@ -281,7 +343,10 @@ mod tests {
         symlink("../3fa9", root.join("weights.bin")).unwrap();
         symlink("weights.bin", root.join("latest")).unwrap();
         let Listing { files, others } = list(&root).unwrap();
-        assert_eq!((&*files[0].path, files[0].stamp.size), (Path::new("weights.bin"), 7));
+        assert_eq!(
+            (&*files[0].path, files[0].stamp.size),
+            (Path::new("weights.bin"), 7)
+        );
         assert_eq!((files.len(), others.len()), (1, 1));
         for target in ["gone", "../gone", "..", "broken"] {
             symlink(target, root.join("broken")).unwrap();
@@ -301,12 +366,21 @@ mod tests {
         let (other, memo) = (vec![2; size], HashMemo::new(&memos, &root));
         memo.append(list(&root).unwrap().files[0].stamp, Digest::of(&other));
 
-        let (store, notices) =
-            (BlobStore::open(&dir.path().join("s")).unwrap(), Notices::default());
-        let input = LocalInput { path: root.clone(), listing: None, memo };
+        let (store, notices) = (
+            BlobStore::open(&dir.path().join("s")).unwrap(),
+            Notices::default(),
+        );
+        let input = LocalInput {
+            path: root.clone(),
+            listing: None,
+            memo,
+        };
         let meter = Meter::new(&notices, "data", DataMode::Upload);
         let store_dir = |sink: &mut dyn BlobSink| input.store_dir(list(&root)?, sink, &meter);
-        assert_eq!(store_dir(&mut store.writer().unwrap()).unwrap_err().code, Code::BadProject);
+        assert_eq!(
+            store_dir(&mut store.writer().unwrap()).unwrap_err().code,
+            Code::BadProject
+        );
 
         let mut sink = store.writer().unwrap();
         sink.put_bytes(Digest::of(&other), other.clone()).unwrap();

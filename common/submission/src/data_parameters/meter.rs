@@ -18,8 +18,15 @@ pub(super) struct Meter<'a> {
 impl<'a> Meter<'a> {
     pub fn new(notices: &'a Notices, parameter: &str, mode: DataMode) -> Self {
         let (parameter, is_dry_run) = (parameter.to_owned(), mode != DataMode::Upload);
-        let progress = DataProgress { parameter, is_dry_run, ..DataProgress::default() };
-        Meter { notices, state: Mutex::new((progress, Instant::now())) }
+        let progress = DataProgress {
+            parameter,
+            is_dry_run,
+            ..DataProgress::default()
+        };
+        Meter {
+            notices,
+            state: Mutex::new((progress, Instant::now())),
+        }
     }
 
     /// Adds to the work that has to be done.

@@ -72,7 +72,9 @@ impl SubmissionBuilder<'_> {
             listed.push((name, markers, inputs, value));
         }
         for (name, markers, inputs, value) in listed {
-            let references = self.store(name, markers, inputs, mode).map_err(in_parameter(name))?;
+            let references = self
+                .store(name, markers, inputs, mode)
+                .map_err(in_parameter(name))?;
             let mut references = references.into_iter();
             let mut next = || references.next().ok_or_else(skipped_upload);
             *value = match value.as_text() {
@@ -103,9 +105,10 @@ impl SubmissionBuilder<'_> {
         let list = |marker: &Marker| match marker {
             Marker::Pickle { file, .. } => local(ParameterKind::File, file),
             Marker::Path { location, kind } if !bucket::is_url(location) => local(*kind, location),
-            Marker::Path { location, kind: ParameterKind::Dir } => {
-                bucket::pin_dir(location).map(Input::BucketDir)
-            }
+            Marker::Path {
+                location,
+                kind: ParameterKind::Dir,
+            } => bucket::pin_dir(location).map(Input::BucketDir),
             Marker::Path { location, .. } => bucket::pin_file(location).map(Input::BucketFile),
         };
         markers.iter().map(list).collect()
@@ -124,7 +127,9 @@ impl SubmissionBuilder<'_> {
         let (mut listed, mut references, mut listings) = (Some(inputs), Vec::new(), Vec::new());
         let mut write = |sink: &mut dyn BlobSink| {
             // A listing can be too large to keep a copy of, and an upload is rarely repeated.
-            let inputs = listed.take().map_or_else(|| self.list(parameter, markers), Ok)?;
+            let inputs = listed
+                .take()
+                .map_or_else(|| self.list(parameter, markers), Ok)?;
             references.clear();
             for (marker, input) in markers.iter().zip(inputs) {
                 let name = match marker {
@@ -154,8 +159,9 @@ impl SubmissionBuilder<'_> {
             DataMode::DryRun | DataMode::Listings => write(&mut HashOnly(&on_progress))?,
         }
         for listing in listings {
-            self.service
-                .upload(&|_| {}, &mut |sink| listing.clone().store_listing(sink).map(drop))?;
+            self.service.upload(&|_| {}, &mut |sink| {
+                listing.clone().store_listing(sink).map(drop)
+            })?;
         }
         Ok(references)
     }
@@ -166,7 +172,13 @@ fn skipped_upload() -> Error {
 }
 
 fn with_listing(name: PathBuf, stored: StoredTree) -> (DataRef, Option<Tree>) {
-    (DataRef::Dir { name, tree: stored.reference }, Some(stored.tree))
+    (
+        DataRef::Dir {
+            name,
+            tree: stored.reference,
+        },
+        Some(stored.tree),
+    )
 }
 
 fn in_parameter(name: &str) -> impl Fn(Error) -> Error {
@@ -184,7 +196,13 @@ fn reference_name(project: &ProjectDir, location: &str) -> Option<PathBuf> {
     } else if let Some(name) = Path::new(location).file_name() {
         name.to_owned()
     } else {
-        project.root().join(location).canonicalize().ok()?.file_name().map(OsStr::to_owned)?
+        project
+            .root()
+            .join(location)
+            .canonicalize()
+            .ok()?
+            .file_name()
+            .map(OsStr::to_owned)?
     };
     Some(PathBuf::from(name)).filter(|name| is_plain_path(name))
 }
@@ -193,7 +211,9 @@ fn reference_name(project: &ProjectDir, location: &str) -> Option<PathBuf> {
 pub(crate) fn data_path(project: &ProjectDir, location: &str) -> Option<String> {
     let path = project.root().join(location).canonicalize().ok()?;
     let metadata = path.metadata().ok()?;
-    let inside = path.strip_prefix(project.root().canonicalize().ok()?).ok()?;
+    let inside = path
+        .strip_prefix(project.root().canonicalize().ok()?)
+        .ok()?;
     let is_data = metadata.is_dir() || metadata.len() > PROJECT_FILE_BYTES_MAX;
     (is_data && is_plain_path(inside)).then(|| display_path(inside))
 }
@@ -219,7 +239,11 @@ mod tests {
             ("s3://bucket/2026/images/", "images"),
             ("s3://bucket/key.bin?endpoint=http://host/x", "key.bin"),
         ] {
-            assert_eq!(reference_name(&project, location), Some(name.into()), "{location}");
+            assert_eq!(
+                reference_name(&project, location),
+                Some(name.into()),
+                "{location}"
+            );
         }
     }
 
@@ -229,9 +253,22 @@ mod tests {
         let root = dir.path().join("project");
         fs::create_dir_all(root.join("data/raw")).unwrap();
         fs::write(root.join("small"), "x").unwrap();
-        fs::write(root.join("large"), vec![0; PROJECT_FILE_BYTES_MAX as usize + 1]).unwrap();
+        fs::write(
+            root.join("large"),
+            vec![0; PROJECT_FILE_BYTES_MAX as usize + 1],
+        )
+        .unwrap();
         let project = ProjectDir::new(&root, None);
         let paths = ["./data/raw/", "large", "small", ".", ".."].map(|it| data_path(&project, it));
-        assert_eq!(paths, [Some("data/raw".into()), Some("large".into()), None, None, None]);
+        assert_eq!(
+            paths,
+            [
+                Some("data/raw".into()),
+                Some("large".into()),
+                None,
+                None,
+                None
+            ]
+        );
     }
 }

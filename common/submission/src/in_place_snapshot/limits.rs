@@ -35,8 +35,12 @@ impl Default for SnapshotLimits {
 }
 
 impl SnapshotLimits {
-    pub const VARIABLES: [&str; 4] =
-        [FILES_VARIABLE, SIZE_VARIABLE, FILE_SIZE_VARIABLE, HASHED_SIZE_VARIABLE];
+    pub const VARIABLES: [&str; 4] = [
+        FILES_VARIABLE,
+        SIZE_VARIABLE,
+        FILE_SIZE_VARIABLE,
+        HASHED_SIZE_VARIABLE,
+    ];
 
     pub fn from_environment() -> Result<Self, Error> {
         let default = SnapshotLimits::default();
@@ -59,6 +63,9 @@ fn read<T>(
     };
     let text = value.to_string_lossy();
     parse(&text).map(Some).map_err(|expected| {
-        Error::new(Code::Usage, format!("invalid {name} \"{}\": {expected}", sanitize(&text)))
+        Error::new(
+            Code::Usage,
+            format!("invalid {name} \"{}\": {expected}", sanitize(&text)),
+        )
     })
 }

@@ -62,9 +62,20 @@ struct IgnoreFile {
 
 impl<'a> Listing<'a> {
     pub fn new(root: &'a Path, exclusions: &'a Exclusions<'a>, limits: SnapshotLimits) -> Self {
-        let remaining_entries = limits.files.saturating_mul(ENTRIES_PER_FILE).max(ENTRIES_MIN);
+        let remaining_entries = limits
+            .files
+            .saturating_mul(ENTRIES_PER_FILE)
+            .max(ENTRIES_MIN);
         let (files, unreadable) = Default::default();
-        Listing { root, exclusions, limits, files, unreadable, stored_bytes: 0, remaining_entries }
+        Listing {
+            root,
+            exclusions,
+            limits,
+            files,
+            unreadable,
+            stored_bytes: 0,
+            remaining_entries,
+        }
     }
 
     pub fn add_tracked(&mut self, checkout: &Checkout) -> Result<(), Exceeded> {
@@ -75,7 +86,9 @@ impl<'a> Listing<'a> {
         for path in &checkout.tracked {
             let location = self.root.join(path);
             if !path.iter().any(|name| is_skipped(name.as_bytes()))
-                && !environments.iter().any(|environment| path.starts_with(environment))
+                && !environments
+                    .iter()
+                    .any(|environment| path.starts_with(environment))
                 && !self.exclusions.contains(&location)
             {
                 self.add(path.clone(), fs::symlink_metadata(location))?;
@@ -86,14 +99,19 @@ impl<'a> Listing<'a> {
 
     /// Adds all other files that are not ignored, or none of them.
     pub fn add_untracked(&mut self, checkout: Option<&Checkout>) -> Result<(), Exceeded> {
-        let outer = checkout.iter().flat_map(|checkout| &checkout.outer_ignore_files);
+        let outer = checkout
+            .iter()
+            .flat_map(|checkout| &checkout.outer_ignore_files);
         let mut scope = Scope {
             checkout,
-            rules: outer.map(|(directory, path)| IgnoreFile::new(directory, path)).collect(),
+            rules: outer
+                .map(|(directory, path)| IgnoreFile::new(directory, path))
+                .collect(),
             skips_hidden: std::env::home_dir().is_some_and(|home| home.starts_with(self.root)),
         };
         let tracked = self.files.len();
-        self.walk(Path::new(""), &mut scope).inspect_err(|_| self.files.truncate(tracked))
+        self.walk(Path::new(""), &mut scope)
+            .inspect_err(|_| self.files.truncate(tracked))
     }
 
     fn walk(&mut self, directory: &Path, scope: &mut Scope<'_>) -> Result<(), Exceeded> {
@@ -107,7 +125,9 @@ impl<'a> Listing<'a> {
         let outer_rules = (!is_root && has(".git")).then(|| std::mem::take(&mut scope.rules));
         let depth = scope.rules.len();
         if has(IGNORE_FILE) {
-            scope.rules.push(IgnoreFile::new(&location, &location.join(IGNORE_FILE)));
+            scope
+                .rules
+                .push(IgnoreFile::new(&location, &location.join(IGNORE_FILE)));
         }
         for (name, kind) in entries {
             let (path, location) = (directory.join(&name), location.join(&name));
@@ -143,8 +163,10 @@ impl<'a> Listing<'a> {
         };
         let mut found = Vec::new();
         for entry in entries {
-            self.remaining_entries =
-                self.remaining_entries.checked_sub(1).ok_or(Exceeded::Files)?;
+            self.remaining_entries = self
+                .remaining_entries
+                .checked_sub(1)
+                .ok_or(Exceeded::Files)?;
             match entry.and_then(|entry| Ok((PathBuf::from(entry.file_name()), entry.file_type()?)))
             {
                 Ok(entry) => found.push(entry),
@@ -186,7 +208,10 @@ pub fn has_vanished(error: &io::Error) -> bool {
 }
 
 fn is_skipped(name: &[u8]) -> bool {
-    SKIPPED_NAMES.iter().any(|skipped| skipped.as_bytes() == name) || name == STATE_DIR.as_bytes()
+    SKIPPED_NAMES
+        .iter()
+        .any(|skipped| skipped.as_bytes() == name)
+        || name == STATE_DIR.as_bytes()
 }
 
 impl Scope<'_> {
@@ -200,13 +225,19 @@ impl Scope<'_> {
 
     fn ignores(&mut self, location: &Path, kind: FileType) -> bool {
         let mut verdicts = self.rules.iter_mut().rev();
-        verdicts.find_map(|file| file.verdict(location, kind)).unwrap_or(false)
+        verdicts
+            .find_map(|file| file.verdict(location, kind))
+            .unwrap_or(false)
     }
 }
 
 impl IgnoreFile {
     fn new(directory: &Path, path: &Path) -> Self {
-        IgnoreFile { directory: directory.to_owned(), path: path.to_owned(), compiled: None }
+        IgnoreFile {
+            directory: directory.to_owned(),
+            path: path.to_owned(),
+            compiled: None,
+        }
     }
 
     /// Whether the path is ignored; None if no rule matches it.

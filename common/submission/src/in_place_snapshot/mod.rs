@@ -74,7 +74,11 @@ pub fn record(
     context.in_place_snapshot = snapshot;
     context.snapshot_time = Some(started_at);
     context.snapshot_gaps = gaps.all;
-    context.code_identities = vec![CodeIdentity { since: started_at, snapshot, ..identity }];
+    context.code_identities = vec![CodeIdentity {
+        since: started_at,
+        snapshot,
+        ..identity
+    }];
     Ok(())
 }
 
@@ -89,12 +93,17 @@ fn take(
     let memo_directory = service.local_worker()?.state_directory().join(MEMO_DIR);
     let (root, listed_at) = (project.root(), SystemTime::now());
     let lookup = CodeLookup::start(root);
-    let (checkout, exclusions) = (Checkout::open(root), Exclusions::of(project, graph, context));
+    let (checkout, exclusions) = (
+        Checkout::open(root),
+        Exclusions::of(project, graph, context),
+    );
     let files = list(root, checkout.as_ref(), &exclusions, limits, gaps)?;
     let is_complete = gaps.unexpected.is_empty();
     let secrets = SecretValues::of(root, graph);
     let has_secret = |path: &Path| {
-        checkout.as_ref().is_none_or(|checkout| !checkout.tracked.contains(path))
+        checkout
+            .as_ref()
+            .is_none_or(|checkout| !checkout.tracked.contains(path))
             && path != Path::new(&context.pipeline_file)
             && secrets.occur_in(&root.join(path), limits.file_bytes)
     };
@@ -155,7 +164,11 @@ fn list(
         }
         gaps.add_unexpected(format!("all untracked files ({})", describe(exceeded)));
     }
-    let Listing { mut files, mut unreadable, .. } = listing;
+    let Listing {
+        mut files,
+        mut unreadable,
+        ..
+    } = listing;
     unreadable.sort();
     if let Some(names) = list_paths(&unreadable) {
         gaps.add_unexpected(format!("{names} (unreadable)"));
@@ -256,7 +269,13 @@ struct SnapshotWriter<'a> {
 impl SnapshotWriter<'_> {
     /// Reads only the files that the memo does not know, and stores only what is new.
     fn write(&self, sink: &mut dyn BlobSink) -> Result<(StoredTree, Skipped), Error> {
-        let (mut sink, known) = (OnlyMissing { sink, has_written: false }, self.memo.load());
+        let (mut sink, known) = (
+            OnlyMissing {
+                sink,
+                has_written: false,
+            },
+            self.memo.load(),
+        );
         // A remembered file may change or vanish just when it has to be stored again. Without the
         // memo, each file is opened only once.
         let written = self.write_with(&mut sink, &known);
@@ -303,7 +322,10 @@ impl SnapshotWriter<'_> {
             match self.read(&path, metadata, hash) {
                 Ok(Source::Link(target)) if stays_inside(&path, &target) => {
                     let kind = EntryKind::Link(target.into());
-                    writer.add_entry(Entry { path: path.into(), kind })?;
+                    writer.add_entry(Entry {
+                        path: path.into(),
+                        kind,
+                    })?;
                 }
                 Ok(Source::Link(_)) => skipped.outside_links.push(path),
                 Ok(Source::Remembered(hash)) => {
@@ -312,7 +334,12 @@ impl SnapshotWriter<'_> {
                 Ok(Source::Open(file)) => _ = writer.add_file(path, file)?,
                 Ok(Source::HashOnly(hash)) => {
                     let location = FileLocation::Unstored;
-                    let content = FileContent { hash, size, is_executable, location };
+                    let content = FileContent {
+                        hash,
+                        size,
+                        is_executable,
+                        location,
+                    };
                     writer.add_entry(Entry::file(path, content))?;
                 }
                 Err(error) if has_vanished(&error) => {}

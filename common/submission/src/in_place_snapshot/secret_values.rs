@@ -23,9 +23,15 @@ impl SecretValues {
                 secrets.push(secret);
             }
         }
-        let values = secrets.into_iter().filter_map(|(source, name)| look_up(root, source, name));
+        let values = secrets
+            .into_iter()
+            .filter_map(|(source, name)| look_up(root, source, name));
         let values = values.map(|value| value.trim().to_owned());
-        SecretValues(values.filter(|value| value.len() >= VALUE_BYTES_MIN).collect())
+        SecretValues(
+            values
+                .filter(|value| value.len() >= VALUE_BYTES_MIN)
+                .collect(),
+        )
     }
 
     /// Whether a value occurs in the first `bytes_max` bytes of a file.
@@ -43,14 +49,20 @@ impl SecretValues {
 
 fn look_up(root: &Path, source: &SecretSource, name: &str) -> Option<String> {
     // Reading a pipe would take the secret away from the step.
-    let read = |path: &Path| path.is_file().then(|| fs::read_to_string(path).ok()).flatten();
+    let read = |path: &Path| {
+        path.is_file()
+            .then(|| fs::read_to_string(path).ok())
+            .flatten()
+    };
     match source {
         SecretSource::Environment { prefix, suffix } => {
             env::var(format!("{prefix}{name}{suffix}")).ok()
         }
         SecretSource::Dotenv { file } => {
             let text = read(&root.join(file))?;
-            dotenv::parse(&text, &|name| env::var(name).ok()).remove(name)?.ok()
+            dotenv::parse(&text, &|name| env::var(name).ok())
+                .remove(name)?
+                .ok()
         }
         SecretSource::Files { folder } if !folder.is_empty() => read(&root.join(folder).join(name)),
         _ => None,

@@ -20,8 +20,15 @@ impl Fixture {
         let dir = TempDir::new().unwrap();
         let project = ProjectDir::new(&dir.path().canonicalize().unwrap(), None);
         let store = BlobStore::open(&project.state().join("catalog")).unwrap();
-        let fixture = Fixture { project, store, limits: SnapshotLimits::default(), _dir: dir };
-        names.split_whitespace().for_each(|name| fixture.write(name, name));
+        let fixture = Fixture {
+            project,
+            store,
+            limits: SnapshotLimits::default(),
+            _dir: dir,
+        };
+        names
+            .split_whitespace()
+            .for_each(|name| fixture.write(name, name));
         fixture
     }
 
@@ -34,22 +41,36 @@ impl Fixture {
     fn track(&self, names: &str) {
         let repository = Repository::init(self.project.root()).unwrap();
         let mut index = repository.index().unwrap();
-        names.split_whitespace().for_each(|name| index.add_path(Path::new(name)).unwrap());
+        names
+            .split_whitespace()
+            .for_each(|name| index.add_path(Path::new(name)).unwrap());
         index.write().unwrap();
     }
 
     fn snapshot(&self) -> (Option<StoredTree>, Gaps) {
         let (root, limits, mut gaps) = (self.project.root(), self.limits, Gaps::default());
         let exclusions = Exclusions::of(&self.project, &Graph::default(), &RunContext::default());
-        let Some(files) = list(root, Checkout::open(root).as_ref(), &exclusions, limits, &mut gaps)
-        else {
+        let Some(files) = list(
+            root,
+            Checkout::open(root).as_ref(),
+            &exclusions,
+            limits,
+            &mut gaps,
+        ) else {
             return (None, gaps);
         };
         let memo = HashMemo::new(&self.project.state().join(MEMO_DIR), root);
         // All files count as settled.
         let listed_at = SystemTime::now() + Duration::from_secs(60);
         let (writer, mut written) = (
-            SnapshotWriter { root, files: &files, limits, listed_at, memo, has_secret: &|_| false },
+            SnapshotWriter {
+                root,
+                files: &files,
+                limits,
+                listed_at,
+                memo,
+                has_secret: &|_| false,
+            },
             None,
         );
         let mut write = |sink: &mut dyn BlobSink| writer.write(sink).map(|it| written = Some(it));
@@ -76,11 +97,16 @@ fn outside_git_hidden_files_are_recorded_but_no_credentials_and_no_environments(
     symlink("a.py", fixture.project.root().join("inside")).unwrap();
     symlink("/etc", fixture.project.root().join("outside")).unwrap();
     for _ in ["read", "remembered"] {
-        assert_eq!(fixture.paths(), ".config/tool.toml .gitignore .python-version a.py inside");
+        assert_eq!(
+            fixture.paths(),
+            ".config/tool.toml .gitignore .python-version a.py inside"
+        );
     }
     let gaps = fixture.snapshot().1;
-    let expected =
-        [".config/gh/hosts.yml, .env, key (credentials)", "outside (links that leave the project)"];
+    let expected = [
+        ".config/gh/hosts.yml, .env, key (credentials)",
+        "outside (links that leave the project)",
+    ];
     assert_eq!(gaps.all, expected);
     assert_eq!(gaps.warning(), None);
 }
@@ -103,18 +129,34 @@ fn large_files_are_recorded_by_hash_up_to_a_total() {
     let (stored, gaps) = fixture.snapshot();
     let tree = stored.unwrap().tree;
     let large = tree.resolve_file(Path::new("large")).unwrap();
-    assert_eq!((large.hash, large.is_available()), (Digest::of(b"large"), false));
+    assert_eq!(
+        (large.hash, large.is_available()),
+        (Digest::of(b"large"), false)
+    );
     assert!(!fixture.store.contains(large.hash));
     assert_eq!(tree.get(Path::new("the-largest")), None);
-    assert!(gaps.warning().unwrap().contains("the-largest (large files exceed"));
+    assert!(
+        gaps.warning()
+            .unwrap()
+            .contains("the-largest (large files exceed")
+    );
 }
 
 #[test]
 fn an_oversized_project_keeps_only_its_tracked_files() {
-    let few_files = SnapshotLimits { files: 2, ..SnapshotLimits::default() };
-    let few_bytes = SnapshotLimits { stored_bytes: 12, ..SnapshotLimits::default() };
+    let few_files = SnapshotLimits {
+        files: 2,
+        ..SnapshotLimits::default()
+    };
+    let few_bytes = SnapshotLimits {
+        stored_bytes: 12,
+        ..SnapshotLimits::default()
+    };
     for limits in [few_files, few_bytes] {
-        let fixture = Fixture { limits, ..Fixture::with("a.py data/1 data/2") };
+        let fixture = Fixture {
+            limits,
+            ..Fixture::with("a.py data/1 data/2")
+        };
         let (stored, gaps) = fixture.snapshot();
         assert!(stored.is_none() && gaps.all[0].starts_with("all files ("));
         fixture.track("a.py");
@@ -142,7 +184,15 @@ fn only_changes_are_stored_and_no_pack_keeps_an_old_version() {
 fn collected_blobs_are_stored_again() {
     let fixture = Fixture::with("a b");
     fixture.snapshot();
-    fixture.store.remove(&fixture.store.list().unwrap()).unwrap();
+    fixture
+        .store
+        .remove(&fixture.store.list().unwrap())
+        .unwrap();
     let stored = fixture.snapshot().0.unwrap();
-    assert!(stored.blobs.iter().all(|blob| fixture.store.contains(*blob)));
+    assert!(
+        stored
+            .blobs
+            .iter()
+            .all(|blob| fixture.store.contains(*blob))
+    );
 }

@@ -25,23 +25,30 @@ pub(super) struct Failures {
 impl Failures {
     pub fn for_step(step: &str, status: RunStatus) -> Failures {
         let section = step.rfind('.').map_or("", |dot| &step[..=dot]);
-        Failures { section: section.to_owned(), status, ..Failures::default() }
+        Failures {
+            section: section.to_owned(),
+            status,
+            ..Failures::default()
+        }
     }
 
     /// Takes the entries of the run log in order.
     pub fn push(&mut self, entry: &RunLogEntry) {
         match entry {
             RunLogEntry::Frame(frame) => {
-                self.frames.retain(|(outer, _)| is_below(&frame.path, outer));
+                self.frames
+                    .retain(|(outer, _)| is_below(&frame.path, outer));
                 self.frames.push((frame.path.clone(), frame.label.clone()));
             }
             RunLogEntry::Node(node)
                 if node.status == NodeStatus::Failed && node.path.starts_with(&self.section) =>
             {
                 // A composite is reported only if no step in it has failed.
-                self.reported.retain(|(outer, _)| !is_below(&node.path, outer));
+                self.reported
+                    .retain(|(outer, _)| !is_below(&node.path, outer));
                 if self.reported.len() < FAILURES_REPORTED_MAX {
-                    self.reported.push((node.path.clone(), self.format_failure(node)));
+                    self.reported
+                        .push((node.path.clone(), self.format_failure(node)));
                 }
             }
             _ => {}
@@ -49,10 +56,15 @@ impl Failures {
     }
 
     fn format_failure(&self, node: &NodeRecord) -> String {
-        let item = self.frames.iter().rfind(|(frame, _)| is_below(&node.path, frame));
+        let item = self
+            .frames
+            .iter()
+            .rfind(|(frame, _)| is_below(&node.path, frame));
         let item = item.filter(|(_, label)| !label.is_empty());
         let last = node.attempts.last();
-        let reason = last.and_then(|last| last.reason).filter(|_| node.reason.is_empty());
+        let reason = last
+            .and_then(|last| last.reason)
+            .filter(|_| node.reason.is_empty());
         let item = item.map(|(_, label)| Value::infer(label).raw_json().to_owned());
         let reason = reason.map_or_else(|| node.reason.to_string(), display::exit_reason);
         let last_lines = last.map_or("", |last| &*last.last_lines);
@@ -69,30 +81,45 @@ impl Failures {
     ) -> Option<PrecedingSteps> {
         let nodes = graph.section(section);
         let is_finalizer = |node| {
-            graph.condition(section, node).is_some_and(|condition| condition.finalizer.is_some())
+            graph
+                .condition(section, node)
+                .is_some_and(|condition| condition.finalizer.is_some())
         };
         let is_cleanup = is_finalizer(step);
         let precedes = |node: NodeNo| {
             if is_cleanup {
                 !is_finalizer(node)
             } else {
-                nodes.edges(node).iter().any(|edge| edge == (EdgeKind::OnFailure, step))
+                nodes
+                    .edges(node)
+                    .iter()
+                    .any(|edge| edge == (EdgeKind::OnFailure, step))
             }
         };
-        let names: Vec<&str> =
-            nodes.nodes().filter(|node| precedes(*node)).map(|node| nodes.name(node)).collect();
-        let name_of = |path: &str| path[self.section.len()..].split('.').next().map(str::to_owned);
+        let names: Vec<&str> = nodes
+            .nodes()
+            .filter(|node| precedes(*node))
+            .map(|node| nodes.name(node))
+            .collect();
+        let name_of = |path: &str| {
+            path[self.section.len()..]
+                .split('.')
+                .next()
+                .map(str::to_owned)
+        };
         let reported = self
             .reported
             .iter()
             .filter(|(path, _)| name_of(path).is_some_and(|name| names.contains(&name.as_str())));
         // They are stored in the run context, whose size is limited.
         let mut budget = LARGE_VALUE_BYTES;
-        let reported = reported.map(|(_, failure)| failure.clone()).take_while(|text| {
-            let remaining = budget.checked_sub(text.len());
-            budget = remaining.unwrap_or_default();
-            remaining.is_some()
-        });
+        let reported = reported
+            .map(|(_, failure)| failure.clone())
+            .take_while(|text| {
+                let remaining = budget.checked_sub(text.len());
+                budget = remaining.unwrap_or_default();
+                remaining.is_some()
+            });
         let reported: Vec<String> = reported.collect();
         if !is_cleanup && reported.is_empty() {
             return None;
@@ -111,5 +138,6 @@ impl Failures {
 }
 
 fn is_below(path: &str, outer: &str) -> bool {
-    path.strip_prefix(outer).is_some_and(|rest| rest.starts_with('.'))
+    path.strip_prefix(outer)
+        .is_some_and(|rest| rest.starts_with('.'))
 }

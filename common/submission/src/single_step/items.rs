@@ -26,18 +26,31 @@ pub(super) fn item_values(
     let Some(request) = ItemsRequest::new(items, |name| outer.get(name).cloned()) else {
         return Ok(Values::new());
     };
-    let list = request.compute(&StoredItems(&ServiceBlobs(service))).map_err(|error| {
-        let name = items.item_names().next().unwrap_or_default();
-        Error::new(Code::NotFound, format!("cannot list the items of the map: {error}"))
+    let list = request
+        .compute(&StoredItems(&ServiceBlobs(service)))
+        .map_err(|error| {
+            let name = items.item_names().next().unwrap_or_default();
+            Error::new(
+                Code::NotFound,
+                format!("cannot list the items of the map: {error}"),
+            )
             .with_help(format!("add -p {name}=VALUE to give the step its item"))
-    })?;
+        })?;
     let item = json_list::items(&list).nth(index as usize).ok_or_else(|| {
         let count = format_count(json_list::items(&list).count() as u64, "item");
-        let owner = items.plain_source().map_or("the map".to_owned(), |name| format!("`{name}`"));
-        Error::new(Code::NotFound, format!("item {index} not found: {owner} has {count}"))
-            .with_help("item indices start at 0")
+        let owner = items
+            .plain_source()
+            .map_or("the map".to_owned(), |name| format!("`{name}`"));
+        Error::new(
+            Code::NotFound,
+            format!("item {index} not found: {owner} has {count}"),
+        )
+        .with_help("item indices start at 0")
     })?;
-    Ok(items.bindings(item).map(|(name, json)| (name.into(), Value::from_raw_json(json))).collect())
+    Ok(items
+        .bindings(item)
+        .map(|(name, json)| (name.into(), Value::from_raw_json(json)))
+        .collect())
 }
 
 /// Downloads each blob that is opened, and keeps none.

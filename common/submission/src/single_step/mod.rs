@@ -50,17 +50,27 @@ impl SubmissionBuilder<'_> {
         path: &str,
         attempt: Option<u32>,
     ) -> Result<RecordedStep, Error> {
-        let latest =
-            if reference == "@latest" { self.latest_full_run(&source.file)? } else { None };
+        let latest = if reference == "@latest" {
+            self.latest_full_run(&source.file)?
+        } else {
+            None
+        };
         let run = latest.map_or_else(|| self.service.resolve(reference), Ok)?;
         let run_log = self.service.run_log(&run)?;
         source.scheduled_time = run_log.record.context.scheduled_time;
-        source.data_paths.clone_from(&run_log.record.context.data_paths);
+        source
+            .data_paths
+            .clone_from(&run_log.record.context.data_paths);
         let inputs = StepInputs::recorded(run_log, path, attempt)?;
         let is_recorded = |variable: &str| {
-            inputs.values.iter().any(|(name, _)| parameter::variable(name) == variable)
+            inputs
+                .values
+                .iter()
+                .any(|(name, _)| parameter::variable(name) == variable)
         };
-        source.environment.retain(|(variable, _)| !is_recorded(variable));
+        source
+            .environment
+            .retain(|(variable, _)| !is_recorded(variable));
         source.inherited.clone_from(&inputs.values);
         Ok(RecordedStep { run, inputs })
     }
@@ -73,7 +83,11 @@ impl SubmissionBuilder<'_> {
         let (file, mut is_of_file) = (file.display().to_string(), BTreeMap::new());
         for run in &runs {
             is_of_file.entry(run.pipeline.clone()).or_insert_with(|| {
-                let recorded = || self.service.run_log(&run.run_id).map(|it| it.record.context);
+                let recorded = || {
+                    self.service
+                        .run_log(&run.run_id)
+                        .map(|it| it.record.context)
+                };
                 run.pipeline == file || recorded().is_ok_and(|it| it.pipeline_file == file)
             });
         }
@@ -98,9 +112,14 @@ impl SubmissionBuilder<'_> {
             .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
         let (from, inputs) = recorded.map(|it| (it.run, it.inputs)).unzip();
         let mut inputs = inputs.unwrap_or_default();
-        let explicit = source.arguments.iter().filter_map(|argument| argument.split_once('='));
+        let explicit = source
+            .arguments
+            .iter()
+            .filter_map(|argument| argument.split_once('='));
         let explicit: Vec<&str> = explicit.map(|(name, _)| name).collect();
-        inputs.overrides.extend(explicit.iter().copied().map(Arc::from));
+        inputs
+            .overrides
+            .extend(explicit.iter().copied().map(Arc::from));
         let mut step =
             SingleStep::extract(&full_graph, step, pipeline.parameters, inputs, self.service)?;
         step.set_arguments(&explicit);
@@ -159,7 +178,9 @@ impl StepInputs {
         let graph = run_log.decode_graph()?;
         let completed = only_task_of_frame(&graph, path);
         let path = completed.as_deref().unwrap_or(path);
-        let RunLog { record, entries, .. } = run_log;
+        let RunLog {
+            record, entries, ..
+        } = run_log;
         let (mut found, mut failures) = (None, Failures::for_step(path, record.status));
         for entry in entries {
             unfold(entry?, &mut |entry| {
@@ -175,9 +196,9 @@ impl StepInputs {
         let run = &record.run_id;
         let step = found.ok_or_else(|| no_such_step(run, path))?;
         let chosen = match attempt {
-            Some(number) => {
-                step.attempt(number).ok_or_else(|| no_such_attempt(run, path, number))?
-            }
+            Some(number) => step
+                .attempt(number)
+                .ok_or_else(|| no_such_attempt(run, path, number))?,
             None => step.attempts.last().ok_or_else(|| {
                 Error::new(
                     Code::NotFound,
@@ -196,13 +217,21 @@ impl StepInputs {
         let overrides = recorded.iter().map(|(name, _)| name.clone()).collect();
         let merged = record.initial_parameters.iter().cloned().chain(recorded);
         let (artifacts, values) = merged.partition(|(name, _)| OutputKind::File.matches(name));
-        Ok(StepInputs { values, overrides, snapshot, artifacts, failures })
+        Ok(StepInputs {
+            values,
+            overrides,
+            snapshot,
+            artifacts,
+            failures,
+        })
     }
 }
 
 /// The recorded parameters of a step, with those of its `with` under the names that they came from.
 fn under_scope_names(graph: &Graph, path: &str, recorded: &[(Arc<str>, Value)]) -> Values {
-    let step = graph.resolve_path(path).and_then(|components| components.last().copied());
+    let step = graph
+        .resolve_path(path)
+        .and_then(|components| components.last().copied());
     let Some(NodeKind::Task(task)) = step.map(|it| graph.section(it.section).kind(it.node)) else {
         return recorded.to_vec();
     };
@@ -234,13 +263,20 @@ impl SingleStep {
         for (composite, frame) in &location.frames {
             let provided =
                 frame_values(composite, *frame, &parameters, &inputs.overrides, service)?;
-            parameters
-                .extend(provided.into_iter().filter(|(name, _)| !inputs.overrides.contains(name)));
+            parameters.extend(
+                provided
+                    .into_iter()
+                    .filter(|(name, _)| !inputs.overrides.contains(name)),
+            );
         }
         parameters.extend(inputs.artifacts);
         let (section, node) = location.node;
         let mut root = SectionBuilder::default();
-        root.node(pipeline.section(section).name(node), NodeKind::Task(TaskNo(0)), true);
+        root.node(
+            pipeline.section(section).name(node),
+            NodeKind::Task(TaskNo(0)),
+            true,
+        );
         let mut task = location.task.clone();
         if let Function::Process(TaskCommand::Python(function)) = &mut task.function {
             // One call has nothing to share a process with, and a debugger needs its own.
@@ -267,14 +303,24 @@ impl SingleStep {
 
     /// Lets `-p` set an entry of `with` by its own name, unless the pipeline has such a parameter.
     fn set_arguments(&mut self, explicit: &[&str]) {
-        let Graph { tasks, parameters: declared, .. } = &mut self.graph;
-        for argument in tasks.iter_mut().flat_map(|task| task.arguments.iter_mut().flatten()) {
+        let Graph {
+            tasks,
+            parameters: declared,
+            ..
+        } = &mut self.graph;
+        for argument in tasks
+            .iter_mut()
+            .flat_map(|task| task.arguments.iter_mut().flatten())
+        {
             let name = argument.name().to_owned();
             if explicit.contains(&name.as_str())
                 && declared.iter().all(|parameter| parameter.name != name)
                 && let Some((_, value)) = self.parameters.iter().find(|(other, _)| **other == *name)
             {
-                *argument = StepArgument::Value { name, value: value.clone() };
+                *argument = StepArgument::Value {
+                    name,
+                    value: value.clone(),
+                };
             }
         }
     }
@@ -282,7 +328,11 @@ impl SingleStep {
     /// Fails if `with` refers to values that the step does not have, and says where they come from.
     fn check_arguments(&self, pipeline: &Graph, from: Option<&RunId>) -> Result<(), Error> {
         let has = |source: &str| self.parameters.iter().any(|(name, _)| **name == *source);
-        let arguments = self.graph.tasks.iter().flat_map(|task| task.arguments.iter().flatten());
+        let arguments = self
+            .graph
+            .tasks
+            .iter()
+            .flat_map(|task| task.arguments.iter().flatten());
         let sources = arguments.filter_map(|argument| Some((argument.name(), argument.source()?)));
         let missing: Vec<_> = sources.filter(|(_, source)| !has(source)).collect();
         if missing.is_empty() {
@@ -293,8 +343,11 @@ impl SingleStep {
         for (name, source) in &missing {
             let mut steps = pipeline.steps();
             let producer = steps.find(|(_, task)| task.returns.iter().any(|it| it.name == *source));
-            let name =
-                if parameter::is_hidden(name) { "an argument".into() } else { format!("`{name}`") };
+            let name = if parameter::is_hidden(name) {
+                "an argument".into()
+            } else {
+                format!("`{name}`")
+            };
             error = error.with_detail(match producer {
                 Some((path, _)) => {
                     format!("{name} comes from the step {}", format_step_path(&path))
@@ -333,12 +386,19 @@ fn frame_values(
     service: &dyn RunService,
 ) -> Result<Values, Error> {
     let index = |name: &Option<String>| -> Values {
-        name.iter().map(|name| (name.as_str().into(), Value::from_json(&frame.into()))).collect()
+        name.iter()
+            .map(|name| (name.as_str().into(), Value::from_json(&frame.into())))
+            .collect()
     };
     Ok(match &composite.mode {
-        CompositeMode::Map { items, index_as, .. } => {
+        CompositeMode::Map {
+            items, index_as, ..
+        } => {
             let mut values = index(index_as);
-            if !items.item_names().all(|name| overrides.iter().any(|it| **it == *name)) {
+            if !items
+                .item_names()
+                .all(|name| overrides.iter().any(|it| **it == *name))
+            {
                 values.extend(items::item_values(items, frame, outer, service)?);
             }
             values
@@ -370,14 +430,20 @@ fn frame_body(graph: &Graph, path: &str) -> Option<SectionNo> {
     let NodeKind::Composite(composite) = graph.section(owner.section).kind(owner.node) else {
         return None;
     };
-    graph.composite(composite).frames_with_key(key).first().map(|(_, body)| *body)
+    graph
+        .composite(composite)
+        .frames_with_key(key)
+        .first()
+        .map(|(_, body)| *body)
 }
 
 /// The path of the task that is the only step of the frame at `path`.
 fn only_task_of_frame(graph: &Graph, path: &str) -> Option<String> {
     let body = graph.section(frame_body(graph, path)?);
     let mut nodes = body.nodes();
-    let (node, None) = (nodes.next()?, nodes.next()) else { return None };
+    let (node, None) = (nodes.next()?, nodes.next()) else {
+        return None;
+    };
     matches!(body.kind(node), NodeKind::Task(_)).then(|| format!("{path}.{}", body.name(node)))
 }
 
@@ -386,7 +452,10 @@ fn not_a_task(graph: &Graph, step: &str, frame_path: &str, body: SectionNo) -> E
     let body = graph.section(body);
     let inner = body.nodes().next().map_or("STEP", |node| body.name(node));
     let inner = format_step_path(&format!("{frame_path}.{inner}"));
-    let message = format!("{} contains other steps and cannot run on its own", sanitize(step));
+    let message = format!(
+        "{} contains other steps and cannot run on its own",
+        sanitize(step)
+    );
     Error::new(Code::Usage, message).with_help(format!("--step '{inner}'    runs one of them"))
 }
 
@@ -403,7 +472,11 @@ fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
         let Some(node) = steps.find(name) else { break };
         match (steps.kind(node), parts.next()) {
             (NodeKind::Task(task), None) => {
-                return Ok(TaskLocation { node: (section, node), task: graph.task(task), frames });
+                return Ok(TaskLocation {
+                    node: (section, node),
+                    task: graph.task(task),
+                    frames,
+                });
             }
             (NodeKind::Composite(composite), Some(key)) => {
                 let composite = graph.composite(composite);
@@ -416,7 +489,9 @@ fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
             }
             (NodeKind::Composite(composite), None) => {
                 let composite = graph.composite(composite);
-                let Some(body) = composite.sections().first().copied() else { break };
+                let Some(body) = composite.sections().first().copied() else {
+                    break;
+                };
                 let frame_path = format!("{path}.{}", composite.frame_key(0, body));
                 return Err(not_a_task(graph, step, &frame_path, body));
             }
@@ -424,16 +499,25 @@ fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
         }
     }
     let root = graph.root();
-    let names: Vec<&str> =
-        root.nodes().map(|node| root.name(node)).take(LISTED_STEPS_MAX).collect();
-    Err(Error::new(Code::NotFound, format!("the pipeline has no task {}", sanitize(step)))
-        .with_detail(format!("available steps: {}", names.join(", "))))
+    let names: Vec<&str> = root
+        .nodes()
+        .map(|node| root.name(node))
+        .take(LISTED_STEPS_MAX)
+        .collect();
+    Err(Error::new(
+        Code::NotFound,
+        format!("the pipeline has no task {}", sanitize(step)),
+    )
+    .with_detail(format!("available steps: {}", names.join(", "))))
 }
 
 fn only_task(graph: &Graph) -> Result<TaskLocation<'_>, Error> {
     let root = graph.root();
     let mut nodes = root.nodes();
-    match (nodes.next().map(|node| (node, root.kind(node))), nodes.next()) {
+    match (
+        nodes.next().map(|node| (node, root.kind(node))),
+        nodes.next(),
+    ) {
         (Some((node, NodeKind::Task(task))), None) => Ok(TaskLocation {
             node: (SectionNo(0), node),
             task: graph.task(task),

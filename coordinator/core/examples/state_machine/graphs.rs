@@ -17,7 +17,11 @@ fn with_task() -> Graph {
         mutex: None,
         ..Task::default()
     };
-    Graph { name: "bench".into(), tasks: vec![task], ..Graph::default() }
+    Graph {
+        name: "bench".into(),
+        tasks: vec![task],
+        ..Graph::default()
+    }
 }
 
 pub fn wide(count: u32) -> Graph {
@@ -40,7 +44,11 @@ pub fn layers(depth: u32, width: u32, parents: u32) -> Graph {
         for column in 0..width {
             for parent in 0..parents {
                 let from = (layer - 1) * width + (column + parent * 7) % width;
-                section.edge(NodeNo(from), EdgeKind::Needs, NodeNo(layer * width + column));
+                section.edge(
+                    NodeNo(from),
+                    EdgeKind::Needs,
+                    NodeNo(layer * width + column),
+                );
             }
         }
     }
@@ -49,7 +57,10 @@ pub fn layers(depth: u32, width: u32, parents: u32) -> Graph {
 }
 
 pub fn map() -> Graph {
-    let mut graph = Graph { name: "bench".into(), ..Graph::default() };
+    let mut graph = Graph {
+        name: "bench".into(),
+        ..Graph::default()
+    };
     let mut root = SectionBuilder::default();
     root.node("m", NodeKind::Composite(CompositeNo(0)), true);
     let mut body = SectionBuilder::default();

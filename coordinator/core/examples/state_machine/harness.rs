@@ -32,9 +32,20 @@ impl Bench {
     pub fn new(workers: &[(WorkerId, u32)]) -> Self {
         let (state, applied) = (State::new(), ApplyOutput::default());
         let (total_time, longest_entry) = Default::default();
-        let mut bench = Bench { state, index: 0, total_time, longest_entry, applied };
+        let mut bench = Bench {
+            state,
+            index: 0,
+            total_time,
+            longest_entry,
+            applied,
+        };
         bench.apply(vec![Command::leader_up()]);
-        bench.apply(workers.iter().map(|worker| Command::Hello(hello(*worker))).collect());
+        bench.apply(
+            workers
+                .iter()
+                .map(|worker| Command::Hello(hello(*worker)))
+                .collect(),
+        );
         bench
     }
 
@@ -47,7 +58,10 @@ impl Bench {
             is_generated_id: false,
             tag: String::new(),
             graph: self.stage(StagedPart::Graph, &graph::encode(graph)),
-            parameters: self.stage(StagedPart::Parameters, &stored::encode_parameters(&parameters)),
+            parameters: self.stage(
+                StagedPart::Parameters,
+                &stored::encode_parameters(&parameters),
+            ),
             context: Default::default(),
             history: Default::default(),
         }
@@ -57,8 +71,16 @@ impl Bench {
         self.index += 1;
         let term = Term(1);
         let at = LogTime(self.index * 100);
-        let batch = CommandBatch { term, at, wall: WallTime(1_700_000_000_000_000), commands };
-        let position = LogPosition { index: LogIndex(self.index), term };
+        let batch = CommandBatch {
+            term,
+            at,
+            wall: WallTime(1_700_000_000_000_000),
+            commands,
+        };
+        let position = LogPosition {
+            index: LogIndex(self.index),
+            term,
+        };
         let started_at = Instant::now();
         self.state.apply(position, batch, &mut self.applied);
         let elapsed = started_at.elapsed();
@@ -67,10 +89,13 @@ impl Bench {
     }
 
     pub fn starts(&self) -> impl Iterator<Item = Fence> + '_ {
-        self.applied.effects.iter().filter_map(|effect| match effect {
-            Effect::Start { fence, .. } => Some(*fence),
-            _ => None,
-        })
+        self.applied
+            .effects
+            .iter()
+            .filter_map(|effect| match effect {
+                Effect::Start { fence, .. } => Some(*fence),
+                _ => None,
+            })
     }
 
     fn stage(&mut self, part: StagedPart, bytes: &[u8]) -> Payload {
@@ -110,7 +135,10 @@ pub fn outcome(fence: Fence, duration_us: u64) -> Outcome {
 fn hello((worker, cpu_millis): (WorkerId, u32)) -> WorkerHello {
     WorkerHello {
         worker,
-        incarnation: Incarnation { number: 1, nonce: 1 },
+        incarnation: Incarnation {
+            number: 1,
+            nonce: 1,
+        },
         name: "bench".into(),
         cpu_millis,
         labels: Vec::new(),
@@ -131,6 +159,9 @@ pub fn cpu_time() -> Duration {
 /// Resident memory of this process, in KiB.
 pub fn resident_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let pages = status.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok());
+    let pages = status
+        .split(' ')
+        .nth(1)
+        .and_then(|pages| pages.parse::<u64>().ok());
     pages.unwrap_or(0) * 4
 }

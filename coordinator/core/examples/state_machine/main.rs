@@ -28,17 +28,29 @@ fn main() {
         report("wide, 1,000,000 no-ops", &wide(1_000_000), "[]");
     }
     if is_selected("layers") {
-        report("100 layers of 1,000, 3 parents each", &layers(100, 1_000, 3), "[]");
+        report(
+            "100 layers of 1,000, 3 parents each",
+            &layers(100, 1_000, 3),
+            "[]",
+        );
     }
     if is_selected("million") {
-        report("1,000 layers of 1,000, 3 parents each", &layers(1_000, 1_000, 3), "[]");
+        report(
+            "1,000 layers of 1,000, 3 parents each",
+            &layers(1_000, 1_000, 3),
+            "[]",
+        );
     }
     if is_selected("chain") {
         report("chain of 100,000", &layers(100_000, 1, 1), "[]");
     }
     if is_selected("map") {
         let items: Vec<String> = (0..1_000_000).map(|item: u32| item.to_string()).collect();
-        report("map over 1,000,000 stubs", &map(), &format!("[{}]", items.join(", ")));
+        report(
+            "map over 1,000,000 stubs",
+            &map(),
+            &format!("[{}]", items.join(", ")),
+        );
     }
     if is_selected("workers") {
         workers::compare();
@@ -60,24 +72,42 @@ fn report(name: &str, graph: &Graph, items: &str) {
     let cpu_before = cpu_time();
     let stats = run_to_end(&mut bench, &mut running, baseline_kib);
     let cpu = cpu_time().saturating_sub(cpu_before);
-    let counts = bench.state.runs().next().map(|run| run.counts()).unwrap_or_default();
+    let counts = bench
+        .state
+        .runs()
+        .next()
+        .map(|run| run.counts())
+        .unwrap_or_default();
     let done = counts.ended().max(nodes);
     println!("{name}:");
     println!(
         "  staged in {:.1?}, longest entry {:.1?}, submit {submitted:.1?}",
         staged.0, staged.1
     );
-    println!("  {done} nodes in {:.2?}, {} entries", bench.total_time, stats.entries);
+    println!(
+        "  {done} nodes in {:.2?}, {} entries",
+        bench.total_time, stats.entries
+    );
     let rate = |count: u64| count as f64 / bench.total_time.as_secs_f64();
-    println!("  {:.0} nodes/s, {:.0} outcomes/s", rate(done), rate(stats.outcomes));
+    println!(
+        "  {:.0} nodes/s, {:.0} outcomes/s",
+        rate(done),
+        rate(stats.outcomes)
+    );
     // CPU time is immune to load on the machine, but includes building the batches.
-    println!("  {:.0} nodes/s of CPU time", done as f64 / cpu.as_secs_f64());
+    println!(
+        "  {:.0} nodes/s of CPU time",
+        done as f64 / cpu.as_secs_f64()
+    );
     println!(
         "  longest entry {:.2?}, longest freeze {:.2?}",
         bench.longest_entry, stats.longest_freeze
     );
-    let growth_mib =
-        stats.peak_kib.max(resident_kib()).saturating_sub(baseline_kib) as f64 / 1024.0;
+    let growth_mib = stats
+        .peak_kib
+        .max(resident_kib())
+        .saturating_sub(baseline_kib) as f64
+        / 1024.0;
     let bytes_per_node = growth_mib * 1024.0 * 1024.0 / done as f64;
     println!("  resident memory grew by {growth_mib:.1} MiB, {bytes_per_node:.0} bytes a node");
     report_snapshot(&mut bench.state);

@@ -24,12 +24,17 @@ pub fn compare() {
     );
     let few = cpu_per_trial(FEW_WORKERS);
     let many = cpu_per_trial(MANY_WORKERS);
-    println!("  {MANY_WORKERS} workers: {:.2} × the cost of {FEW_WORKERS}", many / few);
+    println!(
+        "  {MANY_WORKERS} workers: {:.2} × the cost of {FEW_WORKERS}",
+        many / few
+    );
 }
 
 /// Microseconds of CPU time per trial, in `apply` and the queries that follow each entry.
 fn cpu_per_trial(workers: u32) -> f64 {
-    let capacities: Vec<_> = (1..=u128::from(workers)).map(|id| (WorkerId(id), 4_000)).collect();
+    let capacities: Vec<_> = (1..=u128::from(workers))
+        .map(|id| (WorkerId(id), 4_000))
+        .collect();
     let mut bench = Bench::new(&capacities);
     let submit = bench.submission(&wide(TRIALS), "[]");
     bench.apply(vec![Command::Submit(submit)]);
@@ -37,10 +42,16 @@ fn cpu_per_trial(workers: u32) -> f64 {
     let (mut cpu_total, mut entries, mut ended) = (Duration::ZERO, 0_u64, 0_u64);
     bench.longest_entry = Duration::ZERO;
     loop {
-        running.extend(bench.applied.effects.iter().filter_map(|effect| match effect {
-            Effect::Start { worker, fence } => Some((*worker, *fence)),
-            _ => None,
-        }));
+        running.extend(
+            bench
+                .applied
+                .effects
+                .iter()
+                .filter_map(|effect| match effect {
+                    Effect::Start { worker, fence } => Some((*worker, *fence)),
+                    _ => None,
+                }),
+        );
         let is_end = |effect: &Effect| matches!(effect, Effect::Event(RunEvent::RunEnded { .. }));
         if bench.applied.effects.iter().any(is_end) {
             break;
@@ -64,7 +75,10 @@ fn cpu_per_trial(workers: u32) -> f64 {
 fn outcome_commands(running: &mut VecDeque<(WorkerNo, Fence)>, ended: &mut u64) -> Vec<Command> {
     let mut by_worker: BTreeMap<WorkerNo, Vec<_>> = BTreeMap::new();
     for (worker, fence) in running.drain(..running.len().min(OUTCOMES_PER_ENTRY)) {
-        by_worker.entry(worker).or_default().push(outcome(fence, TRIAL_US));
+        by_worker
+            .entry(worker)
+            .or_default()
+            .push(outcome(fence, TRIAL_US));
         *ended += 1;
     }
     let command = |(worker, outcomes): (WorkerNo, _)| {

@@ -27,8 +27,12 @@ impl State {
         submit: &SubmitRun,
         context: &RunContext,
     ) -> Result<(), Refusal> {
-        let Some(deployment) = &context.deployment else { return Ok(()) };
-        let Some(ticket) = deployment.ticket else { return Ok(()) };
+        let Some(deployment) = &context.deployment else {
+            return Ok(());
+        };
+        let Some(ticket) = deployment.ticket else {
+            return Ok(());
+        };
         let pipeline = self.deployments[namespace].get(&deployment.pipeline);
         let is_due = pipeline.is_some_and(|pipeline| {
             pipeline.current == deployment.version
@@ -48,7 +52,9 @@ impl State {
     ) -> Result<(), Refusal> {
         let earlier = context.deployment.as_ref().and_then(|deployment| {
             let key = deployment.idempotency_key.as_ref()?;
-            self.deployments[namespace].get(&deployment.pipeline)?.run_with_key(key)
+            self.deployments[namespace]
+                .get(&deployment.pipeline)?
+                .run_with_key(key)
         });
         earlier.map_or(Ok(()), |run| Err(Refusal::RunIdTaken { run: run.clone() }))
     }
@@ -62,7 +68,9 @@ impl State {
         context: &RunContext,
         ticket: u64,
     ) -> bool {
-        let Some(deployment) = &context.deployment else { return false };
+        let Some(deployment) = &context.deployment else {
+            return false;
+        };
         let id = &submit.run;
         let (status, submitted) = match (self.runs.by_id[namespace].get(id), submit.history.run) {
             (None, None) => return false,
@@ -77,7 +85,11 @@ impl State {
         };
         let is_restored = self.cluster != ClusterId::default();
         let dropped = self.deployments[namespace].change(&deployment.pipeline, |pipeline, _| {
-            match context.partition.as_ref().map(|partition| PartitionNo(partition.number)) {
+            match context
+                .partition
+                .as_ref()
+                .map(|partition| PartitionNo(partition.number))
+            {
                 None if deployment.trigger() == TriggerKind::Schedule => {}
                 Some(number)
                     if is_restored
@@ -108,9 +120,13 @@ impl State {
         let context = &run.context.fields;
         let is_queued = context.deployment.as_ref().and_then(|deployment| {
             self.deployments[&run.namespace].change(&deployment.pipeline, |pipeline, _| {
-                let due = deployment.ticket.and_then(|ticket| pipeline.take_due(ticket));
-                if let Some(key) =
-                    deployment.idempotency_key.as_ref().filter(|_| run.generation == 0)
+                let due = deployment
+                    .ticket
+                    .and_then(|ticket| pipeline.take_due(ticket));
+                if let Some(key) = deployment
+                    .idempotency_key
+                    .as_ref()
+                    .filter(|_| run.generation == 0)
                 {
                     pipeline.remember_key(
                         key,
@@ -132,7 +148,11 @@ impl State {
                         .is_some_and(|it| it.end_time <= Some(entry.wall)),
                 };
                 pipeline.record(&admitted, pipeline_run(run));
-                let runs = if due.is_some() { &mut pipeline.active } else { &mut pipeline.queued };
+                let runs = if due.is_some() {
+                    &mut pipeline.active
+                } else {
+                    &mut pipeline.queued
+                };
                 runs.insert(run.number, admitted);
                 due.is_none()
             })
@@ -159,7 +179,10 @@ impl State {
     pub(super) fn settle_pipelines(&mut self, entry: EntryContext) {
         let kept = self.ruleset.pipeline_history as usize;
         let unsettled = self.deployments.iter().flat_map(|(namespace, all)| {
-            all.rows.unsettled.iter().map(|name| (namespace.clone(), name.clone()))
+            all.rows
+                .unsettled
+                .iter()
+                .map(|name| (namespace.clone(), name.clone()))
         });
         for (namespace, name) in Vec::from_iter(unsettled) {
             let room = self.deployments[&namespace].shared_room(&self.ruleset);
@@ -172,11 +195,14 @@ impl State {
                     self.admit_within_quota(slot, entry);
                 }
             }
-            let blocking =
-                self.deployments[&namespace].get(&name).map(|it| self.runs_blocking_children(it));
+            let blocking = self.deployments[&namespace]
+                .get(&name)
+                .map(|it| self.runs_blocking_children(it));
             self.admit_counted(blocking.unwrap_or_default(), entry);
         }
-        self.deployments.values_mut().for_each(|all| all.rows.unsettled.clear());
+        self.deployments
+            .values_mut()
+            .for_each(|all| all.rows.unsettled.clear());
     }
 
     /// Handles the runs that have ended in this entry.
@@ -199,31 +225,47 @@ impl State {
     pub(super) fn release_from_pipeline(&mut self, slot: u32) {
         let run = self.runs.get(slot);
         let context = &run.context.fields;
-        let Some(name) = context.deployment.as_ref().map(|it| &it.pipeline) else { return };
+        let Some(name) = context.deployment.as_ref().map(|it| &it.pipeline) else {
+            return;
+        };
         let released = self.deployments[&run.namespace].change(name, |pipeline, _| {
             let admitted = pipeline.release(run.number, run.status)?;
             pipeline.record(&admitted, pipeline_run(run));
             if let Some(ended) = run.ended.filter(|_| !admitted.is_mocked) {
                 pipeline.results.record(run.status, run.submitted, ended);
             }
-            let is_early = admitted.partition.is_some_and(|it| pipeline.will_schedule(it));
+            let is_early = admitted
+                .partition
+                .is_some_and(|it| pipeline.will_schedule(it));
             Some((admitted, is_early))
         });
-        let Some((admitted, is_early)) = released.flatten() else { return };
+        let Some((admitted, is_early)) = released.flatten() else {
+            return;
+        };
         if run.status != RunStatus::Succeeded || admitted.is_mocked {
             return;
         }
         let first_start = context.first_submit_time.filter(|_| run.generation > 0);
-        let time = context.scheduled_time.or(first_start).unwrap_or(run.submitted);
-        let downstream: Vec<Arc<str>> =
-            self.deployments[&run.namespace].downstream(name).cloned().collect();
+        let time = context
+            .scheduled_time
+            .or(first_start)
+            .unwrap_or(run.submitted);
+        let downstream: Vec<Arc<str>> = self.deployments[&run.namespace]
+            .downstream(name)
+            .cloned()
+            .collect();
         for downstream in downstream {
             self.deployments[&run.namespace].change(&downstream, |pipeline, last_ticket| {
                 let (upstream, run) = (name.clone(), run.id.clone());
                 if pipeline.settings.partition.is_some() && context.partition.is_none() {
                     *last_ticket += 1;
                     let id = *last_ticket;
-                    pipeline.unassigned.push(UnassignedSuccess { id, upstream, run, time });
+                    pipeline.unassigned.push(UnassignedSuccess {
+                        id,
+                        upstream,
+                        run,
+                        time,
+                    });
                 } else {
                     let event = TriggerEvent::Success { upstream, run };
                     // A partition starts once, so it waits for the run that has all of its data.
@@ -236,10 +278,17 @@ impl State {
 }
 
 fn pipeline_run(run: &RunRow) -> PipelineRun {
-    let RunContext { deployment, partition, .. } = &*run.context.fields;
-    let is_triggered =
-        deployment.as_ref().is_some_and(|it| it.ticket.is_some() && it.backfill.is_none());
-    let is_open = partition.as_ref().is_some_and(|it| it.end_time > Some(run.submitted));
+    let RunContext {
+        deployment,
+        partition,
+        ..
+    } = &*run.context.fields;
+    let is_triggered = deployment
+        .as_ref()
+        .is_some_and(|it| it.ticket.is_some() && it.backfill.is_none());
+    let is_open = partition
+        .as_ref()
+        .is_some_and(|it| it.end_time > Some(run.submitted));
     PipelineRun {
         id: run.id.clone(),
         status: run.status,

@@ -40,7 +40,14 @@ impl State {
         for _ in 0..self.ruleset.turn_units {
             match self.alerts.pop_late(entry.wall) {
                 Some((_, Watched::Run(run))) => self.alert_late_run(entry, run),
-                Some((deadline, Watched::Scheduled { namespace, pipeline, time })) => {
+                Some((
+                    deadline,
+                    Watched::Scheduled {
+                        namespace,
+                        pipeline,
+                        time,
+                    },
+                )) => {
                     self.alert_not_started(entry, &namespace, &pipeline, (time, deadline));
                 }
                 None => return,
@@ -56,9 +63,14 @@ impl State {
         name: &str,
         tick: &ScheduleTick,
     ) {
-        let Some(pipeline) = self.deployments[namespace].get(name).cloned() else { return };
+        let Some(pipeline) = self.deployments[namespace].get(name).cloned() else {
+            return;
+        };
         if let Some(missed) = tick.missed {
-            let subject = AlertSubject::Missed { first: missed.first, count: missed.count };
+            let subject = AlertSubject::Missed {
+                first: missed.first,
+                count: missed.count,
+            };
             self.raise_for_pipeline(
                 entry,
                 namespace,
@@ -68,7 +80,9 @@ impl State {
                 subject,
             );
         }
-        let Some(limit) = pipeline.settings.deadline else { return };
+        let Some(limit) = pipeline.settings.deadline else {
+            return;
+        };
         for (time, _) in &tick.times {
             // A deadline that passed during a pause is not reported afterwards.
             if time.plus(limit) > pipeline.resumed_at {
@@ -83,7 +97,9 @@ impl State {
     }
 
     fn watch_run(&mut self, entry: EntryContext, number: RunNo) {
-        let Some(run) = self.runs.slot(number).map(|slot| self.runs.get(slot)) else { return };
+        let Some(run) = self.runs.slot(number).map(|slot| self.runs.get(slot)) else {
+            return;
+        };
         let context = &run.context.fields;
         let deployment = context.deployment.as_ref();
         let scheduled = own_scheduled_time(context, run.generation);
@@ -91,11 +107,17 @@ impl State {
         let has_watch_ended = match (deployment.filter(|it| it.ticket.is_some()), scheduled) {
             (Some(deployment), Some(time)) => {
                 let (namespace, pipeline) = (run.namespace.clone(), deployment.pipeline.clone());
-                !self.alerts.unwatch(&Watched::Scheduled { namespace, pipeline, time })
+                !self.alerts.unwatch(&Watched::Scheduled {
+                    namespace,
+                    pipeline,
+                    time,
+                })
             }
             _ => false,
         };
-        let Some(deadline) = run.deadline() else { return };
+        let Some(deadline) = run.deadline() else {
+            return;
+        };
         if !has_watch_ended || deadline > entry.wall {
             self.alerts.watch(Watched::Run(number), deadline);
         }
@@ -103,7 +125,9 @@ impl State {
 
     fn alert_end(&mut self, entry: EntryContext, number: RunNo) {
         self.alerts.unwatch(&Watched::Run(number));
-        let Some(slot) = self.runs.slot(number) else { return };
+        let Some(slot) = self.runs.slot(number) else {
+            return;
+        };
         let is_recovery = self.record_result(slot);
         let run = self.runs.get(slot);
         let events: &[AlertEvent] = match run.status {
@@ -123,7 +147,10 @@ impl State {
             }
             None => StepFailures::default(),
         };
-        let subject = AlertSubject::Ended { summary: Box::new(run.final_summary()), failures };
+        let subject = AlertSubject::Ended {
+            summary: Box::new(run.final_summary()),
+            failures,
+        };
         self.raise_for_run(entry, slot, recipients, subject);
     }
 
@@ -134,7 +161,10 @@ impl State {
         let Some(deployment) = run.alert_settings().and(context.deployment.as_ref()) else {
             return false;
         };
-        let key = context.partition.as_ref().map_or("", |partition| &partition.key);
+        let key = context
+            .partition
+            .as_ref()
+            .map_or("", |partition| &partition.key);
         let (is_backfill, capacity) = (deployment.backfill.is_some(), self.ruleset.pending_alerts);
         let recovered =
             self.deployments[&run.namespace].change(&deployment.pipeline, |pipeline, _| {
@@ -148,23 +178,38 @@ impl State {
     }
 
     fn alert_approval(&mut self, entry: EntryContext, number: RunNo, node: u32) {
-        let Some(slot) = self.runs.slot(number) else { return };
+        let Some(slot) = self.runs.slot(number) else {
+            return;
+        };
         let run = self.runs.get(slot);
-        let Some(question) = run.approval_message(node) else { return };
+        let Some(question) = run.approval_message(node) else {
+            return;
+        };
         let recipients = run.recipients(&[AlertEvent::Approval], self.ruleset.alerts_operator);
         let (step, question) = (truncated(&run.path(node)), truncated(&question));
-        let subject = AlertSubject::Approval { run: run.id.clone(), step, question };
+        let subject = AlertSubject::Approval {
+            run: run.id.clone(),
+            step,
+            question,
+        };
         self.raise_for_run(entry, slot, recipients, subject);
     }
 
     fn alert_late_run(&mut self, entry: EntryContext, number: RunNo) {
-        let Some(slot) = self.runs.slot(number) else { return };
+        let Some(slot) = self.runs.slot(number) else {
+            return;
+        };
         let run = self.runs.get(slot);
         let is_held =
             run.paused_by.is_some() || matches!(run.stop, Some(StopReason::Cancelled { .. }));
-        let Some(deadline) = run.graph.graph.settings.deadline.filter(|_| !is_held) else { return };
-        let subject =
-            AlertSubject::Late { run: run.id.clone(), deadline, is_queued: run.awaits_admission };
+        let Some(deadline) = run.graph.graph.settings.deadline.filter(|_| !is_held) else {
+            return;
+        };
+        let subject = AlertSubject::Late {
+            run: run.id.clone(),
+            deadline,
+            is_queued: run.awaits_admission,
+        };
         let recipients = run.recipients(&[AlertEvent::Late], true);
         self.raise_for_run(entry, slot, recipients, subject);
     }
@@ -178,13 +223,22 @@ impl State {
     ) {
         let is_watched =
             |it: &Arc<DeployedPipeline>| it.paused_by.is_none() && it.settings.deadline.is_some();
-        let Some(pipeline) = self.deployments[namespace].get(name).cloned().filter(is_watched)
+        let Some(pipeline) = self.deployments[namespace]
+            .get(name)
+            .cloned()
+            .filter(is_watched)
         else {
             return;
         };
-        let Some((partition, waits_for)) = pipeline.obstacle(scheduled) else { return };
+        let Some((partition, waits_for)) = pipeline.obstacle(scheduled) else {
+            return;
+        };
         let deadline = deadline.since(scheduled);
-        let subject = AlertSubject::NotStarted { scheduled, deadline, waits_for };
+        let subject = AlertSubject::NotStarted {
+            scheduled,
+            deadline,
+            waits_for,
+        };
         self.raise_for_pipeline(
             entry,
             namespace,
@@ -211,7 +265,10 @@ impl State {
             namespace: run.namespace.clone(),
             pipeline: truncated(deployment.map_or(run.pipeline_name(), |it| &it.pipeline)),
             version: deployment.map(|it| it.version),
-            partition: context.partition.as_ref().map(|it| AlertPartition::Key(truncated(&it.key))),
+            partition: context
+                .partition
+                .as_ref()
+                .map(|it| AlertPartition::Key(truncated(&it.key))),
             subject,
         };
         self.raise(recipients, alert);
@@ -250,7 +307,8 @@ impl State {
     fn raise(&mut self, recipients: Recipients, alert: Alert) {
         let alert = Arc::new(alert);
         for recipient in recipients {
-            self.alerts.push(recipient, alert.clone(), self.ruleset.pending_alerts);
+            self.alerts
+                .push(recipient, alert.clone(), self.ruleset.pending_alerts);
         }
     }
 }
@@ -259,8 +317,14 @@ impl State {
 fn named_recipients(settings: &PipelineSettings, events: &[AlertEvent]) -> Recipients {
     let mut recipients = Recipients::new();
     for event in events {
-        for rule in settings.notify.iter().filter(|rule| rule.events.contains(event)) {
-            recipients.entry(Recipient::Named(rule.notifier.clone())).or_insert(Some(*event));
+        for rule in settings
+            .notify
+            .iter()
+            .filter(|rule| rule.events.contains(event))
+        {
+            recipients
+                .entry(Recipient::Named(rule.notifier.clone()))
+                .or_insert(Some(*event));
         }
     }
     recipients
@@ -279,13 +343,18 @@ impl RunRow {
     fn recipients(&self, events: &[AlertEvent], includes_operator: bool) -> Recipients {
         let context = &self.context.fields;
         let settings = self.alert_settings();
-        let mut recipients = settings.map(|it| named_recipients(it, events)).unwrap_or_default();
+        let mut recipients = settings
+            .map(|it| named_recipients(it, events))
+            .unwrap_or_default();
         // Also for a reproduction: any submitter can declare a run to be one.
         if includes_operator {
             recipients.insert(Recipient::Operator, None);
         }
         if context.notifies_of(self.status) && context.reproduction.is_none() {
-            let notifier = RunContext { notifier: context.notifier.clone(), ..Default::default() };
+            let notifier = RunContext {
+                notifier: context.notifier.clone(),
+                ..Default::default()
+            };
             recipients.insert(Recipient::Configured(notifier.to_bytes()[..].into()), None);
         }
         recipients
@@ -326,10 +395,16 @@ impl RunRow {
 impl DeployedPipeline {
     /// The partition of a scheduled time that still waits for its run, and what it waits for.
     fn obstacle(&self, time: WallTime) -> Option<(Option<PartitionNo>, String)> {
-        if let Some(due) = self.due.iter().find(|due| due.met.scheduled_time == Some(time)) {
-            let same_partition = due
-                .partition
-                .and_then(|number| self.active.values().find(|run| run.partition == Some(number)));
+        if let Some(due) = self
+            .due
+            .iter()
+            .find(|due| due.met.scheduled_time == Some(time))
+        {
+            let same_partition = due.partition.and_then(|number| {
+                self.active
+                    .values()
+                    .find(|run| run.partition == Some(number))
+            });
             let waits_for = match (same_partition, self.settings.max_runs) {
                 (Some(run), _) => format!("the end of {}", run.id),
                 (None, Some(limit)) if self.active.len() >= limit as usize => {
@@ -341,11 +416,18 @@ impl DeployedPipeline {
         }
         let mut newest_first = self.partitions.iter().rev();
         let (number, row) = newest_first.find(|(_, row)| row.met.scheduled_time == Some(time))?;
-        let unmet = row.met.unmet(&self.settings).into_iter().map(|condition| match condition {
-            Condition::Schedule => "its scheduled time".to_owned(),
-            Condition::Success(upstream) => format!("the success of {upstream}"),
-            Condition::Objects => "a new object".to_owned(),
-        });
-        Some((Some(*number), truncated(&unmet.collect::<Vec<_>>().join(" and "))))
+        let unmet = row
+            .met
+            .unmet(&self.settings)
+            .into_iter()
+            .map(|condition| match condition {
+                Condition::Schedule => "its scheduled time".to_owned(),
+                Condition::Success(upstream) => format!("the success of {upstream}"),
+                Condition::Objects => "a new object".to_owned(),
+            });
+        Some((
+            Some(*number),
+            truncated(&unmet.collect::<Vec<_>>().join(" and ")),
+        ))
     }
 }

@@ -19,7 +19,9 @@ impl State {
 
     /// The bytes that a namespace can add before it reaches the threshold.
     pub(super) fn room(&self, namespace: &Namespace, threshold: Threshold) -> u64 {
-        threshold.bytes(&self.ruleset).saturating_sub(self.footprint(namespace))
+        threshold
+            .bytes(&self.ruleset)
+            .saturating_sub(self.footprint(namespace))
     }
 
     pub(super) fn check_room(
@@ -43,9 +45,18 @@ impl State {
         let allowed = threshold.bytes(&self.ruleset);
         let limit = self.ruleset.state_limit();
         let exceeded = if needed > allowed {
-            NamespaceLimit::Size { needed, allowed, limit }
+            NamespaceLimit::Size {
+                needed,
+                allowed,
+                limit,
+            }
         } else {
-            NamespaceLimit::State { needed, used: self.footprint(namespace), allowed, limit }
+            NamespaceLimit::State {
+                needed,
+                used: self.footprint(namespace),
+                allowed,
+                limit,
+            }
         };
         LimitExceeded::new(namespace, exceeded)
     }
@@ -64,8 +75,14 @@ impl State {
         }
 
         // A run with a ticket has its slot in the pipeline already.
-        let deployment = context.deployment.as_ref().filter(|run| run.ticket.is_none());
-        let partition = context.partition.as_ref().map(|partition| PartitionNo(partition.number));
+        let deployment = context
+            .deployment
+            .as_ref()
+            .filter(|run| run.ticket.is_none());
+        let partition = context
+            .partition
+            .as_ref()
+            .map(|partition| PartitionNo(partition.number));
         let busy_pipeline = deployment
             .and_then(|run| deployments.get(&run.pipeline))
             .filter(|pipeline| !pipeline.has_slot_for(partition));
@@ -89,7 +106,9 @@ impl State {
         namespace: &Namespace,
         context: &RunContext,
     ) -> Result<(), LimitExceeded> {
-        let Some(run) = &context.deployment else { return Ok(()) };
+        let Some(run) = &context.deployment else {
+            return Ok(());
+        };
         let deployments = &self.deployments[namespace];
         if deployments.has_room_for_success(&run.pipeline, run.ticket.is_some(), &self.ruleset) {
             return Ok(());
@@ -105,7 +124,13 @@ impl State {
     pub(super) fn stop_oversized_runs(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
         while let Some(slot) = out.oversized.pop_first() {
             // The run may have left the state in this entry, and a queued one may have its slot.
-            if self.runs.slots.get(slot).as_ref().is_some_and(|run| !run.awaits_admission) {
+            if self
+                .runs
+                .slots
+                .get(slot)
+                .as_ref()
+                .is_some_and(|run| !run.awaits_admission)
+            {
                 self.turn(slot, entry, out).stop_if_oversized();
                 self.enqueue_run(slot);
             }

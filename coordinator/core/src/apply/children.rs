@@ -11,7 +11,12 @@ use crate::state::{RunLocation, State};
 
 /// The link of a run to the step that waits for it. Nothing waits for the retry of a child.
 pub(super) fn link(context: &RunContext, generation: u32) -> Option<&ParentRun> {
-    context.deployment.as_ref()?.parent.as_ref().filter(|_| generation == 0)
+    context
+        .deployment
+        .as_ref()?
+        .parent
+        .as_ref()
+        .filter(|_| generation == 0)
 }
 
 impl State {
@@ -23,7 +28,9 @@ impl State {
         context: &RunContext,
         generation: u32,
     ) -> Result<Option<(u32, u32)>, Refusal> {
-        let Some(parent) = link(context, generation) else { return Ok(None) };
+        let Some(parent) = link(context, generation) else {
+            return Ok(None);
+        };
         let slot = self.runs.slot(RunNo(parent.run_number)).filter(|slot| {
             let run = self.runs.get(*slot);
             run.namespace == *namespace
@@ -42,12 +49,22 @@ impl State {
         out: &mut ApplyOutput,
     ) {
         let child = self.runs.get(slot);
-        let Some(parent) = link(&child.context.fields, child.generation) else { return };
-        let Some(parent_slot) = self.runs.slot(RunNo(parent.run_number)) else { return };
+        let Some(parent) = link(&child.context.fields, child.generation) else {
+            return;
+        };
+        let Some(parent_slot) = self.runs.slot(RunNo(parent.run_number)) else {
+            return;
+        };
         let (row, status) = (parent.row, child.status);
-        let awaited = self.runs.get(parent_slot).waits.get(&row).and_then(|it| it.child.as_ref());
+        let awaited = self
+            .runs
+            .get(parent_slot)
+            .waits
+            .get(&row)
+            .and_then(|it| it.child.as_ref());
         if awaited.is_some_and(|(number, _)| *number == child.number) {
-            self.turn(parent_slot, entry, out).on_child_ended(row, status);
+            self.turn(parent_slot, entry, out)
+                .on_child_ended(row, status);
             self.enqueue_run(parent_slot);
         }
     }
@@ -63,7 +80,10 @@ impl State {
     pub(super) fn request_children(&self, slot: u32, out: &mut ApplyOutput) {
         let run = self.runs.get(slot);
         let rows = run.waits.keys().filter(|row| run.needs_child(**row));
-        out.effects.extend(rows.map(|row| Effect::Decide { run: run.number, node: *row }));
+        out.effects.extend(rows.map(|row| Effect::Decide {
+            run: run.number,
+            node: *row,
+        }));
     }
 
     /// Brings waits up to date for a new leader. After a restore, one end of a link can be gone:
@@ -77,8 +97,10 @@ impl State {
             }
             waiting.extend((!run.waits.is_empty()).then_some(slot));
             for (row, wait) in &run.waits {
-                let location =
-                    wait.child.as_ref().and_then(|(_, id)| self.runs.by_id[&run.namespace].get(id));
+                let location = wait
+                    .child
+                    .as_ref()
+                    .and_then(|(_, id)| self.runs.by_id[&run.namespace].get(id));
                 if let Some(RunLocation::Archived(index)) = location {
                     ended.push((
                         slot,

@@ -106,7 +106,9 @@ impl State {
         out: &mut ApplyOutput,
     ) -> Result<NodeDecision, String> {
         let run = self.runs.get(slot);
-        let source = run.section_source(row).map(|value| Digest::of(value.raw_json().as_bytes()));
+        let source = run
+            .section_source(row)
+            .map(|value| Digest::of(value.raw_json().as_bytes()));
         let source = source.ok_or("this step does not expect a section")?;
         if run.dynamic_frame(row, source).is_some() {
             // Another item has asked for the same section.
@@ -123,7 +125,9 @@ impl State {
             .and_then(|()| self.intern_classes(&namespace, &section.graph.tasks, entry.now))
             .map_err(|exceeded| exceeded.to_string())?;
 
-        self.runs.change_graph(slot, |graph| graph.extend(node, source, section, &self.ruleset))?;
+        self.runs.change_graph(slot, |graph| {
+            graph.extend(node, source, section, &self.ruleset)
+        })?;
         let mut turn = self.turn(slot, entry, out);
         turn.run.add_queues(&classes);
         // This includes the secrets that both copies of each task now mask.
@@ -135,7 +139,10 @@ impl State {
 
 impl RunTurn<'_> {
     fn add_items(&mut self, row: u32, text: Vec<u8>) -> Result<NodeDecision, String> {
-        let request = self.run.items_request(row).ok_or("this step does not expect items")?;
+        let request = self
+            .run
+            .items_request(row)
+            .ok_or("this step does not expect items")?;
         let text = String::from_utf8(text).map_err(|_| "the list is not valid UTF-8")?;
         if let Entry::Vacant(list) = self.run.lists.entry(request.digest()) {
             let bytes = footprint::ENTRY + text.len() as u64;

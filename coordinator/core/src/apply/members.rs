@@ -15,8 +15,10 @@ impl State {
         units: &mut u32,
         out: &mut ApplyOutput,
     ) -> Reply {
-        let is_revocation =
-            matches!(change, MemberChange::Revoke { .. } | MemberChange::RevokeWorker { .. });
+        let is_revocation = matches!(
+            change,
+            MemberChange::Revoke { .. } | MemberChange::RevokeWorker { .. }
+        );
         let applied = self.resolve_references(change).and_then(|change| {
             Arc::make_mut(&mut self.members).apply(change, entry.now, entry.wall)
         });
@@ -36,7 +38,9 @@ impl State {
         if let MemberChange::RevokeWorker { worker, .. } = &mut change {
             *worker = self.scoped_worker_id(*worker);
         }
-        let missing = change.granted_namespaces().find(|it| self.namespaces.get(it).is_none());
+        let missing = change
+            .granted_namespaces()
+            .find(|it| self.namespaces.get(it).is_none());
         match missing.cloned() {
             Some(namespace) => Err(MemberRefusal::NotNamespaceAdmin(namespace)),
             None => Ok(change),

@@ -43,14 +43,24 @@ impl State {
         self.last_applied = position.index;
         // 1. Drop the whole batch if a deposed leader proposed it.
         if position.term != batch.term {
-            out.replies.extend(batch.commands.iter().map(|_| Reply::Dropped));
+            out.replies
+                .extend(batch.commands.iter().map(|_| Reply::Dropped));
             return;
         }
         // 2. Advance log time; it never goes back.
         self.time = self.time.max(batch.at);
-        let entry = EntryContext { index: position.index, now: self.time, wall: batch.wall };
-        let (ttl, kept) = (self.ruleset.request_dedup_ttl, self.ruleset.request_dedup_count);
-        self.requests.values_mut().for_each(|requests| requests.expire(entry.now, ttl, kept));
+        let entry = EntryContext {
+            index: position.index,
+            now: self.time,
+            wall: batch.wall,
+        };
+        let (ttl, kept) = (
+            self.ruleset.request_dedup_ttl,
+            self.ruleset.request_dedup_count,
+        );
+        self.requests
+            .values_mut()
+            .for_each(|requests| requests.expire(entry.now, ttl, kept));
         for staging in self.staging.values_mut() {
             staging.expire(entry.now, self.ruleset.staged_ttl);
         }
@@ -92,33 +102,55 @@ impl State {
         match command {
             Command::LeaderUp(ruleset) => self.on_leader_up(entry, *ruleset, out),
             Command::Continue | Command::TestOnly => Reply::Done,
-            Command::Stage { namespace, part, digest, offset, total, bytes } => {
-                self.on_stage(&namespace, (digest, part), (offset, total), bytes)
-            }
+            Command::Stage {
+                namespace,
+                part,
+                digest,
+                offset,
+                total,
+                bytes,
+            } => self.on_stage(&namespace, (digest, part), (offset, total), bytes),
             Command::Submit(submit) => self.on_submit(entry, submit, out),
             Command::Import(import) => self.on_import(entry, *import, out),
-            Command::Cancel { namespace, request, run, reason } => {
-                self.on_cancel(entry, &namespace, request, &run, &reason)
-            }
-            Command::Pause { namespace, request, run, by } => {
-                self.on_pause(entry, &namespace, request, &run, by, out)
-            }
+            Command::Cancel {
+                namespace,
+                request,
+                run,
+                reason,
+            } => self.on_cancel(entry, &namespace, request, &run, &reason),
+            Command::Pause {
+                namespace,
+                request,
+                run,
+                by,
+            } => self.on_pause(entry, &namespace, request, &run, by, out),
             Command::RetryStep(retry) => self.on_retry_step(entry, &retry, units, out),
             Command::Hello(hello) if !self.admits(&hello) => Reply::Dropped,
             Command::Hello(hello) => {
                 self.scheduler.pools.are_external |= hello.enforces_pools;
                 self.on_hello(entry, hello, out)
             }
-            Command::SetPool { namespace, name, size: None }
-                if !self.scheduler.has_pool(&namespace, &name) =>
-            {
+            Command::SetPool {
+                namespace,
+                name,
+                size: None,
+            } if !self.scheduler.has_pool(&namespace, &name) => {
                 Reply::Refused(Refusal::NoSuchPool { name })
             }
-            Command::SetPool { namespace, name, size } => {
+            Command::SetPool {
+                namespace,
+                name,
+                size,
+            } => {
                 self.scheduler.set_pool(&namespace, name, size);
                 Reply::Done
             }
-            Command::WorkerReady { worker, incarnation, session, reacquire } => {
+            Command::WorkerReady {
+                worker,
+                incarnation,
+                session,
+                reacquire,
+            } => {
                 *units += reacquire.len() as u32;
                 self.on_worker_ready(entry, (worker, incarnation), session, &reacquire, out)
             }
@@ -126,14 +158,20 @@ impl State {
             Command::WorkerSuspended { worker, session } => {
                 self.on_worker_suspended(entry, worker, session)
             }
-            Command::WorkerLost { worker, started, unsent } => {
-                self.on_worker_lost(entry, worker, (&started, &unsent), units, out)
-            }
+            Command::WorkerLost {
+                worker,
+                started,
+                unsent,
+            } => self.on_worker_lost(entry, worker, (&started, &unsent), units, out),
             Command::Outcomes { worker, outcomes } => {
                 *units += outcomes.len() as u32;
                 self.on_outcomes(entry, worker, outcomes, out)
             }
-            Command::Returned { worker, incarnation, returned } => {
+            Command::Returned {
+                worker,
+                incarnation,
+                returned,
+            } => {
                 *units += returned.len() as u32;
                 self.on_returned(entry, (worker, incarnation), returned, out)
             }
@@ -141,12 +179,17 @@ impl State {
             Command::Drain { worker, enabled } => self.on_drain(worker, enabled, out),
             Command::RemoveWorker { worker } => self.on_remove_worker(entry, worker, units, out),
             Command::Restored { cluster } => self.on_restored(entry, cluster, units, out),
-            Command::Decided { run, node, ticket, decision } => {
-                self.on_decided(entry, run, (node, ticket), decision, units, out)
-            }
-            Command::Pipeline { namespace, name, change } => {
-                self.on_pipeline_change(entry, &namespace, &name, *change)
-            }
+            Command::Decided {
+                run,
+                node,
+                ticket,
+                decision,
+            } => self.on_decided(entry, run, (node, ticket), decision, units, out),
+            Command::Pipeline {
+                namespace,
+                name,
+                change,
+            } => self.on_pipeline_change(entry, &namespace, &name, *change),
             Command::Member(change) => self.on_member_change(entry, *change, units, out),
             Command::Authorized { by, command } => match self.members.confirm(&by) {
                 Ok(()) => self.apply_command(entry, *command, units, out),
@@ -158,7 +201,9 @@ impl State {
             }
             Command::AuditChange(record) => self.audit.push_change(*record, out.replies.last()),
             Command::Audit(records) => {
-                records.into_iter().for_each(|it| self.audit.push(it, self.ruleset.audit_backlog));
+                records
+                    .into_iter()
+                    .for_each(|it| self.audit.push(it, self.ruleset.audit_backlog));
                 Reply::Done
             }
             Command::AuditStored { position } => {
@@ -222,25 +267,35 @@ impl State {
         let entry_units = self.ruleset.entry_units;
         let limit = entry_units.max(*units + entry_units / 4);
         while *units < limit {
-            let Some(event) = self.timers.pop(entry.now) else { return };
+            let Some(event) = self.timers.pop(entry.now) else {
+                return;
+            };
             *units += 1;
             match event {
                 TimerEvent::Backoff { run, node } => {
-                    let Some(slot) = self.runs.slot(run) else { continue };
+                    let Some(slot) = self.runs.slot(run) else {
+                        continue;
+                    };
                     self.turn(slot, entry, out).on_backoff_expired(node);
                 }
                 TimerEvent::Wait { run, node } => {
-                    let Some(slot) = self.runs.slot(run) else { continue };
+                    let Some(slot) = self.runs.slot(run) else {
+                        continue;
+                    };
                     self.turn(slot, entry, out).on_wait_timer(node);
                     self.enqueue_run(slot);
                 }
                 TimerEvent::FinalizerTimeLimit { run, node } => {
-                    let Some(slot) = self.runs.slot(run) else { continue };
+                    let Some(slot) = self.runs.slot(run) else {
+                        continue;
+                    };
                     self.turn(slot, entry, out).on_finalizer_timeout(node);
                     self.enqueue_run(slot);
                 }
                 TimerEvent::RunTimeLimit { run } => {
-                    let Some(slot) = self.runs.slot(run) else { continue };
+                    let Some(slot) = self.runs.slot(run) else {
+                        continue;
+                    };
                     let row = self.runs.get_mut(slot);
                     row.time_limit_timer = NONE;
                     if row.is_live() && row.stop.is_none() {
@@ -253,15 +308,23 @@ impl State {
 
     pub(super) fn run_agendas(&mut self, entry: EntryContext, units: u32, out: &mut ApplyOutput) {
         // Outcomes that arrive meanwhile wait until the entry is applied, so it has to be short.
-        let units =
-            if self.others_are_active() { units.min(self.ruleset.entry_units / 4) } else { units };
+        let units = if self.others_are_active() {
+            units.min(self.ruleset.entry_units / 4)
+        } else {
+            units
+        };
         // Without active runs, the checks get all units.
-        let share =
-            if self.run_queue.is_empty() { units } else { units / self.ruleset.staged_share };
+        let share = if self.run_queue.is_empty() {
+            units
+        } else {
+            units / self.ruleset.staged_share
+        };
         let mut remaining = units - share + self.validate_staged(share);
         while remaining > 0 {
             self.stop_oversized_runs(entry, out);
-            let Some(&slot) = self.run_queue.front() else { return };
+            let Some(&slot) = self.run_queue.front() else {
+                return;
+            };
             // A single run needs no turns.
             let share = if self.run_queue.len() == 1 {
                 remaining
@@ -283,7 +346,10 @@ impl State {
 
     /// Whether runs other than the current one have an agenda or leases.
     fn others_are_active(&self) -> bool {
-        let own_leases = self.run_queue.front().map_or(0, |slot| self.runs.get(*slot).leases);
+        let own_leases = self
+            .run_queue
+            .front()
+            .map_or(0, |slot| self.runs.get(*slot).leases);
         self.run_queue.len() > 1 || self.workers.leases > u64::from(own_leases)
     }
 }

@@ -22,7 +22,9 @@ impl State {
         outcomes: Vec<Outcome>,
         out: &mut ApplyOutput,
     ) -> Reply {
-        let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
+        let Some(worker) = self.worker_no(worker) else {
+            return Reply::Dropped;
+        };
         for outcome in outcomes {
             self.on_outcome(entry, worker, outcome, out);
         }
@@ -66,8 +68,11 @@ impl State {
             _ => None,
         };
         self.record_outputs(worker, &outcome.outputs);
-        self.runs.get_mut(lease.slot).record_resident(lease.node, worker);
-        self.turn(lease.slot, entry, out).record_outcome(&lease, worker, outcome, memory_increase);
+        self.runs
+            .get_mut(lease.slot)
+            .record_resident(lease.node, worker);
+        self.turn(lease.slot, entry, out)
+            .record_outcome(&lease, worker, outcome, memory_increase);
         self.enqueue_run(lease.slot);
     }
 
@@ -83,24 +88,42 @@ impl State {
         let workers = self.workers.rows.iter();
         let workers =
             workers.filter(|worker| worker.readiness != Readiness::Removed && class.fits(worker));
-        let largest = workers.map(|worker| amount_of(&worker.resources, MEMORY)).max()?;
-        let largest =
-            largest.min(self.namespaces.quota(&class.namespace).memory.unwrap_or(u64::MAX));
-        let memory = requested.saturating_mul(2).max(INITIAL_MEMORY_BYTES).min(largest);
+        let largest = workers
+            .map(|worker| amount_of(&worker.resources, MEMORY))
+            .max()?;
+        let largest = largest.min(
+            self.namespaces
+                .quota(&class.namespace)
+                .memory
+                .unwrap_or(u64::MAX),
+        );
+        let memory = requested
+            .saturating_mul(2)
+            .max(INITIAL_MEMORY_BYTES)
+            .min(largest);
         if memory <= requested {
             return None;
         }
-        let class = self.scheduler.intern_with_memory(lease.class, memory, entry.now);
+        let class = self
+            .scheduler
+            .intern_with_memory(lease.class, memory, entry.now);
         let run = self.runs.get_mut(lease.slot);
-        let extra_attempts =
-            run.memory_increases.get(&lease.node).map_or(0, |previous| previous.extra_attempts) + 1;
+        let extra_attempts = run
+            .memory_increases
+            .get(&lease.node)
+            .map_or(0, |previous| previous.extra_attempts)
+            + 1;
         let queues = &mut run.queues;
         let existing = queues.iter().position(|queue| queue.class == class);
         let queue = existing.unwrap_or_else(|| {
             queues.push(ReadyQueue::new(class));
             queues.len() - 1
         });
-        Some(MemoryIncrease { queue: queue as u32, memory, extra_attempts })
+        Some(MemoryIncrease {
+            queue: queue as u32,
+            memory,
+            extra_attempts,
+        })
     }
 
     /// Gives the lease's CPUs back to its worker.

@@ -33,9 +33,13 @@ impl State {
             reply.unwrap_or_else(|refusal| Reply::Refused(Refusal::Pipeline(refusal)))
         };
         match request {
-            Some(request) => {
-                self.deduplicated(entry, namespace, request, Digest::of(name.as_bytes()), apply)
-            }
+            Some(request) => self.deduplicated(
+                entry,
+                namespace,
+                request,
+                Digest::of(name.as_bytes()),
+                apply,
+            ),
             None => apply(self),
         }
     }
@@ -82,10 +86,17 @@ impl State {
                     .change(name, |pipeline, last_ticket| {
                         pipeline.on_objects(batch, last_ticket, room)
                     });
-                return Ok(if is_applied == Some(true) { Reply::Done } else { Reply::Dropped });
+                return Ok(if is_applied == Some(true) {
+                    Reply::Done
+                } else {
+                    Reply::Dropped
+                });
             }
             PipelineChange::Remove => self.deployments[namespace].remove(name).map(|pipeline| {
-                pipeline.queued.keys().for_each(|run| self.cancel_number(*run, "pipeline removed"));
+                pipeline
+                    .queued
+                    .keys()
+                    .for_each(|run| self.cancel_number(*run, "pipeline removed"));
             }),
             PipelineChange::Pause { by } => {
                 self.deployments[namespace].change(name, |pipeline, _| {
@@ -101,8 +112,10 @@ impl State {
                     let Some(success) = found.map(|it| pipeline.unassigned.remove(it)) else {
                         return;
                     };
-                    let event =
-                        TriggerEvent::Success { upstream: success.upstream, run: success.run };
+                    let event = TriggerEvent::Success {
+                        upstream: success.upstream,
+                        run: success.run,
+                    };
                     pipeline.on_event(event, Some(partition), last_ticket);
                 })
             }
@@ -112,7 +125,9 @@ impl State {
                 })
             }
         };
-        changed.map(|()| Reply::Done).ok_or(PipelineRefusal::NotFound)
+        changed
+            .map(|()| Reply::Done)
+            .ok_or(PipelineRefusal::NotFound)
     }
 
     fn activate(
@@ -123,17 +138,42 @@ impl State {
         activation: Activation,
     ) -> Result<Reply, PipelineRefusal> {
         self.deployments[namespace].check_activation(name, &activation)?;
-        let new = || Arc::new(DeployedPipeline { created: entry.wall, ..Default::default() });
-        self.deployments[namespace].rows.pipelines.entry(name.clone()).or_insert_with(new);
+        let new = || {
+            Arc::new(DeployedPipeline {
+                created: entry.wall,
+                ..Default::default()
+            })
+        };
+        self.deployments[namespace]
+            .rows
+            .pipelines
+            .entry(name.clone())
+            .or_insert_with(new);
         let kept = self.ruleset.pipeline_history as usize;
         let number = self.deployments[namespace].change(name, |pipeline, _| {
-            let Activation { version, description, settings, children, next_time, .. } = activation;
+            let Activation {
+                version,
+                description,
+                settings,
+                children,
+                next_time,
+                ..
+            } = activation;
             pipeline.current = match version {
                 NewVersion::RolledBack(number) => number,
                 NewVersion::Deployed(version) => {
-                    let number = pipeline.versions.keys().next_back().map_or(1, |last| last + 1);
+                    let number = pipeline
+                        .versions
+                        .keys()
+                        .next_back()
+                        .map_or(1, |last| last + 1);
                     let (created, period) = (entry.wall, settings.period());
-                    let version = PipelineVersion { number, created, period, ..version };
+                    let version = PipelineVersion {
+                        number,
+                        created,
+                        period,
+                        ..version
+                    };
                     pipeline.versions.insert(number, version);
                     while pipeline.versions.len() > kept {
                         pipeline.versions.pop_first();
@@ -144,7 +184,10 @@ impl State {
             if !has_same_times(&pipeline.settings, &settings) {
                 (pipeline.next_time, pipeline.handled_until) = (next_time, entry.wall);
             }
-            if settings.period().is_some_and(|period| Some(period) != pipeline.period) {
+            if settings
+                .period()
+                .is_some_and(|period| Some(period) != pipeline.period)
+            {
                 pipeline.period = settings.period();
                 pipeline.partitions.clear();
             }
@@ -170,7 +213,11 @@ impl State {
         mut tick: ScheduleTick,
     ) -> Reply {
         let seen = Some((tick.version, tick.previous_next_time));
-        if self.deployments[namespace].get(name).map(|it| (it.current, it.next_time)) != seen {
+        if self.deployments[namespace]
+            .get(name)
+            .map(|it| (it.current, it.next_time))
+            != seen
+        {
             return Reply::Dropped;
         }
 
@@ -198,15 +245,22 @@ impl State {
         name: &str,
         plan: BackfillPlan,
     ) -> Result<Reply, PipelineRefusal> {
-        let pipeline = self.deployments[namespace].get(name).ok_or(PipelineRefusal::NotFound)?;
-        let period = pipeline.versions.get(&plan.version).and_then(|version| version.period);
+        let pipeline = self.deployments[namespace]
+            .get(name)
+            .ok_or(PipelineRefusal::NotFound)?;
+        let period = pipeline
+            .versions
+            .get(&plan.version)
+            .and_then(|version| version.period);
         if period.is_none() || period != pipeline.settings.period() {
             return Err(PipelineRefusal::ConcurrentChange);
         }
         self.deployments[namespace].rows.last_backfill += 1;
         let id = self.deployments[namespace].rows.last_backfill;
         self.deployments[namespace].change(name, |pipeline, _| {
-            pipeline.backfills.insert(id, Backfill::new(id, plan, entry.wall));
+            pipeline
+                .backfills
+                .insert(id, Backfill::new(id, plan, entry.wall));
         });
         Ok(Reply::Created(id))
     }
@@ -218,13 +272,18 @@ impl State {
         id: u64,
         state: BackfillState,
     ) -> Result<Reply, PipelineRefusal> {
-        let backfill = self.deployments[namespace].get(name).and_then(|it| it.backfills.get(&id));
+        let backfill = self.deployments[namespace]
+            .get(name)
+            .and_then(|it| it.backfills.get(&id));
         let old = backfill.ok_or(PipelineRefusal::NoSuchBackfill(id))?.state;
         if old.has_ended() && old != state {
             return Err(PipelineRefusal::BackfillEnded(id));
         }
         let stopped = self.deployments[namespace].change(name, |pipeline, _| {
-            pipeline.backfills.entry(id).and_modify(|backfill| backfill.state = state);
+            pipeline
+                .backfills
+                .entry(id)
+                .and_modify(|backfill| backfill.state = state);
             if !state.has_ended() {
                 return Vec::new();
             }
@@ -239,10 +298,17 @@ impl State {
 
     /// Cancels a run on behalf of the state machine, unless it is stopping already.
     pub(crate) fn cancel_number(&mut self, run: dagmar_common::ids::RunNo, reason: &str) {
-        let Some(slot) = self.runs.slot(run) else { return };
+        let Some(slot) = self.runs.slot(run) else {
+            return;
+        };
         let row = self.runs.get(slot);
         if row.is_live() && row.stop.is_none() {
-            self.stop(slot, StopReason::Cancelled { reason: reason.into() });
+            self.stop(
+                slot,
+                StopReason::Cancelled {
+                    reason: reason.into(),
+                },
+            );
         }
     }
 }
@@ -269,12 +335,22 @@ impl Deployments {
             let period = self.get(other).and_then(|other| other.settings.period());
             period.zip(settings.period()).is_some_and(|(a, b)| a != b)
         };
-        let upstream = settings.triggers.success.iter().map(|upstream| (upstream.as_str(), name));
-        let mut edges = (upstream.filter(|(upstream, _)| differs(upstream)))
-            .chain(self.downstream(name).filter(|it| differs(it)).map(|it| (name, &**it)));
+        let upstream = settings
+            .triggers
+            .success
+            .iter()
+            .map(|upstream| (upstream.as_str(), name));
+        let mut edges = (upstream.filter(|(upstream, _)| differs(upstream))).chain(
+            self.downstream(name)
+                .filter(|it| differs(it))
+                .map(|it| (name, &**it)),
+        );
         edges.next().map_or(Ok(()), |(upstream, downstream)| {
             let (upstream, downstream) = (upstream.to_owned(), downstream.to_owned());
-            Err(PipelineRefusal::PeriodMismatch { upstream, downstream })
+            Err(PipelineRefusal::PeriodMismatch {
+                upstream,
+                downstream,
+            })
         })
     }
 }
@@ -283,7 +359,10 @@ impl Deployments {
 fn has_same_times(a: &PipelineSettings, b: &PipelineSettings) -> bool {
     fn times(settings: &PipelineSettings) -> Option<(&String, Option<&String>)> {
         let schedule = settings.triggers.schedule.as_ref()?;
-        let default_zone = settings.partition.as_ref().map(|partition| &partition.time_zone);
+        let default_zone = settings
+            .partition
+            .as_ref()
+            .map(|partition| &partition.time_zone);
         Some((&schedule.cron, schedule.time_zone.as_ref().or(default_zone)))
     }
     times(a) == times(b)

@@ -54,13 +54,19 @@ impl State {
     /// that from the first leader, in `resume_waits`.
     fn abandon(&mut self, slot: u32) {
         let number = self.runs.get(slot).number;
-        assert_eq!(self.runs.get(slot).leases, 0, "a restore has ended all leases");
+        assert_eq!(
+            self.runs.get(slot).leases,
+            0,
+            "a restore has ended all leases"
+        );
         let expired = self.leases.iter().filter(|(_, lease)| lease.slot == slot);
         for fence in expired.map(|(fence, _)| fence).collect::<Vec<_>>() {
             self.leases.remove(fence);
         }
         for index in 0..self.timers.rows.len() as u32 {
-            let Some(event) = self.timers.rows.get(index).event else { continue };
+            let Some(event) = self.timers.rows.get(index).event else {
+                continue;
+            };
             let (TimerEvent::Backoff { run, .. }
             | TimerEvent::Wait { run, .. }
             | TimerEvent::RunTimeLimit { run }
@@ -79,17 +85,23 @@ impl State {
     /// The runs that may still start a step with `idempotent: false`, each with its top-level steps
     /// that are or may contain such a step.
     pub fn pending_non_idempotent_steps(&self) -> Vec<(Namespace, RunId, Vec<String>)> {
-        let active_runs = self.runs.live().filter(|(_, run)| run.is_live() && run.stop.is_none());
+        let active_runs = self
+            .runs
+            .live()
+            .filter(|(_, run)| run.is_live() && run.stop.is_none());
         let steps = active_runs.map(|(_, run)| {
             let (root, section) = (run.frames.get(0), run.section(0));
-            let open =
-                section.nodes().filter(|no| !run.nodes.get(root.row(*no)).status.has_ended());
+            let open = section
+                .nodes()
+                .filter(|no| !run.nodes.get(root.row(*no)).status.has_ended());
             let non_idempotent =
                 open.filter(|no| may_be_non_idempotent(&run.graph.graph, section.kind(*no)));
             (
                 run.namespace.clone(),
                 run.id.clone(),
-                non_idempotent.map(|no| section.name(no).to_owned()).collect::<Vec<_>>(),
+                non_idempotent
+                    .map(|no| section.name(no).to_owned())
+                    .collect::<Vec<_>>(),
             )
         });
         steps.filter(|(.., steps)| !steps.is_empty()).collect()
@@ -103,7 +115,8 @@ fn may_be_non_idempotent(graph: &Graph, kind: NodeKind) -> bool {
         NodeKind::Composite(number) if graph.composite(number).is_dynamic() => true,
         NodeKind::Composite(number) => graph.composite(number).sections().into_iter().any(|body| {
             let body = graph.section(body);
-            body.nodes().any(|no| may_be_non_idempotent(graph, body.kind(no)))
+            body.nodes()
+                .any(|no| may_be_non_idempotent(graph, body.kind(no)))
         }),
         NodeKind::Wait(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => false,
     }

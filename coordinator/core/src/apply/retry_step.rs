@@ -20,7 +20,13 @@ impl State {
     pub(super) fn on_retry_step(
         &mut self,
         entry: EntryContext,
-        RetryStep { namespace, request, run, path, by }: &RetryStep,
+        RetryStep {
+            namespace,
+            request,
+            run,
+            path,
+            by,
+        }: &RetryStep,
         units: &mut u32,
         out: &mut ApplyOutput,
     ) -> Reply {
@@ -46,11 +52,17 @@ impl State {
             state.runs.get_mut(slot).retried_by.extend(by.clone());
             let records = plan.into_records();
             *units += records.len() as u32;
-            let records = records.into_iter().map(|(path, record)| (path, record.into()));
-            let added = ImportedSteps { records: records.collect() };
+            let records = records
+                .into_iter()
+                .map(|(path, record)| (path, record.into()));
+            let added = ImportedSteps {
+                records: records.collect(),
+            };
             let mut turn = state.turn(slot, entry, out);
             turn.charge(added.footprint());
-            Arc::make_mut(turn.run.imported.get_or_insert_default()).records.extend(added.records);
+            Arc::make_mut(turn.run.imported.get_or_insert_default())
+                .records
+                .extend(added.records);
             turn.restart(target);
             state.enqueue_run(slot);
             Reply::Done

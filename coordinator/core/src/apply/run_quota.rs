@@ -32,8 +32,15 @@ impl State {
     /// Starts the queued runs for which their namespaces have room.
     pub(super) fn admit_up_to_quotas(&mut self, entry: EntryContext) {
         let admitted = self.runs.quotas.iter().flat_map(|(namespace, runs)| {
-            let limit = self.namespaces.quota(namespace).live_runs.unwrap_or(u64::MAX);
-            runs.queued.iter().zip(runs.counted.len() as u64..limit).map(|(run, _)| *run)
+            let limit = self
+                .namespaces
+                .quota(namespace)
+                .live_runs
+                .unwrap_or(u64::MAX);
+            runs.queued
+                .iter()
+                .zip(runs.counted.len() as u64..limit)
+                .map(|(run, _)| *run)
         });
         self.admit_counted(admitted.collect(), entry);
     }
@@ -55,14 +62,24 @@ impl State {
     }
 
     pub(super) fn has_queued_child(&self, pipeline: &DeployedPipeline) -> bool {
-        let mut slots = pipeline.queued.keys().filter_map(|run| self.runs.slot(*run));
+        let mut slots = pipeline
+            .queued
+            .keys()
+            .filter_map(|run| self.runs.slot(*run));
         slots.any(|slot| is_child(self.runs.get(slot)))
     }
 
     /// Whether one more run would be queued.
     pub(super) fn is_run_quota_exhausted(&self, namespace: &Namespace) -> bool {
-        let counted = self.runs.quotas.get(namespace).map_or(0, |runs| runs.counted.len());
-        self.namespaces.quota(namespace).live_runs.is_some_and(|limit| counted as u64 >= limit)
+        let counted = self
+            .runs
+            .quotas
+            .get(namespace)
+            .map_or(0, |runs| runs.counted.len());
+        self.namespaces
+            .quota(namespace)
+            .live_runs
+            .is_some_and(|limit| counted as u64 >= limit)
     }
 
     pub(super) fn admit_counted(&mut self, runs: Vec<RunNo>, entry: EntryContext) {

@@ -30,7 +30,12 @@ impl State {
             let row = state.runs.get(slot);
             let is_stopping = row.stop.is_some();
             if !is_stopping {
-                state.stop(slot, StopReason::Cancelled { reason: truncate_reason(reason).into() });
+                state.stop(
+                    slot,
+                    StopReason::Cancelled {
+                        reason: truncate_reason(reason).into(),
+                    },
+                );
             } else if !row.graph.finalizers.is_empty() && !row.is_force_cancelled {
                 // Finalizers survive the first cancel and end with the second.
                 state.runs.get_mut(slot).is_force_cancelled = true;
@@ -52,8 +57,12 @@ impl State {
         let mut content = b"pause\0".to_vec();
         content.push(u8::from(by.is_some()));
         content.extend_from_slice(run.as_str().as_bytes());
-        self.deduplicated(entry, namespace, request, Digest::of(&content), |state| {
-            match state.live_slot(namespace, run) {
+        self.deduplicated(
+            entry,
+            namespace,
+            request,
+            Digest::of(&content),
+            |state| match state.live_slot(namespace, run) {
                 Err(refusal) => Reply::Refused(refusal),
                 Ok(slot) => {
                     state.runs.get_mut(slot).paused_by = by.map(Arc::from);
@@ -61,12 +70,17 @@ impl State {
                     state.touch(slot);
                     Reply::Done
                 }
-            }
-        })
+            },
+        )
     }
 
     pub(super) fn live_slot(&self, namespace: &Namespace, run: &RunId) -> Result<u32, Refusal> {
-        let ended = |status| Err(Refusal::RunEnded { run: run.clone(), status });
+        let ended = |status| {
+            Err(Refusal::RunEnded {
+                run: run.clone(),
+                status,
+            })
+        };
         match self.runs.by_id[namespace].get(run) {
             None => Err(Refusal::NoSuchRun { run: run.clone() }),
             Some(RunLocation::Archived(row)) => {
@@ -91,7 +105,10 @@ impl State {
 
     /// Queues a sweep, which ends waiting nodes and cancels running ones.
     fn sweep(&mut self, slot: u32) {
-        self.runs.get_mut(slot).agenda.push(AgendaItem::Sweep { row: 0 });
+        self.runs
+            .get_mut(slot)
+            .agenda
+            .push(AgendaItem::Sweep { row: 0 });
         self.touch(slot);
         self.enqueue_run(slot);
     }
@@ -108,7 +125,9 @@ impl State {
     pub(super) fn on_archived(&mut self, namespace: &Namespace, runs: &[RunNo]) -> Reply {
         self.runs.archived[namespace].position.0 += 1;
         for run in runs {
-            let Some(slot) = self.runs.slot(*run) else { continue };
+            let Some(slot) = self.runs.slot(*run) else {
+                continue;
+            };
             let run = self.runs.get(slot);
             if !run.is_live() && run.namespace == *namespace {
                 self.touched.retain(|touched| *touched != slot);
@@ -116,7 +135,8 @@ impl State {
                 self.runs.archive(slot);
             }
         }
-        self.runs.forget_archived(namespace, self.ruleset.archived_summaries);
+        self.runs
+            .forget_archived(namespace, self.ruleset.archived_summaries);
         Reply::Created(self.runs.archived[namespace].position.0)
     }
 
@@ -125,8 +145,14 @@ impl State {
         let run = self.runs.get_mut(slot);
         for queue in &mut run.queues {
             if let Some(leases) = queue.key.take() {
-                let head = crate::placement::WaitingRun { leases, run: run.number, slot };
-                self.scheduler.classes[queue.class as usize].waiting.remove(&head);
+                let head = crate::placement::WaitingRun {
+                    leases,
+                    run: run.number,
+                    slot,
+                };
+                self.scheduler.classes[queue.class as usize]
+                    .waiting
+                    .remove(&head);
             }
         }
     }

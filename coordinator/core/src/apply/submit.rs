@@ -72,11 +72,13 @@ impl State {
     }
 
     fn decode_context(&self, encoded: &[u8]) -> Result<(Namespace, StoredContext), Refusal> {
-        let invalid =
-            |error| Refusal::InvalidParameters { reason: format!("invalid run context: {error}") };
+        let invalid = |error| Refusal::InvalidParameters {
+            reason: format!("invalid run context: {error}"),
+        };
         let context = StoredContext::decode(encoded).map_err(invalid)?;
         let namespace = context.fields.namespace().map_err(invalid)?;
-        self.require_namespace(&namespace).map(|()| (namespace, context))
+        self.require_namespace(&namespace)
+            .map(|()| (namespace, context))
     }
 
     /// Returns the original reply for a repeated request; otherwise runs `operation` and stores its
@@ -136,13 +138,23 @@ impl State {
         if let Some((_, steps)) = &imported {
             self.require_staged(namespace, steps, StagedPart::Steps)?;
         }
-        let threshold = if parent.is_some() { Threshold::RefuseAll } else { Threshold::RefuseRuns };
+        let threshold = if parent.is_some() {
+            Threshold::RefuseAll
+        } else {
+            Threshold::RefuseRuns
+        };
         let bytes = self.take_payload(namespace, submit.parameters)?;
-        let parameters = stored::decode_parameters(&bytes)
-            .map_err(|error| Refusal::InvalidParameters { reason: error.to_string() })?;
-        let steps = imported.map(|(_, steps)| self.take_payload(namespace, steps)).transpose()?;
+        let parameters =
+            stored::decode_parameters(&bytes).map_err(|error| Refusal::InvalidParameters {
+                reason: error.to_string(),
+            })?;
+        let steps = imported
+            .map(|(_, steps)| self.take_payload(namespace, steps))
+            .transpose()?;
         let steps = steps.map(|bytes| stored::decode_steps(&bytes)).transpose();
-        let steps = steps.map_err(|error| Refusal::InvalidSteps { reason: error.to_string() })?;
+        let steps = steps.map_err(|error| Refusal::InvalidSteps {
+            reason: error.to_string(),
+        })?;
         let graph = self.shared_graph(namespace, submit.graph, threshold)?;
 
         let run_bytes = graph.footprint
@@ -166,13 +178,17 @@ impl State {
         // Attempts of earlier generations have lower fences.
         self.leases.raise_epoch_to(generation);
         let slot = self.runs.add(run);
-        let started = RunEvent::RunStarted { run: number, index: entry.index };
+        let started = RunEvent::RunStarted {
+            run: number,
+            index: entry.index,
+        };
         out.effects.push(Effect::Event(started));
         let mut turn = self.turn(slot, entry, out);
         turn.open_frame(SectionNo(0), NONE, (0, 0, 0), Arc::default());
         self.admit_or_queue(slot, entry);
         if let Some((parent, row)) = parent {
-            self.turn(parent, entry, out).on_child_started(row, (number, id.clone()));
+            self.turn(parent, entry, out)
+                .on_child_started(row, (number, id.clone()));
         }
         Ok((id, number))
     }
@@ -199,7 +215,9 @@ impl State {
             return Ok(requested.clone());
         }
         if !submit.is_generated_id {
-            return Err(Refusal::RunIdTaken { run: requested.clone() });
+            return Err(Refusal::RunIdTaken {
+                run: requested.clone(),
+            });
         }
         let first = submit.history.last_suffix.max(1).saturating_add(1);
         let end = first.saturating_add(self.ruleset.run_id_suffixes.into());
@@ -210,7 +228,9 @@ impl State {
             name.as_str().len() <= bytes_max as usize
                 && !self.runs.by_id[namespace].contains_key(name)
         });
-        free.next().ok_or_else(|| Refusal::RunIdTaken { run: requested.clone() })
+        free.next().ok_or_else(|| Refusal::RunIdTaken {
+            run: requested.clone(),
+        })
     }
 
     /// Returns the graph, shared with live runs that use the same one. A staged payload is always
@@ -223,7 +243,11 @@ impl State {
         threshold: Threshold,
     ) -> Result<Arc<SharedGraph>, Refusal> {
         let shared = |state: &State, digest: Digest| {
-            let graph = state.runs.graphs.get(&digest).and_then(std::sync::Weak::upgrade);
+            let graph = state
+                .runs
+                .graphs
+                .get(&digest)
+                .and_then(std::sync::Weak::upgrade);
             graph.filter(|graph| !graph.is_extended())
         };
         let decoded = match payload {
@@ -235,9 +259,9 @@ impl State {
                 }
                 DecodedGraph::decode(&bytes, self.ruleset.level).map_err(|error| error.to_string())
             }
-            Payload::Staged(digest) => {
-                self.staging[namespace].take_graph(digest).ok_or(Refusal::NotStaged)?
-            }
+            Payload::Staged(digest) => self.staging[namespace]
+                .take_graph(digest)
+                .ok_or(Refusal::NotStaged)?,
         };
         let decoded = decoded.map_err(|reason| Refusal::InvalidGraph { reason })?;
         self.check_room(namespace, decoded.footprint, threshold)?;
@@ -266,9 +290,9 @@ impl State {
     ) -> Result<Vec<u8>, Refusal> {
         match payload {
             Payload::Inline(bytes) => Ok(bytes),
-            Payload::Staged(digest) => {
-                self.staging[namespace].take(digest).ok_or(Refusal::NotStaged)
-            }
+            Payload::Staged(digest) => self.staging[namespace]
+                .take(digest)
+                .ok_or(Refusal::NotStaged),
         }
     }
 }
@@ -276,8 +300,12 @@ impl State {
 impl RunRow {
     /// Maps the next tasks of the graph, which have these classes, to queues. Adds the missing ones.
     pub(super) fn add_queues(&mut self, classes: &[u32]) {
-        let mut by_class: BTreeMap<u32, u32> =
-            self.queues.iter().map(|queue| queue.class).zip(0..).collect();
+        let mut by_class: BTreeMap<u32, u32> = self
+            .queues
+            .iter()
+            .map(|queue| queue.class)
+            .zip(0..)
+            .collect();
         let added = classes.iter().map(|class| {
             *by_class.entry(*class).or_insert_with(|| {
                 self.queues.push(ReadyQueue::new(*class));
@@ -297,8 +325,10 @@ fn submission_footprint(
 ) -> u64 {
     let context =
         context.encoded.len() as u64 + dagmar_common::footprint::of_message(&context.encoded);
-    let parameters: u64 =
-        parameters.iter().map(|(name, value)| footprint::of_value(name, value)).sum();
+    let parameters: u64 = parameters
+        .iter()
+        .map(|(name, value)| footprint::of_value(name, value))
+        .sum();
     let steps = steps.map_or(0, ImportedSteps::footprint);
     footprint::RUN + tag.len() as u64 + context + parameters + steps
 }
@@ -311,8 +341,13 @@ fn new_run(
 ) -> RunRow {
     let initial = parameters
         .iter()
-        .fold(ValueView::default(), |view, (name, value)| view.with(name, 0, value.clone()));
-    let counts = NodeCounts { waiting: graph.step_counts[0], ..NodeCounts::default() };
+        .fold(ValueView::default(), |view, (name, value)| {
+            view.with(name, 0, value.clone())
+        });
+    let counts = NodeCounts {
+        waiting: graph.step_counts[0],
+        ..NodeCounts::default()
+    };
     RunRow {
         number,
         id,
@@ -320,7 +355,10 @@ fn new_run(
         graph,
         queues: Vec::new(),
         queue_of: Arc::default(),
-        initial_scope: Arc::new(Scope { overlay: initial, base: None }),
+        initial_scope: Arc::new(Scope {
+            overlay: initial,
+            base: None,
+        }),
         context: StoredContext::default(),
         namespace: Namespace::DEFAULT,
         status: RunStatus::Running,
@@ -403,9 +441,10 @@ impl State {
         match self.staging[namespace].add(self.time, name, extent, bytes, self.ruleset.level, room)
         {
             Ok(()) => Reply::Done,
-            Err(ChunkError::Full { needed }) => {
-                Reply::Refused(self.lack_of_room(namespace, needed, Threshold::RefuseAll).into())
-            }
+            Err(ChunkError::Full { needed }) => Reply::Refused(
+                self.lack_of_room(namespace, needed, Threshold::RefuseAll)
+                    .into(),
+            ),
             Err(ChunkError::Gap) => Reply::Refused(Refusal::NotStaged),
         }
     }
@@ -414,8 +453,11 @@ impl State {
     pub(super) fn validate_staged(&mut self, units: u32) -> u32 {
         let per_unit = u64::from(self.ruleset.edges_per_unit);
         let mut remaining = u64::from(units) * per_unit;
-        let mut pending =
-            Vec::from_iter(self.staging.values_mut().filter(|it| it.has_pending_validation()));
+        let mut pending = Vec::from_iter(
+            self.staging
+                .values_mut()
+                .filter(|it| it.has_pending_validation()),
+        );
         while let Some(staging) = pending.pop() {
             let share = remaining / (pending.len() as u64 + 1);
             remaining -= share - staging.validate(share);

@@ -27,9 +27,13 @@ impl State {
         units: &mut u32,
         out: &mut ApplyOutput,
     ) -> Reply {
-        let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
+        let Some(worker) = self.worker_no(worker) else {
+            return Reply::Dropped;
+        };
         let row = self.workers.get(worker);
-        let Some(since) = row.suspended_since(self.leader_epoch) else { return Reply::Dropped };
+        let Some(since) = row.suspended_since(self.leader_epoch) else {
+            return Reply::Dropped;
+        };
         let has_elapsed = |lost_after: Span| since + lost_after <= entry.now;
         let mut expired = self.leases_with_charge(worker);
         expired.retain(|(fence, _)| has_elapsed(self.lost_after(worker, *fence)));
@@ -53,7 +57,11 @@ impl State {
             let unknown = is_charged && !unsent;
             let started = is_crash || unknown;
             // After `lost_after` every exclusive process has stopped by itself.
-            let loss = LeaseLoss { started, is_crash, may_run_for: None };
+            let loss = LeaseLoss {
+                started,
+                is_crash,
+                may_run_for: None,
+            };
             self.expire_lease(entry, fence, LeaseExpiry::Lost(loss), out);
         }
         Reply::Done
@@ -63,8 +71,14 @@ impl State {
     /// with CPUs counts as started and one prefetched does not. Collected first, because ending
     /// one lease gives its CPUs to the next.
     pub(super) fn leases_with_charge(&self, worker: WorkerNo) -> Vec<(Fence, bool)> {
-        let is_charged = |fence| self.leases.live(fence).is_some_and(|lease| lease.is_charged);
-        self.leases_of(worker).map(|fence| (fence, is_charged(fence))).collect()
+        let is_charged = |fence| {
+            self.leases
+                .live(fence)
+                .is_some_and(|lease| lease.is_charged)
+        };
+        self.leases_of(worker)
+            .map(|fence| (fence, is_charged(fence)))
+            .collect()
     }
 
     pub(super) fn on_returned(
@@ -74,13 +88,20 @@ impl State {
         returned: Vec<ReturnedLease>,
         out: &mut ApplyOutput,
     ) -> Reply {
-        let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
+        let Some(worker) = self.worker_no(worker) else {
+            return Reply::Dropped;
+        };
         let is_older = self.workers.get(worker).incarnation != incarnation;
         if is_older {
             return Reply::Dropped;
         }
         let charged = self.charged_leases(worker, &returned);
-        for ReturnedLease { fence, started, staging_failure } in returned {
+        for ReturnedLease {
+            fence,
+            started,
+            staging_failure,
+        } in returned
+        {
             let own_lease = self.leases.live(fence).filter(|row| row.worker == worker);
             if let Some(lease) = own_lease {
                 // The worker returned it unstarted without a recall, so it cannot start it now.
@@ -88,7 +109,11 @@ impl State {
                 let is_crash = started && charged.contains(&fence);
                 let expiry = match staging_failure.as_deref() {
                     Some(reason) if !started => LeaseExpiry::NotStaged(reason),
-                    _ => LeaseExpiry::Returned { started, is_crash, backs_off },
+                    _ => LeaseExpiry::Returned {
+                        started,
+                        is_crash,
+                        backs_off,
+                    },
                 };
                 self.expire_lease(entry, fence, expiry, out);
             }
@@ -104,8 +129,10 @@ impl State {
         if !returned.iter().any(|lease| lease.started) {
             return BTreeSet::new();
         }
-        let held =
-            self.leases_with_charge(worker).into_iter().filter(|(_, is_charged)| *is_charged);
+        let held = self
+            .leases_with_charge(worker)
+            .into_iter()
+            .filter(|(_, is_charged)| *is_charged);
         held.map(|(fence, _)| fence).collect()
     }
 
@@ -117,19 +144,29 @@ impl State {
         expiry: LeaseExpiry<'_>,
         out: &mut ApplyOutput,
     ) {
-        let Some(lease) = self.leases.live(fence).cloned() else { return };
+        let Some(lease) = self.leases.live(fence).cloned() else {
+            return;
+        };
         self.release_lease(fence, &lease);
         if let Some(row) = self.leases.get_mut(fence) {
             row.is_live = false;
         }
-        if let LeaseExpiry::Lost(LeaseLoss { may_run_for: Some(wait), .. }) = expiry
-            && self.scheduler.classes[lease.class as usize].guarantees.exclusive
+        if let LeaseExpiry::Lost(LeaseLoss {
+            may_run_for: Some(wait),
+            ..
+        }) = expiry
+            && self.scheduler.classes[lease.class as usize]
+                .guarantees
+                .exclusive
         {
-            self.lost_processes.insert(self.runs.get(lease.slot), lease.node, entry.now + wait);
-            self.scheduler.keep_slot_until(lease.class, entry.now + wait);
+            self.lost_processes
+                .insert(self.runs.get(lease.slot), lease.node, entry.now + wait);
+            self.scheduler
+                .keep_slot_until(lease.class, entry.now + wait);
         }
         self.prepare_isolation(entry, &lease, expiry);
-        self.turn(lease.slot, entry, out).on_lease_expired(fence, &lease, expiry);
+        self.turn(lease.slot, entry, out)
+            .on_lease_expired(fence, &lease, expiry);
         self.enqueue_run(lease.slot);
     }
 
@@ -149,7 +186,10 @@ impl State {
         }
         let isolated = self.scheduler.intern_isolated(lease.class, entry.now);
         let index = run.queues.len() as u32;
-        let queue = run.queues.iter_mut().find(|queue| queue.class == lease.class);
+        let queue = run
+            .queues
+            .iter_mut()
+            .find(|queue| queue.class == lease.class);
         if let Some(queue) = queue.filter(|queue| queue.isolated.is_none()) {
             queue.isolated = Some(index);
             run.queues.push(ReadyQueue::new(isolated));
@@ -165,15 +205,24 @@ impl State {
         fence: Fence,
         out: &mut ApplyOutput,
     ) -> bool {
-        if self.leases.live(fence).is_some_and(|lease| lease.worker == worker) {
+        if self
+            .leases
+            .live(fence)
+            .is_some_and(|lease| lease.worker == worker)
+        {
             return true;
         }
         let row = self.workers.get(worker);
         let has_capacity = row.leases < self.ruleset.worker_leases && row.last_lease < fence.0;
-        let class =
-            self.leases.get(fence).map(|lease| &self.scheduler.classes[lease.class as usize]);
+        let class = self
+            .leases
+            .get(fence)
+            .map(|lease| &self.scheduler.classes[lease.class as usize]);
         // Another trial may have taken its slot in the pool, or the quota, by now.
-        let has_slot = self.leases.get(fence).is_some_and(|it| self.may_lease(it.class));
+        let has_slot = self
+            .leases
+            .get(fence)
+            .is_some_and(|it| self.may_lease(it.class));
         let may_share = class.is_some_and(|class| {
             has_slot && row.namespaces.contains(&class.namespace) && self.is_compatible(row, class)
         });
@@ -188,12 +237,16 @@ impl State {
         {
             return false;
         }
-        let Some(lease) = self.leases.get_mut(fence) else { return false };
+        let Some(lease) = self.leases.get_mut(fence) else {
+            return false;
+        };
         (lease.is_live, lease.is_recalled) = (true, false);
         let (slot, node, class) = (lease.slot, lease.node, lease.class);
         self.scheduler.add_lease(class, fence);
         let class = &self.scheduler.classes[class as usize];
-        self.workers.get_mut(worker).link(&mut self.leases, fence, class, has_cpus);
+        self.workers
+            .get_mut(worker)
+            .link(&mut self.leases, fence, class, has_cpus);
         self.workers.leases += 1;
         self.turn(slot, entry, out).on_lease_reacquired(node);
         true

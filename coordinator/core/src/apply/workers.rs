@@ -32,15 +32,24 @@ impl State {
         for worker in &mut self.workers.rows {
             // The worker has been suspended since the previous `LeaderUp`.
             if worker.readiness == Readiness::Ready && worker.leader_epoch != previous.number {
-                worker.readiness = Readiness::Suspended { since: previous.since };
+                worker.readiness = Readiness::Suspended {
+                    since: previous.since,
+                };
             }
         }
-        self.leader_epoch = LeaderEpoch { number: previous.number + 1, since: entry.now };
+        self.leader_epoch = LeaderEpoch {
+            number: previous.number + 1,
+            since: entry.now,
+        };
         self.resume_waits(entry, out);
         let ended = self.runs.live().filter(|(_, run)| !run.is_live());
-        out.effects.extend(ended.map(|(_, run)| Effect::Archive { run: run.number }));
+        out.effects
+            .extend(ended.map(|(_, run)| Effect::Archive { run: run.number }));
         let decisions = self.runs.live().flat_map(|(_, run)| {
-            run.deciding.iter().map(|node| Effect::Decide { run: run.number, node: *node })
+            run.deciding.iter().map(|node| Effect::Decide {
+                run: run.number,
+                node: *node,
+            })
         });
         out.effects.extend(decisions);
         Reply::Done
@@ -48,8 +57,12 @@ impl State {
 
     /// Whether the certificate is this worker's, is still valid, and allows what the hello claims.
     pub(super) fn admits(&self, hello: &WorkerHello) -> bool {
-        let Some(certificate) = &hello.certificate else { return true };
-        let Ok(access) = self.members.certificate_access(certificate) else { return false };
+        let Some(certificate) = &hello.certificate else {
+            return true;
+        };
+        let Ok(access) = self.members.certificate_access(certificate) else {
+            return false;
+        };
         certificate.worker_id() == Some(self.scoped_worker_id(hello.worker))
             && access.bounds.allows_namespaces(&hello.namespaces)
             && access.bounds.forbidden_label(&hello.labels).is_none()
@@ -87,7 +100,9 @@ impl State {
         let mut resources = hello.resources;
         for (_, time) in resources.iter_mut().filter(|(name, _)| name == LIFETIME) {
             // A reconnecting worker repeats the lifetime that it had left at its start.
-            *time = previous.map_or(entry.now + Span(*time), |previous| previous).0;
+            *time = previous
+                .map_or(entry.now + Span(*time), |previous| previous)
+                .0;
         }
         row.resources = resources.into();
         row.lost_after = self.ruleset.lost_after_for(hello.lost_after);
@@ -97,8 +112,11 @@ impl State {
         self.workers.capacity -= u64::from(previous);
         self.suspend(worker, entry);
         if is_newer {
-            let held: BTreeMap<Fence, LeaseState> =
-                hello.held.iter().map(|held| (held.fence, held.state)).collect();
+            let held: BTreeMap<Fence, LeaseState> = hello
+                .held
+                .iter()
+                .map(|held| (held.fence, held.state))
+                .collect();
             for (fence, is_charged) in self.leases_with_charge(worker) {
                 let loss = match (hello.local_session, held.get(&fence)) {
                     // The outcome follows on the stream.
@@ -106,9 +124,11 @@ impl State {
                     (Some(_), held) => in_process_loss(held.copied(), is_charged),
                     (None, Some(_)) => continue,
                     // The worker would list the trial if it had started.
-                    (None, None) if has_intact_records => {
-                        LeaseLoss { started: false, is_crash: false, may_run_for: None }
-                    }
+                    (None, None) if has_intact_records => LeaseLoss {
+                        started: false,
+                        is_crash: false,
+                        may_run_for: None,
+                    },
                     (None, None) => {
                         let lost_after = self.lost_after(worker, fence);
                         LeaseLoss {
@@ -171,7 +191,9 @@ impl State {
         reacquire: &[Fence],
         out: &mut ApplyOutput,
     ) -> Reply {
-        let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
+        let Some(worker) = self.worker_no(worker) else {
+            return Reply::Dropped;
+        };
         let row = self.workers.get(worker);
         let is_obsolete = row.readiness == Readiness::Removed || session < row.session;
         if is_obsolete || row.incarnation != incarnation {
@@ -201,7 +223,9 @@ impl State {
         worker: WorkerId,
         session: Session,
     ) -> Reply {
-        let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
+        let Some(worker) = self.worker_no(worker) else {
+            return Reply::Dropped;
+        };
         let row = self.workers.get(worker);
         if row.session != session || !row.is_ready(self.leader_epoch) {
             return Reply::Dropped;
@@ -232,7 +256,11 @@ fn in_process_loss(held: Option<LeaseState>, was_charged: bool) -> LeaseLoss {
         Some(LeaseState::Gone) => (true, false),
         Some(LeaseState::Finished) | None => (false, false),
     };
-    LeaseLoss { started, is_crash, may_run_for: None }
+    LeaseLoss {
+        started,
+        is_crash,
+        may_run_for: None,
+    }
 }
 
 impl State {
@@ -243,7 +271,9 @@ impl State {
         enabled: bool,
         out: &mut ApplyOutput,
     ) -> Reply {
-        let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
+        let Some(worker) = self.worker_no(worker) else {
+            return Reply::Dropped;
+        };
         self.workers.get_mut(worker).is_draining = enabled;
         self.scheduler.candidates.insert(worker);
         if enabled {
@@ -256,7 +286,9 @@ impl State {
     }
 
     pub(crate) fn recall_lease(&mut self, fence: Fence, out: &mut ApplyOutput) {
-        let Some(lease) = self.leases.get_mut(fence) else { return };
+        let Some(lease) = self.leases.get_mut(fence) else {
+            return;
+        };
         let worker = lease.worker;
         if !std::mem::replace(&mut lease.is_recalled, true) {
             self.workers.get_mut(worker).recalled += 1;
@@ -274,7 +306,9 @@ impl State {
         out: &mut ApplyOutput,
     ) -> Reply {
         let certified = self.scoped_worker_id(worker);
-        let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
+        let Some(worker) = self.worker_no(worker) else {
+            return Reply::Dropped;
+        };
         Arc::make_mut(&mut self.members).revoke_worker_certificate(certified, entry.now);
         if self.workers.get(worker).readiness != Readiness::Removed {
             self.remove_worker(entry, worker, units, out);
@@ -292,7 +326,9 @@ impl State {
     ) {
         for worker in (0..self.workers.rows.len() as u32).map(WorkerNo) {
             let row = self.workers.get(worker);
-            let Some(certificate) = &row.certificate else { continue };
+            let Some(certificate) = &row.certificate else {
+                continue;
+            };
             if row.readiness != Readiness::Removed
                 && self.members.certificate_access(certificate).is_err()
             {
@@ -312,7 +348,11 @@ impl State {
         self.unreserve_worker(worker);
         for (fence, started) in self.leases_with_charge(worker) {
             let may_run_for = Some(self.lost_after(worker, fence));
-            let loss = LeaseLoss { started, is_crash: false, may_run_for };
+            let loss = LeaseLoss {
+                started,
+                is_crash: false,
+                may_run_for,
+            };
             self.expire_lease(entry, fence, LeaseExpiry::Lost(loss), out);
         }
         let row = self.workers.get_mut(worker);

@@ -79,11 +79,25 @@ impl BackfillState {
 impl Backfill {
     pub(crate) fn new(id: u64, plan: BackfillPlan, created: WallTime) -> Self {
         let (state, next) = (BackfillState::Running, plan.first);
-        Backfill { id, plan, created, state, next, open: 0, succeeded: 0, failed: 0, skipped: 0 }
+        Backfill {
+            id,
+            plan,
+            created,
+            state,
+            next,
+            open: 0,
+            succeeded: 0,
+            failed: 0,
+            skipped: 0,
+        }
     }
 
     pub fn total(&self) -> u32 {
-        self.plan.last.0.abs_diff(self.plan.first.0).saturating_add(1)
+        self.plan
+            .last
+            .0
+            .abs_diff(self.plan.first.0)
+            .saturating_add(1)
     }
 
     /// Opens the next partition that the filter selects, if the limit allows another run.

@@ -112,7 +112,11 @@ pub enum PipelineRefusal {
 
 impl PipelineChange {
     pub fn into_command(self, namespace: Namespace, name: impl Into<Arc<str>>) -> Command {
-        Command::Pipeline { namespace, name: name.into(), change: Box::new(self) }
+        Command::Pipeline {
+            namespace,
+            name: name.into(),
+            change: Box::new(self),
+        }
     }
 
     /// The id of a change that must not be applied twice.

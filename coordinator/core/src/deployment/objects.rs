@@ -87,7 +87,10 @@ impl ObjectWatch {
     /// A watch that starts at `now`. It is complete once it has been [given](Self::with_existing)
     /// the objects that it takes for new.
     pub fn starting_at(now: WallTime) -> Self {
-        ObjectWatch { since: now.minus(CLOCK_MARGIN), seen: BTreeSet::new() }
+        ObjectWatch {
+            since: now.minus(CLOCK_MARGIN),
+            seen: BTreeSet::new(),
+        }
     }
 
     /// Adds the objects that exist at a deploy.
@@ -112,8 +115,13 @@ impl ObjectWatch {
 impl<'a> ObjectPattern<'a> {
     /// None for a pipeline without `on.objects`.
     pub fn of(settings: &'a PipelineSettings) -> Result<Option<Self>, Error> {
-        let Some(url) = watched_url(settings) else { return Ok(None) };
-        let placeholder = settings.partition.as_ref().map(|it| format!("${{{}}}", it.name));
+        let Some(url) = watched_url(settings) else {
+            return Ok(None);
+        };
+        let placeholder = settings
+            .partition
+            .as_ref()
+            .map(|it| format!("${{{}}}", it.name));
         let (directory, around_key) = match placeholder.and_then(|it| url.split_once(&it)) {
             Some((before, after)) => {
                 let (directory, name) = before.split_at(before.rfind('/').map_or(0, |at| at + 1));
@@ -121,7 +129,12 @@ impl<'a> ObjectPattern<'a> {
             }
             None => (url, None),
         };
-        Ok(Some(ObjectPattern { url, directory, around_key, calendar: settings.calendar()? }))
+        Ok(Some(ObjectPattern {
+            url,
+            directory,
+            around_key,
+            calendar: settings.calendar()?,
+        }))
     }
 
     /// The URL to list.
@@ -132,13 +145,23 @@ impl<'a> ObjectPattern<'a> {
     /// The object at `path` below the directory; None if the path does not match.
     pub fn select(&self, path: &str, id: ObjectId) -> Option<NewObject> {
         let partition = match (&self.calendar, self.around_key) {
-            (Some(calendar), Some((before, after))) => {
-                Some(leading_partition(calendar, path.strip_prefix(before)?, after)?)
-            }
+            (Some(calendar), Some((before, after))) => Some(leading_partition(
+                calendar,
+                path.strip_prefix(before)?,
+                after,
+            )?),
             (calendar, _) => calendar.as_ref().map(|it| it.last_complete(id.modified())),
         };
-        let separator = if self.directory.ends_with('/') { "" } else { "/" };
-        Some(NewObject { id, url: format!("{}{separator}{path}", self.directory), partition })
+        let separator = if self.directory.ends_with('/') {
+            ""
+        } else {
+            "/"
+        };
+        Some(NewObject {
+            id,
+            url: format!("{}{separator}{path}", self.directory),
+            partition,
+        })
     }
 
     /// The changes that report all new `objects` of a complete listing, which started at `now`.
@@ -169,7 +192,11 @@ impl<'a> ObjectPattern<'a> {
 /// The partition whose key starts `text` and is followed by `after`.
 fn leading_partition(calendar: &Calendar<'_>, text: &str, after: &str) -> Option<PartitionNo> {
     let spellings: &[&str] = match calendar.partitioning().period {
-        Period::Hour => &["2026-12-01T14:00:00+01:00", "2026-12-01T13:00:00Z", "2026-12-01T14"],
+        Period::Hour => &[
+            "2026-12-01T14:00:00+01:00",
+            "2026-12-01T13:00:00Z",
+            "2026-12-01T14",
+        ],
         Period::Day | Period::Week => &["2026-12-01"],
         Period::Month => &["2026-12-01", "2026-12"],
     };
@@ -180,7 +207,11 @@ fn leading_partition(calendar: &Calendar<'_>, text: &str, after: &str) -> Option
 }
 
 fn watched_url(settings: &PipelineSettings) -> Option<&str> {
-    settings.triggers.objects.as_ref().map(|trigger| trigger.url.as_str())
+    settings
+        .triggers
+        .objects
+        .as_ref()
+        .map(|trigger| trigger.url.as_str())
 }
 
 impl DeployedPipeline {
@@ -193,7 +224,10 @@ impl DeployedPipeline {
         now: WallTime,
     ) {
         if watched_url(settings) != watched_url(&self.settings) {
-            let empty = || ObjectWatch { since: now, seen: BTreeSet::new() };
+            let empty = || ObjectWatch {
+                since: now,
+                seen: BTreeSet::new(),
+            };
             self.objects = watched_url(settings).map(|_| baseline.unwrap_or_else(empty));
         }
     }
@@ -208,7 +242,9 @@ impl DeployedPipeline {
     ) -> bool {
         let is_current = watched_url(&self.settings) == Some(&batch.url)
             && self.settings.period() == batch.period;
-        let Some(mut watch) = self.objects.take_if(|_| is_current) else { return false };
+        let Some(mut watch) = self.objects.take_if(|_| is_current) else {
+            return false;
+        };
         let mut is_complete = true;
         for NewObject { id, url, partition } in batch.objects {
             if !watch.is_new(id) || url.is_empty() {
@@ -252,16 +288,23 @@ mod tests {
             first: PartitionNo(0),
             time_zone: "UTC".to_owned(),
         });
-        let mut settings = PipelineSettings { partition, ..PipelineSettings::default() };
-        settings.triggers.objects =
-            Some(ObjectTrigger { url: url.to_owned(), poll_interval: Span::from_secs(60) });
+        let mut settings = PipelineSettings {
+            partition,
+            ..PipelineSettings::default()
+        };
+        settings.triggers.objects = Some(ObjectTrigger {
+            url: url.to_owned(),
+            poll_interval: Span::from_secs(60),
+        });
         settings
     }
 
     type Listing<'a> = &'a [(&'a str, WallTime)];
 
     fn deploy(pipeline: &mut DeployedPipeline, settings: PipelineSettings, listing: Listing<'_>) {
-        let ids = listing.iter().map(|(path, modified)| ObjectId::new(path, "", *modified));
+        let ids = listing
+            .iter()
+            .map(|(path, modified)| ObjectId::new(path, "", *modified));
         let baseline = ObjectWatch::starting_at(day(0)).with_existing(ids);
         pipeline.watch_objects(&settings, Some(baseline), day(0));
         pipeline.settings = settings;
@@ -288,10 +331,16 @@ mod tests {
     /// Applies the changes, and takes the objects of the runs that are due.
     fn apply(pipeline: &mut DeployedPipeline, changes: &[PipelineChange]) -> Vec<String> {
         for change in changes {
-            let PipelineChange::Objects(batch) = change else { panic!("{change:?}") };
+            let PipelineChange::Objects(batch) = change else {
+                panic!("{change:?}")
+            };
             pipeline.on_objects(batch.clone(), &mut 0, usize::MAX);
         }
-        pipeline.due.drain(..).map(|due| due.met.object.unwrap()).collect()
+        pipeline
+            .due
+            .drain(..)
+            .map(|due| due.met.object.unwrap())
+            .collect()
     }
 
     #[test]
@@ -304,7 +353,10 @@ mod tests {
         let behind = day(0).minus(Span::from_secs(60));
         let listing = [("old", day(1)), ("recent", day(0)), ("new", behind)];
         let changes = poll(&pipeline, &listing, day(1));
-        assert_eq!(apply(&mut pipeline, &changes), ["s3://b/in/new", "s3://b/in/old"]);
+        assert_eq!(
+            apply(&mut pipeline, &changes),
+            ["s3://b/in/new", "s3://b/in/old"]
+        );
         assert!(apply(&mut pipeline, &changes).is_empty());
         assert_eq!(poll(&pipeline, &listing, day(1)), []);
 
@@ -318,11 +370,18 @@ mod tests {
     fn a_poll_that_is_cut_short_after_a_long_pause_loses_nothing() {
         let mut pipeline = deployed("s3://b/", None, &[]);
         let names: Vec<String> = (0..100).map(|number| number.to_string()).collect();
-        let listing: Vec<_> = names.iter().map(String::as_str).zip((1..).map(day)).collect();
+        let listing: Vec<_> = names
+            .iter()
+            .map(String::as_str)
+            .zip((1..).map(day))
+            .collect();
         let changes = poll(&pipeline, &listing, day(200));
         assert_eq!(apply(&mut pipeline, &changes[..1]).len(), BATCH_OBJECTS_MAX);
         let changes = poll(&pipeline, &listing, day(200));
-        assert_eq!(apply(&mut pipeline, &changes).len(), 100 - BATCH_OBJECTS_MAX);
+        assert_eq!(
+            apply(&mut pipeline, &changes).len(),
+            100 - BATCH_OBJECTS_MAX
+        );
     }
 
     #[test]
@@ -330,7 +389,9 @@ mod tests {
         let mut pipeline = deployed("s3://b/", None, &[]);
         let listing = [("a", day(1)), ("b", day(2)), ("c", day(30))];
         let changes = poll(&pipeline, &listing, day(30));
-        let [PipelineChange::Objects(batch)] = &changes[..] else { panic!("{changes:?}") };
+        let [PipelineChange::Objects(batch)] = &changes[..] else {
+            panic!("{changes:?}")
+        };
         assert!(!pipeline.on_objects(batch.clone(), &mut 0, 1));
         assert_eq!(apply(&mut pipeline, &[]), ["s3://b/a"]);
 
@@ -370,13 +431,33 @@ mod tests {
     #[test]
     fn the_placeholder_or_the_modification_time_names_the_partition() {
         for (url, period, path, expected) in [
-            ("s3://b/in/${day}/", Period::Day, "2026-11-03/a/b", Some("2026-11-03")),
+            (
+                "s3://b/in/${day}/",
+                Period::Day,
+                "2026-11-03/a/b",
+                Some("2026-11-03"),
+            ),
             ("s3://b/in/${day}/", Period::Day, "2026-11-03.csv", None),
             ("s3://b/in/${day}/", Period::Day, "2026-13-03/a", None),
             ("s3://b/in/${day}/", Period::Day, "ünknöwnnäme/a", None),
-            ("s3://b/in/d=${day}/_OK", Period::Day, "d=2026-11-03/_OK", Some("2026-11-03")),
-            ("s3://b/in/d=${day}/_OK", Period::Day, "d=2026-11-03/part", None),
-            ("s3://b/in/${day}.csv", Period::Month, "2026-11.csv", Some("2026-11-01")),
+            (
+                "s3://b/in/d=${day}/_OK",
+                Period::Day,
+                "d=2026-11-03/_OK",
+                Some("2026-11-03"),
+            ),
+            (
+                "s3://b/in/d=${day}/_OK",
+                Period::Day,
+                "d=2026-11-03/part",
+                None,
+            ),
+            (
+                "s3://b/in/${day}.csv",
+                Period::Month,
+                "2026-11.csv",
+                Some("2026-11-01"),
+            ),
             (
                 "s3://b/in/${day}/",
                 Period::Hour,

@@ -97,7 +97,10 @@ impl LatestResults {
     pub(crate) fn record(&mut self, status: RunStatus, submitted: WallTime, ended: WallTime) {
         match status {
             RunStatus::Succeeded => {
-                self.success = Some(LatestSuccess { ended, duration: ended.since(submitted) });
+                self.success = Some(LatestSuccess {
+                    ended,
+                    duration: ended.since(submitted),
+                });
             }
             RunStatus::Failed => self.failure = Some(ended),
             RunStatus::Running | RunStatus::Cancelled => {}
@@ -190,7 +193,10 @@ impl MetConditions {
         let triggers = &settings.triggers;
         let schedule = triggers.schedule.is_some() && self.scheduled_time.is_none();
         let objects = triggers.objects.is_some() && self.object.is_none();
-        let upstream = triggers.success.iter().filter(|name| !self.successes.contains_key(*name));
+        let upstream = triggers
+            .success
+            .iter()
+            .filter(|name| !self.successes.contains_key(*name));
         (schedule.then_some(Condition::Schedule).into_iter())
             .chain(upstream.map(|name| Condition::Success(name)))
             .chain(objects.then_some(Condition::Objects))
@@ -210,12 +216,16 @@ impl DeployedPipeline {
     /// The run that a request with this idempotency key has started.
     pub fn run_with_key(&self, key: &str) -> Option<&RunId> {
         let key = Digest::of(key.as_bytes());
-        self.keyed_runs.iter().find(|(other, _)| *other == key).map(|(_, run)| run)
+        self.keyed_runs
+            .iter()
+            .find(|(other, _)| *other == key)
+            .map(|(_, run)| run)
     }
 
     pub(crate) fn remember_key(&mut self, key: &str, run: RunId, capacity: usize) {
         self.keyed_runs.push_back((Digest::of(key.as_bytes()), run));
-        self.keyed_runs.drain(..self.keyed_runs.len().saturating_sub(capacity));
+        self.keyed_runs
+            .drain(..self.keyed_runs.len().saturating_sub(capacity));
     }
 
     /// The runs that have been admitted and have not ended, oldest first.
@@ -229,19 +239,28 @@ impl DeployedPipeline {
     }
 
     pub fn active_runs_of_backfill(&self, id: u64) -> impl Iterator<Item = RunNo> {
-        self.active.iter().filter(move |(_, run)| run.backfill == Some(id)).map(|(run, _)| *run)
+        self.active
+            .iter()
+            .filter(move |(_, run)| run.backfill == Some(id))
+            .map(|(run, _)| *run)
     }
 
     /// The active run that keeps a queued run waiting because both are for the same partition.
     pub(crate) fn active_run_for_partition_of(&self, queued: RunNo) -> Option<&RunId> {
         let partition = self.queued.get(&queued)?.partition?;
-        self.active.values().find(|run| run.partition == Some(partition)).map(|run| &run.id)
+        self.active
+            .values()
+            .find(|run| run.partition == Some(partition))
+            .map(|run| &run.id)
     }
 
     /// Whether the schedule has yet to run this partition.
     pub(crate) fn will_schedule(&self, partition: PartitionNo) -> bool {
         self.settings.triggers.schedule.is_some()
-            && self.partitions.get(&partition).is_none_or(|row| !row.is_triggered)
+            && self
+                .partitions
+                .get(&partition)
+                .is_none_or(|row| !row.is_triggered)
     }
 
     /// Whether runs, events or backfills depend on the numbering of the partitions.
@@ -250,7 +269,10 @@ impl DeployedPipeline {
             && self.queued.is_empty()
             && self.due.is_empty()
             && self.unassigned.is_empty())
-            || self.backfills.values().any(|backfill| !backfill.state.has_ended())
+            || self
+                .backfills
+                .values()
+                .any(|backfill| !backfill.state.has_ended())
     }
 
     /// Records an event, and makes a run due if that was the last missing condition. With
@@ -272,7 +294,13 @@ impl DeployedPipeline {
             *last_ticket += 1;
             let partition = partition.filter(|_| self.settings.partition.is_some());
             let ticket = *last_ticket;
-            self.due.push_back(DueRun { ticket, trigger, partition, met, backfill: None });
+            self.due.push_back(DueRun {
+                ticket,
+                trigger,
+                partition,
+                met,
+                backfill: None,
+            });
         }
     }
 
@@ -285,7 +313,10 @@ impl DeployedPipeline {
         if trigger == TriggerKind::Success {
             self.successes.append(&mut met.successes);
             let upstream = &self.settings.triggers.success;
-            if !upstream.iter().all(|name| self.successes.contains_key(name)) {
+            if !upstream
+                .iter()
+                .all(|name| self.successes.contains_key(name))
+            {
                 return None;
             }
             met.successes = std::mem::take(&mut self.successes);
@@ -304,16 +335,24 @@ impl DeployedPipeline {
         }
         let trigger = row.met.add(event);
         row.is_triggered = row.met.unmet(&self.settings).is_empty();
-        row.is_triggered.then(|| (trigger, std::mem::take(&mut row.met)))
+        row.is_triggered
+            .then(|| (trigger, std::mem::take(&mut row.met)))
     }
 
     /// The due runs that may start now, in order: backfills yield to all others. A partition has one
     /// active run at a time.
     pub(crate) fn startable(&self) -> impl Iterator<Item = &DueRun> {
-        let free = if self.paused_by.is_some() { 0 } else { self.free_slots() };
+        let free = if self.paused_by.is_some() {
+            0
+        } else {
+            self.free_slots()
+        };
         let is_running = |id| self.backfills[&id].state == BackfillState::Running;
         let triggered = self.due.iter().filter(|due| due.backfill.is_none());
-        let backfilled = self.due.iter().filter(move |due| due.backfill.is_some_and(is_running));
+        let backfilled = self
+            .due
+            .iter()
+            .filter(move |due| due.backfill.is_some_and(is_running));
         let mut busy = self.active_partitions();
         (triggered.chain(backfilled))
             .filter(move |due| due.partition.is_none_or(|partition| busy.insert(partition)))
@@ -350,17 +389,26 @@ impl DeployedPipeline {
 
     /// What counts towards the namespace's limit on due runs.
     pub(super) fn due_count(&self) -> usize {
-        let backfills = self.backfills.values().filter(|backfill| !backfill.state.has_ended());
+        let backfills = self
+            .backfills
+            .values()
+            .filter(|backfill| !backfill.state.has_ended());
         self.due.len() + self.unassigned.len() + backfills.count()
     }
 
     fn free_slots(&self) -> usize {
-        let limit = self.settings.max_runs.map_or(usize::MAX, |limit| limit as usize);
+        let limit = self
+            .settings
+            .max_runs
+            .map_or(usize::MAX, |limit| limit as usize);
         limit.saturating_sub(self.active.len())
     }
 
     fn active_partitions(&self) -> BTreeSet<PartitionNo> {
-        self.active.values().filter_map(|run| run.partition).collect()
+        self.active
+            .values()
+            .filter_map(|run| run.partition)
+            .collect()
     }
 
     /// Makes the next partitions of the backfills due, and forgets old ended backfills. Without
@@ -371,7 +419,11 @@ impl DeployedPipeline {
         kept: usize,
         mut room: usize,
     ) {
-        let latest = |number| self.partitions.get(&number).and_then(|row| row.latest.as_ref());
+        let latest = |number| {
+            self.partitions
+                .get(&number)
+                .and_then(|row| row.latest.as_ref())
+        };
         for backfill in self.backfills.values_mut() {
             while (room > 0 || backfill.open == 0)
                 && let Some(partition) = backfill.open_next(latest)
@@ -399,9 +451,17 @@ impl DeployedPipeline {
     /// Drops the pending work before the first partition, which a new version may have moved. It
     /// could never start, and would hold up everything behind it.
     pub(crate) fn skip_removed_partitions(&mut self) {
-        let Some(first) = self.settings.partition.as_ref().map(|it| it.first) else { return };
-        self.drop_due(None, |due| due.partition.is_some_and(|number| number < first));
-        for backfill in self.backfills.values_mut().filter(|it| !it.state.has_ended()) {
+        let Some(first) = self.settings.partition.as_ref().map(|it| it.first) else {
+            return;
+        };
+        self.drop_due(None, |due| {
+            due.partition.is_some_and(|number| number < first)
+        });
+        for backfill in self
+            .backfills
+            .values_mut()
+            .filter(|it| !it.state.has_ended())
+        {
             let next = first.clamp(backfill.next, backfill.plan.last.next());
             backfill.skipped += next.0.abs_diff(backfill.next.0);
             backfill.next = next;
@@ -409,7 +469,8 @@ impl DeployedPipeline {
     }
 
     pub(crate) fn take_due(&mut self, ticket: u64) -> Option<DueRun> {
-        self.due.remove(self.due.iter().position(|due| due.ticket == ticket)?)
+        self.due
+            .remove(self.due.iter().position(|due| due.ticket == ticket)?)
     }
 
     /// Drops due runs. For their backfills they count as ended with `status`, or as skipped.
@@ -418,8 +479,15 @@ impl DeployedPipeline {
         status: Option<RunStatus>,
         is_dropped: impl Fn(&DueRun) -> bool,
     ) {
-        for id in self.due.iter().filter(|due| is_dropped(due)).filter_map(|due| due.backfill) {
-            self.backfills.entry(id).and_modify(|backfill| backfill.close(status));
+        for id in self
+            .due
+            .iter()
+            .filter(|due| is_dropped(due))
+            .filter_map(|due| due.backfill)
+        {
+            self.backfills
+                .entry(id)
+                .and_modify(|backfill| backfill.close(status));
         }
         self.due.retain(|due| !is_dropped(due));
     }
@@ -432,14 +500,19 @@ impl DeployedPipeline {
         if replaces(&self.last_run) {
             self.last_run = Some(run.clone());
         }
-        let Some(number) = admitted.partition.filter(|_| !admitted.is_mocked) else { return };
+        let Some(number) = admitted.partition.filter(|_| !admitted.is_mocked) else {
+            return;
+        };
         let is_complete = run.status == RunStatus::Succeeded && admitted.sees_whole_partition;
         let row = self.partitions.entry(number).or_default();
         if is_complete {
             (row.is_triggered, row.met) = (true, MetConditions::default());
         }
         // A queued run that was cancelled must not hide the result of the one before it.
-        let is_cancelled = row.latest.as_ref().is_some_and(|it| it.status == RunStatus::Cancelled);
+        let is_cancelled = row
+            .latest
+            .as_ref()
+            .is_some_and(|it| it.status == RunStatus::Cancelled);
         if replaces(&row.latest) || is_cancelled {
             row.latest = Some(run.clone());
         }
@@ -449,13 +522,18 @@ impl DeployedPipeline {
             .collect();
         self.drop_due(None, |due| {
             due.partition == Some(number)
-                && due.backfill.map_or(is_complete, |id| unwanted.contains(&id))
+                && due
+                    .backfill
+                    .map_or(is_complete, |id| unwanted.contains(&id))
         });
     }
 
     /// Releases the slot of a run that has ended. None if the run is not of this pipeline.
     pub(crate) fn release(&mut self, number: RunNo, status: RunStatus) -> Option<AdmittedRun> {
-        let run = self.active.remove(&number).or_else(|| self.queued.remove(&number))?;
+        let run = self
+            .active
+            .remove(&number)
+            .or_else(|| self.queued.remove(&number))?;
         if let Some(backfill) = run.backfill.and_then(|id| self.backfills.get_mut(&id)) {
             backfill.close(Some(status));
         }

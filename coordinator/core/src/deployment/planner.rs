@@ -63,7 +63,9 @@ impl NamespaceView<'_> {
         let all = self.deployments();
         let is_ahead = |until: WallTime| until.since(now) > ON_TIME;
         let scanned = all.iter().take(if may_be_ahead { usize::MAX } else { 0 });
-        let ahead = scanned.filter(|(_, it)| is_ahead(it.handled_until)).map(|(name, _)| name);
+        let ahead = scanned
+            .filter(|(_, it)| is_ahead(it.handled_until))
+            .map(|(name, _)| name);
         let names = all.scheduled_until(now).chain(all.with_work()).chain(ahead);
         let work = |name: &Arc<str>| {
             let pipeline = all.get(name)?;
@@ -73,8 +75,9 @@ impl NamespaceView<'_> {
             let is_due = |time: &WallTime| {
                 *time <= now && pipeline.paused_by.is_none() && !awaits_room(time)
             };
-            let next_time =
-                pipeline.next_time.filter(|time| is_due(time) || is_ahead(pipeline.handled_until));
+            let next_time = pipeline
+                .next_time
+                .filter(|time| is_due(time) || is_ahead(pipeline.handled_until));
             (next_time.is_some() || !pipeline.unassigned.is_empty()).then(|| TriggerWork {
                 namespace: self.name().clone(),
                 name: name.clone(),
@@ -83,20 +86,32 @@ impl NamespaceView<'_> {
                 next_time,
                 handled_until: pipeline.handled_until,
                 resumed_at: pipeline.resumed_at,
-                unassigned: pipeline.unassigned.iter().take(TIMES_MAX).cloned().collect(),
+                unassigned: pipeline
+                    .unassigned
+                    .iter()
+                    .take(TIMES_MAX)
+                    .cloned()
+                    .collect(),
             })
         };
-        std::collections::BTreeSet::from_iter(names).into_iter().filter_map(work).collect()
+        std::collections::BTreeSet::from_iter(names)
+            .into_iter()
+            .filter_map(work)
+            .collect()
     }
 
     /// The due runs that may start now. Those of one pipeline are adjacent and in order.
     pub fn launches(self) -> Vec<Launch> {
         let mut launches = Vec::new();
         for name in self.deployments().with_work() {
-            let Some(pipeline) = self.deployments().get(name) else { continue };
+            let Some(pipeline) = self.deployments().get(name) else {
+                continue;
+            };
             let retry = |due: &DueRun| {
                 let steps = &pipeline.backfills.get(&due.backfill?)?.plan.steps;
-                let run = pipeline.latest_run(due.partition?).filter(|_| !steps.is_empty())?;
+                let run = pipeline
+                    .latest_run(due.partition?)
+                    .filter(|_| !steps.is_empty())?;
                 Some((run.id.clone(), steps.clone()))
             };
             let author =
@@ -118,7 +133,11 @@ impl TriggerWork {
     /// Fails only if this build lacks a time zone that the pipeline was deployed with.
     pub fn commands(&self, now: WallTime) -> Result<Vec<Command>, Error> {
         let calendar = self.settings.calendar()?;
-        let partition = |time| calendar.as_ref().map(|calendar| calendar.last_complete(time));
+        let partition = |time| {
+            calendar
+                .as_ref()
+                .map(|calendar| calendar.last_complete(time))
+        };
         let assign = |success: &UnassignedSuccess| {
             Some(PipelineChange::Assign {
                 success: success.id,
@@ -132,7 +151,9 @@ impl TriggerWork {
             } else {
                 self.tick(&schedule, first, now)
             };
-            tick.times.iter_mut().for_each(|(time, number)| *number = partition(*time));
+            tick.times
+                .iter_mut()
+                .for_each(|(time, number)| *number = partition(*time));
             changes.push(PipelineChange::Tick(tick));
         }
         Ok(changes
@@ -145,7 +166,11 @@ impl TriggerWork {
     /// old it is, except for those that a pause has skipped.
     fn delayed_tick(&self, schedule: &Schedule, first: WallTime, now: WallTime) -> ScheduleTick {
         let was_paused = self.resumed_at > self.handled_until;
-        let until = if was_paused { self.handled_until.min(now) } else { now };
+        let until = if was_paused {
+            self.handled_until.min(now)
+        } else {
+            now
+        };
         let mut upcoming = schedule.times_after(first.minus(Span(1))).peekable();
         let due = std::iter::from_fn(|| upcoming.next_if(|time| *time <= until));
         let times = due.take(TIMES_MAX).map(|time| (time, None)).collect();
@@ -160,10 +185,17 @@ impl TriggerWork {
     }
 
     fn tick(&self, schedule: &Schedule, first: WallTime, now: WallTime) -> ScheduleTick {
-        let catch_up = self.settings.triggers.schedule.as_ref().and_then(|it| it.catch_up);
+        let catch_up = self
+            .settings
+            .triggers
+            .schedule
+            .as_ref()
+            .and_then(|it| it.catch_up);
         let just_before = |time: WallTime| time.minus(Span(1));
         let oldest = first.max(now.minus(catch_up.unwrap_or(DEFAULT_WINDOW).max(ON_TIME)));
-        let mut upcoming = schedule.times_after(just_before(oldest).min(now)).peekable();
+        let mut upcoming = schedule
+            .times_after(just_before(oldest).min(now))
+            .peekable();
         let due = std::iter::from_fn(|| upcoming.next_if(|time| *time <= now));
         let times: Vec<WallTime> = match catch_up {
             Some(_) => due.take(TIMES_MAX).collect(),
@@ -172,7 +204,10 @@ impl TriggerWork {
         let started = times.first().copied().unwrap_or(now);
         let missed: Vec<WallTime> = if first < started {
             let since = schedule.times_after(just_before(first).max(self.resumed_at));
-            since.take_while(|time| *time < started).take(TIMES_MAX).collect()
+            since
+                .take_while(|time| *time < started)
+                .take(TIMES_MAX)
+                .collect()
         } else {
             Vec::new()
         };
@@ -180,7 +215,10 @@ impl TriggerWork {
             version: self.version,
             previous_next_time: Some(first),
             times: times.into_iter().map(|time| (time, None)).collect(),
-            missed: missed.first().map(|it| MissedTimes { first: *it, count: missed.len() as u32 }),
+            missed: missed.first().map(|it| MissedTimes {
+                first: *it,
+                count: missed.len() as u32,
+            }),
             until: now,
             next_time: upcoming.next(),
         }
@@ -196,7 +234,13 @@ impl Launch {
         graph: &Graph,
         now: WallTime,
     ) -> Result<(), Error> {
-        let DueRun { ticket, trigger, partition, met, backfill } = self.due.clone();
+        let DueRun {
+            ticket,
+            trigger,
+            partition,
+            met,
+            backfill,
+        } = self.due.clone();
         let mut set = |name: &str, text: &str| {
             submission.parameters.retain(|(other, _)| **other != *name);
             submission.parameters.push((name.into(), Value::text(text)));
@@ -209,7 +253,10 @@ impl Launch {
             }
             (None, Some(url)) => {
                 set(OBJECT_PARAMETER, url);
-                submission.context.explicit_parameters.push(OBJECT_PARAMETER.to_owned());
+                submission
+                    .context
+                    .explicit_parameters
+                    .push(OBJECT_PARAMETER.to_owned());
             }
             (None, None) => {}
         }
@@ -220,7 +267,9 @@ impl Launch {
         }
         submission.is_id_generated = true;
         let context = &mut submission.context;
-        context.other_initiators.extend(self.backfill_author.clone());
+        context
+            .other_initiators
+            .extend(self.backfill_author.clone());
         context.scheduled_time = met.scheduled_time;
         context.deployment = Some(RunDeployment {
             pipeline: self.name.to_string(),

@@ -47,7 +47,8 @@ struct DeploymentIndex {
 impl DeploymentIndex {
     fn add(&mut self, name: &Arc<str>, pipeline: &DeployedPipeline) {
         let next_time = pipeline.next_time.filter(|_| pipeline.paused_by.is_none());
-        self.by_next_time.extend(next_time.map(|time| (time, name.clone())));
+        self.by_next_time
+            .extend(next_time.map(|time| (time, name.clone())));
         if !pipeline.due.is_empty() || !pipeline.unassigned.is_empty() {
             self.with_work.insert(name.clone());
         }
@@ -60,7 +61,8 @@ impl DeploymentIndex {
         self.due += pipeline.due_count();
         self.queued += pipeline.queued.len();
         let upstream = pipeline.settings.triggers.success.iter();
-        self.edges.extend(upstream.map(|upstream| (upstream.as_str().into(), name.clone())));
+        self.edges
+            .extend(upstream.map(|upstream| (upstream.as_str().into(), name.clone())));
     }
 
     fn remove(&mut self, name: &Arc<str>, pipeline: &DeployedPipeline) {
@@ -85,7 +87,9 @@ impl Deployments {
 
     /// The pipelines whose names come after `name`, in order.
     pub fn after(&self, name: &str) -> impl Iterator<Item = (&Arc<str>, &Arc<DeployedPipeline>)> {
-        self.rows.pipelines.range::<str, _>((Bound::Excluded(name), Bound::Unbounded))
+        self.rows
+            .pipelines
+            .range::<str, _>((Bound::Excluded(name), Bound::Unbounded))
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<DeployedPipeline>)> {
@@ -94,20 +98,32 @@ impl Deployments {
 
     /// The pipelines that have `upstream` under `on.success`.
     pub fn downstream<'a>(&'a self, upstream: &'a str) -> impl Iterator<Item = &'a Arc<str>> {
-        let edges = self.index.edges.range((Arc::from(upstream), Arc::from(""))..);
-        edges.take_while(move |(from, _)| **from == *upstream).map(|(_, to)| to)
+        let edges = self
+            .index
+            .edges
+            .range((Arc::from(upstream), Arc::from(""))..);
+        edges
+            .take_while(move |(from, _)| **from == *upstream)
+            .map(|(_, to)| to)
     }
 
     /// The pipelines that the leader polls for new objects.
     pub fn object_triggers(&self) -> Vec<(Arc<str>, ObjectTrigger)> {
         let trigger = |name: &Arc<str>| {
-            Some((name.clone(), self.get(name)?.settings.triggers.objects.clone()?))
+            Some((
+                name.clone(),
+                self.get(name)?.settings.triggers.objects.clone()?,
+            ))
         };
         self.index.watching.iter().filter_map(trigger).collect()
     }
 
     pub(super) fn scheduled_until(&self, now: WallTime) -> impl Iterator<Item = &Arc<str>> {
-        let due = self.index.by_next_time.iter().take_while(move |(time, _)| *time <= now);
+        let due = self
+            .index
+            .by_next_time
+            .iter()
+            .take_while(move |(time, _)| *time <= now);
         due.map(|(_, name)| name)
     }
 
@@ -129,7 +145,8 @@ impl Deployments {
     /// The scheduled times or objects that a pipeline accepts now. It can always have one due run, so
     /// the backlog of one pipeline does not stop the others.
     pub(crate) fn trigger_room(&self, name: &str, ruleset: &Ruleset) -> usize {
-        self.shared_room(ruleset).max(usize::from(!self.has_triggered_runs(name)))
+        self.shared_room(ruleset)
+            .max(usize::from(!self.has_triggered_runs(name)))
     }
 
     /// Whether the success of one more run of a pipeline is certain to find room. `is_due`: that run
@@ -138,7 +155,9 @@ impl Deployments {
     /// A single run may always start once the pipelines downstream have caught up. Triggers have no
     /// cycles, so every backlog drains unless a pipeline is paused.
     pub(crate) fn has_room_for_success(&self, name: &str, is_due: bool, ruleset: &Ruleset) -> bool {
-        let has_caught_up = self.downstream(name).all(|other| !self.has_triggered_runs(other));
+        let has_caught_up = self
+            .downstream(name)
+            .all(|other| !self.has_triggered_runs(other));
         let triggered = self.downstream(name).count();
         if triggered == 0 || (has_caught_up && self.run_count(name) == 0) {
             return true;
@@ -153,7 +172,9 @@ impl Deployments {
         upstream: &[String],
         ruleset: &Ruleset,
     ) -> bool {
-        let known = self.get(name).map_or(&[][..], |pipeline| &pipeline.settings.triggers.success);
+        let known = self
+            .get(name)
+            .map_or(&[][..], |pipeline| &pipeline.settings.triggers.success);
         let added = upstream.iter().filter(|other| !known.contains(other));
         let successes = added.map(|other| self.run_count(other)).sum();
         successes == 0 || self.has_room_for(successes, ruleset)
@@ -208,11 +229,21 @@ impl Deployments {
         let mut started_by: BTreeMap<&str, &str> = BTreeMap::new();
         let mut open = vec![name];
         while let Some(from) = open.pop() {
-            let stored = self.get(from).map_or(&[][..], |pipeline| &pipeline.children);
+            let stored = self
+                .get(from)
+                .map_or(&[][..], |pipeline| &pipeline.children);
             let children = if from == name { children } else { stored };
-            let triggered = self.downstream(from).map(|to| &**to).filter(|to| *to != name);
+            let triggered = self
+                .downstream(from)
+                .map(|to| &**to)
+                .filter(|to| *to != name);
             let closing = upstream.iter().any(|it| it == from).then_some(name);
-            for to in children.iter().map(String::as_str).chain(triggered).chain(closing) {
+            for to in children
+                .iter()
+                .map(String::as_str)
+                .chain(triggered)
+                .chain(closing)
+            {
                 if to == name {
                     let path = std::iter::successors(Some(from), |it| started_by.get(it).copied());
                     let mut cycle: Vec<String> =
@@ -231,7 +262,9 @@ impl Deployments {
 
     pub(crate) fn from_rows(rows: DeploymentRows) -> Self {
         let mut index = DeploymentIndex::default();
-        rows.pipelines.iter().for_each(|(name, pipeline)| index.add(name, pipeline));
+        rows.pipelines
+            .iter()
+            .for_each(|(name, pipeline)| index.add(name, pipeline));
         Deployments { rows, index }
     }
 
@@ -241,6 +274,9 @@ impl Deployments {
 
     /// A copy without the indexes, for a snapshot.
     pub(crate) fn freeze(&self) -> Self {
-        Deployments { rows: self.rows.clone(), index: DeploymentIndex::default() }
+        Deployments {
+            rows: self.rows.clone(),
+            index: DeploymentIndex::default(),
+        }
     }
 }

@@ -68,7 +68,9 @@ impl Leader {
     pub(super) fn current_stream(&self, worker: WorkerId) -> Option<StreamNo> {
         let streams = self.workers.get(&worker)?.streams.iter().rev();
         let is_current = |stream: &StreamNo| {
-            self.sessions.get(stream).is_some_and(|session| session.is_current())
+            self.sessions
+                .get(stream)
+                .is_some_and(|session| session.is_current())
         };
         streams.copied().find(is_current)
     }
@@ -85,7 +87,9 @@ impl Leader {
             return;
         };
         // None: the same entry already ended the lease.
-        let Some(start) = state.start_message(number, fence) else { return };
+        let Some(start) = state.start_message(number, fence) else {
+            return;
+        };
         if let Some(session) = self.sessions.get_mut(&stream) {
             session.send_start(start);
             self.to_flush.insert(stream);
@@ -98,7 +102,9 @@ impl Leader {
         kind: fn(Vec<Fence>) -> ToWorker,
         fence: Fence,
     ) {
-        let Some(stream) = self.current_stream(worker) else { return };
+        let Some(stream) = self.current_stream(worker) else {
+            return;
+        };
         if let Some(session) = self.sessions.get_mut(&stream) {
             session.send_fence(kind, fence);
             self.to_flush.insert(stream);
@@ -107,9 +113,13 @@ impl Leader {
 
     /// Sends an answer to every stream of a worker: the log does not say which stream reported.
     fn send_to_all(&mut self, worker: WorkerId, kind: fn(Vec<Fence>) -> ToWorker, fence: Fence) {
-        let Some(known_worker) = self.workers.get(&worker) else { return };
+        let Some(known_worker) = self.workers.get(&worker) else {
+            return;
+        };
         for stream in &known_worker.streams {
-            let Some(session) = self.sessions.get_mut(stream) else { continue };
+            let Some(session) = self.sessions.get_mut(stream) else {
+                continue;
+            };
             if session.established().is_some() {
                 session.acknowledge_report(kind, fence);
                 self.to_flush.insert(*stream);
@@ -118,11 +128,19 @@ impl Leader {
     }
 
     fn notify_stale(&mut self, worker: WorkerId, state: &impl StateView) {
-        let Some(worker_info) = state.worker(worker) else { return };
-        let Some(known_worker) = self.workers.get(&worker) else { return };
+        let Some(worker_info) = state.worker(worker) else {
+            return;
+        };
+        let Some(known_worker) = self.workers.get(&worker) else {
+            return;
+        };
         for stream in &known_worker.streams {
-            let Some(session) = self.sessions.get_mut(stream) else { continue };
-            let Some(established) = session.established_mut() else { continue };
+            let Some(session) = self.sessions.get_mut(stream) else {
+                continue;
+            };
+            let Some(established) = session.established_mut() else {
+                continue;
+            };
             let is_obsolete =
                 worker_info.is_removed || established.incarnation != worker_info.incarnation;
             if is_obsolete && !established.is_stale {

@@ -21,7 +21,9 @@ impl Leader {
     pub(super) fn acknowledge_heartbeats(&mut self, state: &impl StateView) {
         let heartbeats: Vec<StreamNo> = self.pending_heartbeats.iter().copied().collect();
         for stream in heartbeats {
-            let Some(session) = self.sessions.get_mut(&stream) else { continue };
+            let Some(session) = self.sessions.get_mut(&stream) else {
+                continue;
+            };
             let settled = session
                 .pending_heartbeats
                 .iter()
@@ -32,8 +34,12 @@ impl Leader {
             if session.pending_heartbeats.is_empty() {
                 self.pending_heartbeats.remove(&stream);
             }
-            let Some(established) = session.established() else { continue };
-            let ready = state.worker(established.worker).and_then(|worker| worker.ready_session);
+            let Some(established) = session.established() else {
+                continue;
+            };
+            let ready = state
+                .worker(established.worker)
+                .and_then(|worker| worker.ready_session);
             let known_worker = self.workers.get(&established.worker);
             let ends_readiness =
                 known_worker.is_none_or(|known_worker| known_worker.ending_readiness > 0);
@@ -60,7 +66,9 @@ impl Leader {
     }
 
     fn check_ready(&mut self, worker: &WorkerInfo, out: &mut Vec<LeaderOutput>) {
-        let Some(session) = worker.ready_session else { return };
+        let Some(session) = worker.ready_session else {
+            return;
+        };
         let known_worker = self.workers.get(&worker.id);
         if known_worker.is_some_and(KnownWorker::has_pending_commands)
             || self.has_pending_hello(worker)
@@ -71,10 +79,13 @@ impl Leader {
             .and_then(|known_worker| known_worker.disconnected)
             .filter(|(disconnected, _)| *disconnected == session)
             .map(|(_, at)| at);
-        let live = self.current_stream(worker.id).and_then(|stream| self.sessions.get(&stream));
+        let live = self
+            .current_stream(worker.id)
+            .and_then(|stream| self.sessions.get(&stream));
         let live = live
             .filter(|live| {
-                live.established().is_some_and(|established| established.number == session)
+                live.established()
+                    .is_some_and(|established| established.number == session)
             })
             .map(|live| live.last_contact + WORKER_HEARTBEAT_TIMEOUT);
         let deadline = live.or(disconnected.map(|at| at + RECONNECT_GRACE));
@@ -84,20 +95,36 @@ impl Leader {
             }
             _ => {
                 self.return_unsent(worker, out);
-                self.propose(Command::WorkerSuspended { worker: worker.id, session }, out);
+                self.propose(
+                    Command::WorkerSuspended {
+                        worker: worker.id,
+                        session,
+                    },
+                    out,
+                );
             }
         }
     }
 
     /// Returns the leases granted after the stream broke, which the worker never received.
     fn return_unsent(&mut self, worker: &WorkerInfo, out: &mut Vec<LeaderOutput>) {
-        let Some(known_worker) = self.workers.get_mut(&worker.id) else { return };
+        let Some(known_worker) = self.workers.get_mut(&worker.id) else {
+            return;
+        };
         let unsent = std::mem::take(&mut known_worker.unsent).into_iter();
-        let returned: Vec<ReturnedLease> =
-            unsent.map(|fence| ReturnedLease::new(fence, false)).collect();
+        let returned: Vec<ReturnedLease> = unsent
+            .map(|fence| ReturnedLease::new(fence, false))
+            .collect();
         if !returned.is_empty() {
             let incarnation = worker.incarnation;
-            self.propose(Command::Returned { worker: worker.id, incarnation, returned }, out);
+            self.propose(
+                Command::Returned {
+                    worker: worker.id,
+                    incarnation,
+                    returned,
+                },
+                out,
+            );
         }
     }
 
@@ -115,14 +142,23 @@ impl Leader {
         }
         let started = known_worker.running.fences().collect();
         let unsent = known_worker.unsent.iter().copied().collect();
-        self.propose(Command::WorkerLost { worker: worker.id, started, unsent }, out);
+        self.propose(
+            Command::WorkerLost {
+                worker: worker.id,
+                started,
+                unsent,
+            },
+            out,
+        );
     }
 
     /// Whether a hello of this worker waits for its answer.
     fn has_pending_hello(&self, worker: &WorkerInfo) -> bool {
         let has_hello = |stream: &StreamNo| {
-            let session =
-                self.sessions.get(stream).filter(|candidate| candidate.established().is_none());
+            let session = self
+                .sessions
+                .get(stream)
+                .filter(|candidate| candidate.established().is_none());
             session.and_then(WorkerSession::worker) == Some((worker.id, worker.incarnation))
         };
         self.workers
@@ -154,11 +190,16 @@ impl Leader {
             .filter(|(_, session)| is_silent(session))
             .map(|(stream, _)| *stream)
             .collect();
-        silent.into_iter().for_each(|stream| self.close(stream, CloseReason::Silent, out));
+        silent
+            .into_iter()
+            .for_each(|stream| self.close(stream, CloseReason::Silent, out));
     }
 
     pub(super) fn close_streams_of(&mut self, worker: WorkerId, out: &mut Vec<LeaderOutput>) {
-        let streams = self.workers.get(&worker).map(|known_worker| known_worker.streams.clone());
+        let streams = self
+            .workers
+            .get(&worker)
+            .map(|known_worker| known_worker.streams.clone());
         for stream in streams.into_iter().flatten() {
             self.close(stream, CloseReason::NotProposed, out);
         }
@@ -178,7 +219,9 @@ impl Leader {
 
     /// Drops a closed stream; what is known of its worker stays.
     pub(super) fn remove_stream(&mut self, stream: StreamNo) {
-        let Some(mut session) = self.sessions.remove(&stream) else { return };
+        let Some(mut session) = self.sessions.remove(&stream) else {
+            return;
+        };
         for set in [
             &mut self.pending_hellos,
             &mut self.not_ready,
@@ -187,7 +230,9 @@ impl Leader {
         ] {
             set.remove(&stream);
         }
-        let Some((worker, _)) = session.worker() else { return };
+        let Some((worker, _)) = session.worker() else {
+            return;
+        };
         let known_worker = self.workers.entry(worker).or_default();
         known_worker.streams.retain(|other| *other != stream);
         if let Some(number) = session
@@ -213,7 +258,11 @@ impl Leader {
             let awaits_reports = session
                 .established()
                 .is_some_and(|established| !established.is_stale && !established.is_ready_proposed);
-            assert_eq!(awaits_reports, self.not_ready.contains(stream), "not_ready {stream}");
+            assert_eq!(
+                awaits_reports,
+                self.not_ready.contains(stream),
+                "not_ready {stream}"
+            );
             assert_eq!(
                 !session.pending_heartbeats.is_empty(),
                 self.pending_heartbeats.contains(stream),
@@ -229,7 +278,12 @@ impl Leader {
         for known_worker in self.workers.values() {
             assert!(known_worker.ending_readiness <= known_worker.proposed);
             assert!(known_worker.outcomes.is_empty() && known_worker.returned.is_empty());
-            assert!(known_worker.streams.iter().all(|stream| self.sessions.contains_key(stream)));
+            assert!(
+                known_worker
+                    .streams
+                    .iter()
+                    .all(|stream| self.sessions.contains_key(stream))
+            );
         }
         assert!(self.to_flush.is_empty() && self.workers_with_reports.is_empty());
     }

@@ -25,7 +25,10 @@ impl Leader {
         let known_worker = self.workers.entry(hello.worker).or_default();
         let older: Vec<StreamNo> = known_worker.streams.clone();
         for other in older {
-            let identity = self.sessions.get(&other).and_then(|session| session.worker());
+            let identity = self
+                .sessions
+                .get(&other)
+                .and_then(|session| session.worker());
             if identity == Some((hello.worker, hello.incarnation)) {
                 self.close(other, CloseReason::Superseded, out);
             }
@@ -37,7 +40,9 @@ impl Leader {
             return;
         }
 
-        let Some(session) = self.sessions.get_mut(&stream) else { return };
+        let Some(session) = self.sessions.get_mut(&stream) else {
+            return;
+        };
         streams.push(stream);
         session.phase = SessionPhase::HelloReceived(Box::new(PendingHello {
             hello,
@@ -60,8 +65,12 @@ impl Leader {
         }
         let waiting: Vec<StreamNo> = self.pending_hellos.iter().copied().collect();
         for stream in waiting {
-            let Some(session) = self.sessions.get_mut(&stream) else { continue };
-            let SessionPhase::HelloReceived(pending) = &mut session.phase else { continue };
+            let Some(session) = self.sessions.get_mut(&stream) else {
+                continue;
+            };
+            let SessionPhase::HelloReceived(pending) = &mut session.phase else {
+                continue;
+            };
             let known_worker = self.workers.entry(pending.hello.worker).or_default();
             let is_busy = known_worker.has_pending_commands();
             let is_settled = self.rounds.is_settled(pending.round);
@@ -70,7 +79,11 @@ impl Leader {
             }
             let worker = state.worker(pending.hello.worker);
             let is_older = worker.is_some_and(|worker| {
-                worker.is_removed || pending.hello.incarnation.is_superseded_by(worker.incarnation)
+                worker.is_removed
+                    || pending
+                        .hello
+                        .incarnation
+                        .is_superseded_by(worker.incarnation)
             });
             match worker {
                 Some(worker) if is_older || is_registered(&pending.hello, &worker, state) => {
@@ -96,7 +109,9 @@ impl Leader {
     ) {
         let number = self.next_session();
         self.pending_hellos.remove(&stream);
-        let Some(session) = self.sessions.get_mut(&stream) else { return };
+        let Some(session) = self.sessions.get_mut(&stream) else {
+            return;
+        };
         let SessionPhase::HelloReceived(pending) =
             std::mem::replace(&mut session.phase, SessionPhase::Open)
         else {
@@ -113,9 +128,16 @@ impl Leader {
         let verdicts: Vec<(Fence, LeaseVerdict)> = hello
             .held
             .iter()
-            .map(|held| (held.fence, verdict(held, worker.number, &reacquirable, state)))
+            .map(|held| {
+                (
+                    held.fence,
+                    verdict(held, worker.number, &reacquirable, state),
+                )
+            })
             .collect();
-        let reports = verdicts.iter().filter(|(_, verdict)| *verdict == LeaseVerdict::Report);
+        let reports = verdicts
+            .iter()
+            .filter(|(_, verdict)| *verdict == LeaseVerdict::Report);
         let expected: BTreeSet<Fence> = reports.map(|(fence, _)| *fence).collect();
         session.phase = SessionPhase::Established(Established {
             number,
@@ -123,12 +145,18 @@ impl Leader {
             incarnation: hello.incarnation,
             is_stale,
             expected,
-            reacquire: if is_stale { BTreeSet::new() } else { reacquirable },
+            reacquire: if is_stale {
+                BTreeSet::new()
+            } else {
+                reacquirable
+            },
             is_ready_proposed: false,
         });
         session.last_contact = self.now.boot;
-        session
-            .enqueue_message(ToWorker::HelloResponse(HelloResponse { session: number, verdicts }));
+        session.enqueue_message(ToWorker::HelloResponse(HelloResponse {
+            session: number,
+            verdicts,
+        }));
         if is_stale {
             session.enqueue_message(ToWorker::Stale);
         } else {
@@ -168,8 +196,18 @@ impl Leader {
                 let (worker, session) = (established.worker, established.number);
                 let incarnation = established.incarnation;
                 self.not_ready.remove(&stream);
-                let reacquire = std::mem::take(&mut established.reacquire).into_iter().collect();
-                self.propose(Command::WorkerReady { worker, incarnation, session, reacquire }, out);
+                let reacquire = std::mem::take(&mut established.reacquire)
+                    .into_iter()
+                    .collect();
+                self.propose(
+                    Command::WorkerReady {
+                        worker,
+                        incarnation,
+                        session,
+                        reacquire,
+                    },
+                    out,
+                );
             }
         }
     }

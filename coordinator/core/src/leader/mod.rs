@@ -40,7 +40,10 @@ const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX - (4 << 10);
 
 /// An event from outside the leader; the time comes with every turn.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "handled within the turn, and never stored")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "handled within the turn, and never stored"
+)]
 pub enum LeaderInput {
     StreamOpened {
         stream: StreamNo,
@@ -64,7 +67,10 @@ pub enum LeaderInput {
 
 /// Work for the member around the leader, done in this order.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "handled within the turn, and never stored")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "handled within the turn, and never stored"
+)]
 pub enum LeaderOutput {
     Propose(Command),
     Send {
@@ -210,7 +216,10 @@ impl Leader {
     /// Clears the pending commands that an entry contains. Called before the entry is applied.
     pub fn on_committed(&mut self, position: LogPosition, batch: &CommandBatch) {
         if position.term == self.term && batch.term == self.term {
-            batch.commands.iter().for_each(|command| self.command_applied(command));
+            batch
+                .commands
+                .iter()
+                .for_each(|command| self.command_applied(command));
         }
     }
 
@@ -236,7 +245,9 @@ impl Leader {
             session.add_running(&mut running, state);
         }
         for (worker, known_worker) in &self.workers {
-            running.extend_own(&known_worker.running, |fence| state.is_own_lease(*worker, fence));
+            running.extend_own(&known_worker.running, |fence| {
+                state.is_own_lease(*worker, fence)
+            });
         }
         running
     }
@@ -249,7 +260,9 @@ impl Leader {
         }
         self.rounds
             .next_start()
-            .map_or(self.next_check, |round_start| round_start.min(self.next_check))
+            .map_or(self.next_check, |round_start| {
+                round_start.min(self.next_check)
+            })
     }
 
     /// The numbers of started and settled quorum rounds; for the simulator.
@@ -265,7 +278,8 @@ impl Leader {
     fn handle(&mut self, input: LeaderInput, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
         match input {
             LeaderInput::StreamOpened { stream } => {
-                self.sessions.insert(stream, WorkerSession::open(self.now.boot));
+                self.sessions
+                    .insert(stream, WorkerSession::open(self.now.boot));
             }
             LeaderInput::StreamClosed { stream } => self.remove_stream(stream),
             LeaderInput::Received { stream, message } => {
@@ -289,7 +303,9 @@ impl Leader {
         state: &impl StateView,
         out: &mut Vec<LeaderOutput>,
     ) {
-        let Some(session) = self.sessions.get_mut(&stream) else { return };
+        let Some(session) = self.sessions.get_mut(&stream) else {
+            return;
+        };
         if !session.check_sequence(&message) {
             self.close(stream, CloseReason::OutOfOrder, out);
             return;
@@ -305,7 +321,9 @@ impl Leader {
             return;
         }
 
-        let known_worker = session.worker().and_then(|(worker, _)| self.workers.get(&worker));
+        let known_worker = session
+            .worker()
+            .and_then(|(worker, _)| self.workers.get(&worker));
         if known_worker.is_some_and(|known| known.proposed_bytes > WORKER_REPORTS_BYTES_MAX) {
             self.close(stream, CloseReason::LimitExceeded, out);
             return;
@@ -338,7 +356,9 @@ impl Leader {
         started: &[StartedTrial],
         out: &mut Vec<LeaderOutput>,
     ) {
-        let Some(session) = self.sessions.get_mut(&stream) else { return };
+        let Some(session) = self.sessions.get_mut(&stream) else {
+            return;
+        };
         if session.started_count() + started.len() > WORKER_FENCES_MAX {
             self.close(stream, CloseReason::LimitExceeded, out);
             return;
@@ -354,15 +374,22 @@ impl Leader {
         outcomes: Vec<Outcome>,
         out: &mut Vec<LeaderOutput>,
     ) {
-        let Some(session) = self.sessions.get_mut(&stream) else { return };
+        let Some(session) = self.sessions.get_mut(&stream) else {
+            return;
+        };
         let Some(worker) = session.established().map(|established| established.worker) else {
             return;
         };
-        if outcomes.iter().any(|outcome| outcome.bytes() > OUTCOME_BYTES_MAX) {
+        if outcomes
+            .iter()
+            .any(|outcome| outcome.bytes() > OUTCOME_BYTES_MAX)
+        {
             self.close(stream, CloseReason::LimitExceeded, out);
             return;
         }
-        outcomes.iter().for_each(|outcome| session.mark_reported(outcome.fence));
+        outcomes
+            .iter()
+            .for_each(|outcome| session.mark_reported(outcome.fence));
         self.workers_with_reports.insert(worker);
         let known_worker = self.workers.entry(worker).or_default();
         if known_worker.outcomes.is_empty() {
@@ -374,13 +401,24 @@ impl Leader {
 
     /// Takes back leases, but not from a stale incarnation: its leases belong to the newer one.
     fn on_returned(&mut self, stream: StreamNo, returned: Vec<ReturnedLease>) {
-        let Some(session) = self.sessions.get_mut(&stream) else { return };
-        let Some(established) = session.established() else { return };
-        let (worker, incarnation, is_stale) =
-            (established.worker, established.incarnation, established.is_stale);
-        returned.iter().for_each(|lease| session.mark_reported(lease.fence));
+        let Some(session) = self.sessions.get_mut(&stream) else {
+            return;
+        };
+        let Some(established) = session.established() else {
+            return;
+        };
+        let (worker, incarnation, is_stale) = (
+            established.worker,
+            established.incarnation,
+            established.is_stale,
+        );
+        returned
+            .iter()
+            .for_each(|lease| session.mark_reported(lease.fence));
         if is_stale {
-            returned.iter().for_each(|lease| session.send_fence(ToWorker::Rejected, lease.fence));
+            returned
+                .iter()
+                .for_each(|lease| session.send_fence(ToWorker::Rejected, lease.fence));
             self.to_flush.insert(stream);
         } else {
             self.workers_with_reports.insert(worker);
@@ -393,8 +431,12 @@ impl Leader {
     /// Releases resident processes that will get no more work (lease rule L25). Otherwise there is
     /// no answer, and the worker asks again.
     fn on_idle(&mut self, stream: StreamNo, function: ResidentFunction, state: &impl StateView) {
-        let Some(session) = self.sessions.get_mut(&stream) else { return };
-        let Some(established) = session.established() else { return };
+        let Some(session) = self.sessions.get_mut(&stream) else {
+            return;
+        };
+        let Some(established) = session.established() else {
+            return;
+        };
         // Before this leader is up, its state may lack the run.
         if self.is_up && !state.needs_residents(established.worker, &function) {
             session.enqueue_message(ToWorker::Release(function));
@@ -410,13 +452,17 @@ impl Leader {
         state: &impl StateView,
         out: &mut Vec<LeaderOutput>,
     ) {
-        let Some(session) = self.sessions.get_mut(&stream) else { return };
+        let Some(session) = self.sessions.get_mut(&stream) else {
+            return;
+        };
         session.last_contact = self.now.boot;
         if !session.is_in_sync(heartbeat) {
             self.close(stream, CloseReason::ChecksumMismatch, out);
             return;
         }
-        let Some(established) = session.established().filter(|established| !established.is_stale)
+        let Some(established) = session
+            .established()
+            .filter(|established| !established.is_stale)
         else {
             return;
         };
@@ -425,7 +471,9 @@ impl Leader {
             .is_some_and(|worker| worker.ready_session == Some(established.number));
         let known_worker = self.workers.entry(established.worker).or_default();
         if is_ready || known_worker.has_pending_commands() || !self.is_up {
-            session.pending_heartbeats.push((number, self.rounds.request(Urgency::Soon)));
+            session
+                .pending_heartbeats
+                .push((number, self.rounds.request(Urgency::Soon)));
             self.pending_heartbeats.insert(stream);
         } else {
             // No pending command will make this worker ready, so it must send a new hello.
@@ -458,7 +506,9 @@ impl Leader {
     /// can tell whose lease a fence is: it may be granted by an entry that is still on its way.
     fn propose_reports(&mut self, out: &mut Vec<LeaderOutput>) {
         for worker in std::mem::take(&mut self.workers_with_reports) {
-            let Some(known_worker) = self.workers.get_mut(&worker) else { continue };
+            let Some(known_worker) = self.workers.get_mut(&worker) else {
+                continue;
+            };
             let outcomes = std::mem::take(&mut known_worker.outcomes);
             let returned = std::mem::take(&mut known_worker.returned);
             let incarnation = known_worker.returned_by;
@@ -466,7 +516,14 @@ impl Leader {
                 self.propose(Command::Outcomes { worker, outcomes }, out);
             }
             for returned in split_reports(returned, ReturnedLease::bytes) {
-                self.propose(Command::Returned { worker, incarnation, returned }, out);
+                self.propose(
+                    Command::Returned {
+                        worker,
+                        incarnation,
+                        returned,
+                    },
+                    out,
+                );
             }
         }
     }
@@ -481,13 +538,19 @@ impl Leader {
             self.is_up = true;
             self.next_check = self.now.boot;
         }
-        let Some((worker, ends_readiness)) = known_worker::affected_worker(command) else { return };
-        let Some(known_worker) = self.workers.get_mut(&worker) else { return };
+        let Some((worker, ends_readiness)) = known_worker::affected_worker(command) else {
+            return;
+        };
+        let Some(known_worker) = self.workers.get_mut(&worker) else {
+            return;
+        };
         known_worker.proposed = known_worker.proposed.saturating_sub(1);
-        known_worker.proposed_bytes =
-            known_worker.proposed_bytes.saturating_sub(command.estimated_size());
-        known_worker.ending_readiness =
-            known_worker.ending_readiness.saturating_sub(u32::from(ends_readiness));
+        known_worker.proposed_bytes = known_worker
+            .proposed_bytes
+            .saturating_sub(command.estimated_size());
+        known_worker.ending_readiness = known_worker
+            .ending_readiness
+            .saturating_sub(u32::from(ends_readiness));
         let fences: &mut dyn Iterator<Item = _> = match command {
             Command::Outcomes { outcomes, .. } => &mut outcomes.iter().map(|report| report.fence),
             Command::Returned { returned, .. } => &mut returned.iter().map(|report| report.fence),
@@ -497,10 +560,15 @@ impl Leader {
                 return;
             }
         };
-        let mut streams =
-            known_worker.streams.iter().filter(|stream| self.not_ready.contains(stream));
+        let mut streams = known_worker
+            .streams
+            .iter()
+            .filter(|stream| self.not_ready.contains(stream));
         let Some(stream) = streams.next() else { return };
-        let session = self.sessions.get_mut(stream).and_then(WorkerSession::established_mut);
+        let session = self
+            .sessions
+            .get_mut(stream)
+            .and_then(WorkerSession::established_mut);
         if let Some(established) = session {
             fences.for_each(|fence| {
                 established.expected.remove(&fence);

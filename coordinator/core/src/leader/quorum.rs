@@ -58,7 +58,10 @@ impl QuorumRounds {
     }
 
     pub fn on_confirmed(&mut self, round: u64, index: LogIndex) {
-        let newest = self.confirmed.back().map_or(self.settled, |(round, _)| *round);
+        let newest = self
+            .confirmed
+            .back()
+            .map_or(self.settled, |(round, _)| *round);
         if round > newest && round <= self.started {
             self.confirmed.push_back((round, index));
         }

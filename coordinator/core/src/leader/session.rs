@@ -102,7 +102,8 @@ impl WorkerSession {
 
     /// Whether work may be sent over this stream.
     pub fn is_current(&self) -> bool {
-        self.established().is_some_and(|established| !established.is_stale)
+        self.established()
+            .is_some_and(|established| !established.is_stale)
     }
 
     /// Counts a message; false if it is out of sequence.
@@ -123,7 +124,9 @@ impl WorkerSession {
     /// Adds the trials to show as running. Reported ones are included until their end is in the
     /// log; otherwise the step would briefly appear to be waiting.
     pub fn add_running(&self, running: &mut query::RunningTrials, state: &impl StateView) {
-        let Some(established) = self.established() else { return };
+        let Some(established) = self.established() else {
+            return;
+        };
         let is_own = |fence| state.is_own_lease(established.worker, fence);
         running.extend_own(&self.running, is_own);
         running.extend_own(&self.unacknowledged, is_own);
@@ -195,7 +198,10 @@ impl WorkerSession {
     pub fn flush(&mut self, stream: StreamNo, out: &mut Vec<LeaderOutput>) {
         for message in self.outbox.drain(..) {
             self.sent += 1;
-            let message = Sequenced { sequence: self.sent, message };
+            let message = Sequenced {
+                sequence: self.sent,
+                message,
+            };
             out.push(LeaderOutput::Send { stream, message });
         }
     }

@@ -61,7 +61,8 @@ pub struct LeaseInfo {
 
 impl StateView for State {
     fn worker(&self, id: WorkerId) -> Option<WorkerInfo> {
-        self.worker(self.worker_no(id)?).map(|worker| worker_info(&worker))
+        self.worker(self.worker_no(id)?)
+            .map(|worker| worker_info(&worker))
     }
 
     fn worker_id(&self, number: WorkerNo) -> Option<WorkerId> {
@@ -73,7 +74,9 @@ impl StateView for State {
     }
 
     fn matches_hello(&self, hello: &Hello) -> bool {
-        let worker = self.worker_no(hello.worker).and_then(|number| self.worker(number));
+        let worker = self
+            .worker_no(hello.worker)
+            .and_then(|number| self.worker(number));
         // The state stores a worker's termination time instead of its remaining lifetime.
         let is_same = |(stored, offered): (&(String, u64), &(String, u64))| {
             stored.0 == offered.0 && (stored.1 == offered.1 || stored.0 == LIFETIME)
@@ -96,11 +99,15 @@ impl StateView for State {
 
     fn lease(&self, fence: Fence) -> Option<LeaseInfo> {
         let lease = self.lease(fence)?;
-        Some(LeaseInfo { worker: lease.worker, is_cancelled: lease.is_cancelled })
+        Some(LeaseInfo {
+            worker: lease.worker,
+            is_cancelled: lease.is_cancelled,
+        })
     }
 
     fn is_own_lease(&self, worker: WorkerId, fence: Fence) -> bool {
-        self.worker_no(worker).is_some_and(|worker| self.own_lease(worker, fence).is_some())
+        self.worker_no(worker)
+            .is_some_and(|worker| self.own_lease(worker, fence).is_some())
     }
 
     fn can_reacquire(&self, worker: WorkerNo, fence: Fence) -> bool {
@@ -116,8 +123,12 @@ impl StateView for State {
     }
 
     fn needs_residents(&self, worker: WorkerId, function: &ResidentFunction) -> bool {
-        let Some(worker) = self.worker_no(worker) else { return false };
-        let Some(slot) = self.runs.slot(function.run) else { return false };
+        let Some(worker) = self.worker_no(worker) else {
+            return false;
+        };
+        let Some(slot) = self.runs.slot(function.run) else {
+            return false;
+        };
         let row = self.workers.get(worker);
         // The answer would otherwise tell a worker about the runs of other namespaces.
         let is_served = row.namespaces.contains(&self.runs.get(slot).namespace);

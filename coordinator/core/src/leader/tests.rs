@@ -68,7 +68,8 @@ impl Harness {
 
     fn turn(&mut self, inputs: Vec<LeaderInput>) {
         let (mut inputs, mut out) = (inputs, Vec::new());
-        self.leader.turn(self.now(), &mut inputs, &self.state, &mut out);
+        self.leader
+            .turn(self.now(), &mut inputs, &self.state, &mut out);
         self.leader.check();
         self.record_outputs(out);
     }
@@ -77,7 +78,8 @@ impl Harness {
         for output in out {
             match output {
                 LeaderOutput::Propose(command) => {
-                    self.actions.push(format!("proposes {}", describe_command(&command)));
+                    self.actions
+                        .push(format!("proposes {}", describe_command(&command)));
                     self.proposed.push(command);
                 }
                 LeaderOutput::Confirm { round } => self.rounds.push(round),
@@ -85,7 +87,8 @@ impl Harness {
                     self.actions.push(format!("closes {stream} {reason:?}"));
                 }
                 LeaderOutput::Send { stream, message } => {
-                    self.actions.push(format!("{stream}: {}", describe_message(&message.message)));
+                    self.actions
+                        .push(format!("{stream}: {}", describe_message(&message.message)));
                 }
             }
         }
@@ -99,13 +102,21 @@ impl Harness {
 
     fn apply_all(&mut self, commands: Vec<Command>) {
         self.index += 1;
-        let position = LogPosition { index: LogIndex(self.index), term: self.term };
-        let batch =
-            CommandBatch { term: self.term, at: self.now().log, wall: WallTime(0), commands };
+        let position = LogPosition {
+            index: LogIndex(self.index),
+            term: self.term,
+        };
+        let batch = CommandBatch {
+            term: self.term,
+            at: self.now().log,
+            wall: WallTime(0),
+            commands,
+        };
         let (mut applied, mut out) = (ApplyOutput::default(), Vec::new());
         self.leader.on_committed(position, &batch);
         self.state.apply(position, batch, &mut applied);
-        self.leader.on_applied(position.index, &applied.effects, &self.state, &mut out);
+        self.leader
+            .on_applied(position.index, &applied.effects, &self.state, &mut out);
         self.leader.check();
         self.record_outputs(out);
     }
@@ -114,7 +125,10 @@ impl Harness {
         let index = LogIndex(self.index);
         let rounds = std::mem::take(&mut self.rounds);
         self.turn(
-            rounds.into_iter().map(|round| LeaderInput::Confirmed { round, index }).collect(),
+            rounds
+                .into_iter()
+                .map(|round| LeaderInput::Confirmed { round, index })
+                .collect(),
         );
     }
 
@@ -129,11 +143,16 @@ impl Harness {
         incarnation: u64,
         held: &[(u64, LeaseState)],
     ) {
-        let held =
-            held.iter().map(|(fence, state)| HeldFence { fence: Fence(*fence), state: *state });
+        let held = held.iter().map(|(fence, state)| HeldFence {
+            fence: Fence(*fence),
+            state: *state,
+        });
         let hello = Hello {
             worker,
-            incarnation: Incarnation { number: incarnation, nonce: 1 },
+            incarnation: Incarnation {
+                number: incarnation,
+                nonce: 1,
+            },
             name: "w".into(),
             cpu_millis: 2_000,
             labels: Vec::new(),
@@ -141,7 +160,10 @@ impl Harness {
             ..Hello::default()
         };
         self.streams.insert(stream, 0);
-        let message = Sequenced { sequence: 0, message: FromWorker::Hello(Box::new(hello)) };
+        let message = Sequenced {
+            sequence: 0,
+            message: FromWorker::Hello(Box::new(hello)),
+        };
         let stream = StreamNo(stream);
         self.turn(vec![
             LeaderInput::StreamOpened { stream },
@@ -157,16 +179,28 @@ impl Harness {
     fn next_input(&mut self, stream: u64, message: FromWorker) -> LeaderInput {
         let number = self.streams.entry(stream).or_default();
         *number += 1;
-        let message = Sequenced { sequence: *number, message };
-        LeaderInput::Received { stream: StreamNo(stream), message }
+        let message = Sequenced {
+            sequence: *number,
+            message,
+        };
+        LeaderInput::Received {
+            stream: StreamNo(stream),
+            message,
+        }
     }
 
     fn send_heartbeat(&mut self, stream: u64, running: &[u64]) {
         let sent = self.streams.get(&stream).copied().unwrap_or_default();
-        let checksum = running.iter().fold(0, |sum, fence| sum ^ Fence(*fence).hash());
+        let checksum = running
+            .iter()
+            .fold(0, |sum, fence| sum ^ Fence(*fence).hash());
         self.send_message(
             stream,
-            FromWorker::Heartbeat(Heartbeat { received: 0, sent, started_checksum: checksum }),
+            FromWorker::Heartbeat(Heartbeat {
+                received: 0,
+                sent,
+                started_checksum: checksum,
+            }),
         );
     }
 
@@ -190,10 +224,16 @@ impl Harness {
 fn describe_command(command: &Command) -> String {
     match command {
         Command::Hello(hello) => format!("Hello {}", hello.incarnation.number),
-        Command::WorkerReady { reacquire: regains, .. } if regains.is_empty() => "Ready".into(),
-        Command::WorkerReady { reacquire: regains, .. } => format!("Ready {regains:?}"),
+        Command::WorkerReady {
+            reacquire: regains, ..
+        } if regains.is_empty() => "Ready".into(),
+        Command::WorkerReady {
+            reacquire: regains, ..
+        } => format!("Ready {regains:?}"),
         Command::WorkerSuspended { .. } => "Suspended".into(),
-        Command::WorkerLost { started, unsent, .. } => format!("Lost {started:?} {unsent:?}"),
+        Command::WorkerLost {
+            started, unsent, ..
+        } => format!("Lost {started:?} {unsent:?}"),
         Command::Outcomes { outcomes, .. } => format!("Outcomes {}", outcomes.len()),
         Command::Returned { returned, .. } => format!("Returned {}", returned.len()),
         other => format!("{other:?}"),
@@ -205,11 +245,17 @@ fn describe_message(message: &ToWorker) -> String {
     match message {
         ToWorker::HelloResponse(answer) => {
             let describe = |(fence, verdict): &(Fence, _)| format!(" {fence}={verdict:?}");
-            format!("answer{}", answer.verdicts.iter().map(describe).collect::<String>())
+            format!(
+                "answer{}",
+                answer.verdicts.iter().map(describe).collect::<String>()
+            )
         }
         ToWorker::HeartbeatAck { number } => format!("acknowledged {number}"),
         ToWorker::Start(starts) => {
-            format!("start {}", list(&starts.iter().map(|start| start.fence).collect::<Vec<_>>()))
+            format!(
+                "start {}",
+                list(&starts.iter().map(|start| start.fence).collect::<Vec<_>>())
+            )
         }
         ToWorker::Recorded(fences) => format!("recorded {}", list(fences)),
         ToWorker::Rejected(fences) => format!("refused {}", list(fences)),
@@ -222,7 +268,10 @@ fn describe_message(message: &ToWorker) -> String {
 }
 
 fn submission(steps: u32) -> SubmitRun {
-    let mut graph = Graph { name: "g".into(), ..Graph::default() };
+    let mut graph = Graph {
+        name: "g".into(),
+        ..Graph::default()
+    };
     graph.tasks.push(Task {
         function: Function::Noop,
         max_attempts: 1,
@@ -296,7 +345,9 @@ fn a_hello_is_answered_after_leader_up_quorum_and_registration() {
 fn finished_trials_are_recorded_before_their_worker_is_ready_again() {
     let mut harness = Harness::ready();
     harness.submit(2);
-    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(1),
+    }]);
     harness.assert_actions("1: start [1, 2]");
     harness.send_hello(2, 1, &[(1, LeaseState::Finished)]);
     harness.assert_actions("");
@@ -314,7 +365,9 @@ fn a_hello_is_not_answered_while_its_worker_has_pending_commands() {
     let mut harness = Harness::ready();
     harness.submit(2);
     harness.send_message(1, outcomes(&[1]));
-    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(1),
+    }]);
     harness.send_hello(2, 1, &[(1, LeaseState::Finished), (2, LeaseState::Running)]);
     harness.confirm();
     harness.assert_actions("1: start [1, 2], proposes Outcomes 1");
@@ -326,7 +379,9 @@ fn a_hello_is_not_answered_while_its_worker_has_pending_commands() {
 fn a_cancelled_trial_is_never_started_again() {
     let mut harness = Harness::ready();
     harness.submit(2);
-    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(1),
+    }]);
     let (request, run) = (RequestId(2), RunId::new("r"));
     harness.apply_all(vec![Command::Cancel {
         namespace: Namespace::DEFAULT,
@@ -337,7 +392,10 @@ fn a_cancelled_trial_is_never_started_again() {
     harness.send_hello(2, 1, &[(1, LeaseState::Running)]);
     harness.confirm();
     harness.assert_actions("1: start [1, 2], proposes Ready, 2: answer 1=Cancel, 2: cancel [2]");
-    harness.send_message(2, FromWorker::Returned(vec![ReturnedLease::new(Fence(2), false)]));
+    harness.send_message(
+        2,
+        FromWorker::Returned(vec![ReturnedLease::new(Fence(2), false)]),
+    );
     harness.apply();
     harness.assert_actions("proposes Returned 1, 2: recorded [2]");
 }
@@ -345,13 +403,21 @@ fn a_cancelled_trial_is_never_started_again() {
 #[test]
 fn outcomes_of_one_turn_are_batched_up_to_the_size_limit() {
     let mut harness = Harness::ready();
-    let inputs = (1..=3).map(|fence| harness.next_input(1, outcomes(&[fence]))).collect();
+    let inputs = (1..=3)
+        .map(|fence| harness.next_input(1, outcomes(&[fence])))
+        .collect();
     harness.turn(inputs);
     harness.assert_actions("proposes Outcomes 3");
-    let large = |fence| Outcome { last_lines: "x".repeat(60 << 10).into(), ..outcome(fence) };
+    let large = |fence| Outcome {
+        last_lines: "x".repeat(60 << 10).into(),
+        ..outcome(fence)
+    };
     harness.send_message(1, FromWorker::Outcomes((4..=6).map(large).collect()));
     harness.assert_actions("proposes Outcomes 2, proposes Outcomes 1");
-    let larger = Outcome { last_lines: "x".repeat(70 << 10).into(), ..outcome(7) };
+    let larger = Outcome {
+        last_lines: "x".repeat(70 << 10).into(),
+        ..outcome(7)
+    };
     harness.send_message(1, FromWorker::Outcomes(vec![larger]));
     harness.assert_actions("closes 1 LimitExceeded");
 }
@@ -390,7 +456,10 @@ fn a_checksum_mismatch_closes_the_stream() {
     harness.submit(2);
     harness.send_message(
         1,
-        FromWorker::Started(vec![StartedTrial { fence: Fence(1), started_at: WallTime(0) }]),
+        FromWorker::Started(vec![StartedTrial {
+            fence: Fence(1),
+            started_at: WallTime(0),
+        }]),
     );
     harness.send_heartbeat(1, &[1]);
     harness.assert_actions("1: start [1, 2]");
@@ -402,7 +471,9 @@ fn a_checksum_mismatch_closes_the_stream() {
 #[test]
 fn a_disconnected_worker_is_suspended_after_the_grace_period() {
     let mut harness = Harness::ready();
-    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(1),
+    }]);
     harness.advance(1);
     harness.assert_actions("");
     harness.send_hello(2, 1, &[]);
@@ -411,7 +482,9 @@ fn a_disconnected_worker_is_suspended_after_the_grace_period() {
     harness.confirm();
     harness.apply();
     harness.assert_actions("proposes Ready, 2: answer");
-    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(2) }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(2),
+    }]);
     harness.advance(2);
     harness.assert_actions("proposes Suspended");
 }
@@ -422,9 +495,14 @@ fn a_disconnected_worker_loses_its_leases_after_the_timeout() {
     harness.submit(2);
     harness.send_message(
         1,
-        FromWorker::Started(vec![StartedTrial { fence: Fence(1), started_at: WallTime(0) }]),
+        FromWorker::Started(vec![StartedTrial {
+            fence: Fence(1),
+            started_at: WallTime(0),
+        }]),
     );
-    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(1),
+    }]);
     harness.advance(2);
     harness.apply();
     harness.assert_actions("1: start [1, 2], proposes Suspended");
@@ -450,7 +528,10 @@ fn a_newer_incarnation_makes_the_older_one_stale() {
     harness.apply();
     harness.assert_actions("proposes Ready, 1: stale, 2: answer, 2: start [3, 4]");
     // The stale worker's leases are no longer its own to return, but its outcomes may count.
-    harness.send_message(1, FromWorker::Returned(vec![ReturnedLease::new(Fence(2), false)]));
+    harness.send_message(
+        1,
+        FromWorker::Returned(vec![ReturnedLease::new(Fence(2), false)]),
+    );
     harness.send_message(1, outcomes(&[1]));
     harness.assert_actions("1: refused [2], proposes Outcomes 1");
     harness.apply();
@@ -465,7 +546,10 @@ fn effects_of_an_earlier_leader_are_not_performed() {
     // Another leader of the same state, before its own first entry.
     let older = std::mem::replace(&mut harness.leader, Leader::new(Term(2), None));
     drop(older);
-    harness.apply_all(vec![Command::Outcomes { worker: WORKER, outcomes: vec![outcome(1)] }]);
+    harness.apply_all(vec![Command::Outcomes {
+        worker: WORKER,
+        outcomes: vec![outcome(1)],
+    }]);
     harness.assert_actions("");
     harness.term = Term(2);
     harness.send_hello(2, 1, &[(1, LeaseState::Finished), (2, LeaseState::Running)]);
@@ -482,8 +566,16 @@ fn effects_of_an_earlier_leader_are_not_performed() {
 #[test]
 fn an_in_process_worker_gets_work_from_the_first_entry() {
     let mut harness = Harness::new();
-    let (stream, incarnation) = (StreamNo(1), Incarnation { number: 1, nonce: 1 });
-    let session = harness.leader.open_local_session(harness.now(), stream, WORKER, incarnation);
+    let (stream, incarnation) = (
+        StreamNo(1),
+        Incarnation {
+            number: 1,
+            nonce: 1,
+        },
+    );
+    let session = harness
+        .leader
+        .open_local_session(harness.now(), stream, WORKER, incarnation);
     harness.proposed.push(Command::Hello(WorkerHello {
         worker: WORKER,
         incarnation,

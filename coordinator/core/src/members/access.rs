@@ -79,11 +79,19 @@ impl MemberTable {
             Some((MemberKind::External(role), _)) if *role != holder.role => certified_grants(),
             Some((_, grants)) => grants.clone(),
         };
-        Ok(Access { member: row.map(|row| row.id), name: holder.name.clone(), grants, bounds })
+        Ok(Access {
+            member: row.map(|row| row.id),
+            name: holder.name.clone(),
+            grants,
+            bounds,
+        })
     }
 
     fn certificate_row(&self, holder: &MemberName) -> Result<Option<&MemberRow>, MemberRefusal> {
-        if holder.worker_id().is_some_and(|worker| self.is_worker_revoked(worker)) {
+        if holder
+            .worker_id()
+            .is_some_and(|worker| self.is_worker_revoked(worker))
+        {
             return Err(MemberRefusal::CallerRevoked);
         }
         let id = match holder.id {
@@ -91,7 +99,11 @@ impl MemberTable {
             Some(id) => id,
             None => match self.named(&holder.name) {
                 None => return Ok(None),
-                Some(MemberRow { id, kind: MemberKind::External(_), .. }) => *id,
+                Some(MemberRow {
+                    id,
+                    kind: MemberKind::External(_),
+                    ..
+                }) => *id,
                 Some(_) => return Err(MemberRefusal::NameConflict(holder.name.clone())),
             },
         };

@@ -132,9 +132,16 @@ impl MemberChange {
     /// whose refusal does not depend on their existence.
     pub(crate) fn granted_namespaces(&self) -> impl Iterator<Item = &Namespace> {
         let names = match self {
-            MemberChange::Invite(Invitation { by, scope: NamespaceSet::Only(names), .. })
+            MemberChange::Invite(Invitation {
+                by,
+                scope: NamespaceSet::Only(names),
+                ..
+            })
             | MemberChange::SetRole {
-                by, role: Some(_), scope: NamespaceSet::Only(names), ..
+                by,
+                role: Some(_),
+                scope: NamespaceSet::Only(names),
+                ..
             } => Some(names.iter().filter(|name| by.administers(name))),
             _ => None,
         };
@@ -171,7 +178,16 @@ impl NewToken {
     fn row(self, member: MemberId, kind: TokenKind, creator: String, at: ChangeTime) -> TokenRow {
         let NewToken { id, expires_at } = self;
         let (keys, needed_until) = (BTreeSet::new(), at.now + expires_at.since(at.wall));
-        TokenRow { id, member, kind, creator, expires_at, keys, is_revoked: false, needed_until }
+        TokenRow {
+            id,
+            member,
+            kind,
+            creator,
+            expires_at,
+            keys,
+            is_revoked: false,
+            needed_until,
+        }
     }
 }
 
@@ -204,13 +220,30 @@ impl MemberTable {
                 self.valid_member(member)?;
                 self.keep_until(member, now + CERTIFICATE_LIFETIME);
             }
-            MemberChange::SignIn { new_id, name, subject, grants, token } => {
+            MemberChange::SignIn {
+                new_id,
+                name,
+                subject,
+                grants,
+                token,
+            } => {
                 let creator = subject.issuer.clone();
                 let row = MemberRow::new(new_id, name, MemberKind::Sso(subject), wall);
-                self.sign_in(MemberRow { grants, creator, ..row }, token, at)?;
+                self.sign_in(
+                    MemberRow {
+                        grants,
+                        creator,
+                        ..row
+                    },
+                    token,
+                    at,
+                )?;
             }
             MemberChange::SignOut { token } => {
-                if self.token(token).is_some_and(|it| matches!(it.kind, TokenKind::Session(_))) {
+                if self
+                    .token(token)
+                    .is_some_and(|it| matches!(it.kind, TokenKind::Session(_)))
+                {
                     self.token_mut(token).is_revoked = true;
                 }
             }
@@ -221,14 +254,22 @@ impl MemberTable {
                     self.add_member(MemberRow { grants, ..row });
                 }
             }
-            MemberChange::SetRole { by, member, role, scope } => {
+            MemberChange::SetRole {
+                by,
+                member,
+                role,
+                scope,
+            } => {
                 self.set_role(&by, &member, role, &scope)?;
             }
             MemberChange::Revoke { by, target } => self.revoke(&by, &target)?,
             MemberChange::RevokeWorker { by, worker } => {
                 by.check_scope(&NamespaceSet::All)?;
                 self.revoke_worker_certificate(worker, now);
-                let used = self.tokens.values_mut().filter(|it| it.keys.contains(&KeyId(worker.0)));
+                let used = self
+                    .tokens
+                    .values_mut()
+                    .filter(|it| it.keys.contains(&KeyId(worker.0)));
                 used.for_each(|token| Arc::make_mut(token).is_revoked = true);
             }
             MemberChange::Remove { by, member } => self.remove(&by, &member)?,
@@ -239,14 +280,23 @@ impl MemberTable {
     /// The namespace that an admin's change concerns, if it concerns nothing else.
     pub fn namespace_of(&self, change: &MemberChange) -> Option<Namespace> {
         let names: Vec<&Namespace> = match change {
-            MemberChange::Invite(Invitation { scope: NamespaceSet::Only(names), .. })
-            | MemberChange::SetRole { scope: NamespaceSet::Only(names), .. } => {
-                names.iter().collect()
-            }
+            MemberChange::Invite(Invitation {
+                scope: NamespaceSet::Only(names),
+                ..
+            })
+            | MemberChange::SetRole {
+                scope: NamespaceSet::Only(names),
+                ..
+            } => names.iter().collect(),
             MemberChange::Revoke { target, .. } | MemberChange::Remove { member: target, .. } => {
                 let holder = TokenId::parse(target).and_then(|id| self.holder(id));
                 let member = holder.or_else(|| self.find(target));
-                member.filter(|it| it.grants.cluster.is_none())?.grants.namespaces.keys().collect()
+                member
+                    .filter(|it| it.grants.cluster.is_none())?
+                    .grants
+                    .namespaces
+                    .keys()
+                    .collect()
             }
             _ => return None,
         };
@@ -273,7 +323,8 @@ impl MemberTable {
     }
 
     pub(crate) fn revoke_worker_certificate(&mut self, worker: WorkerId, now: LogTime) {
-        self.revoked_workers.insert(worker, now + CERTIFICATE_LIFETIME);
+        self.revoked_workers
+            .insert(worker, now + CERTIFICATE_LIFETIME);
         // The certificate of an external CA may be valid for longer.
         if let Some(external) = self.named(&format!("{:032x}", worker.0)) {
             self.member_mut(external.id).is_revoked = true;
@@ -287,20 +338,44 @@ impl MemberTable {
     }
 
     fn invite(&mut self, invitation: Invitation, at: ChangeTime) -> Result<(), MemberRefusal> {
-        let Invitation { by, new_id, name, role, scope, labels, reuse, token, max_uses } =
-            invitation;
+        let Invitation {
+            by,
+            new_id,
+            name,
+            role,
+            scope,
+            labels,
+            reuse,
+            token,
+            max_uses,
+        } = invitation;
         // Even a dedicated worker is part of the cluster that all namespaces share.
-        by.check_scope(if role.is_for_machines() { &NamespaceSet::All } else { &scope })?;
+        by.check_scope(if role.is_for_machines() {
+            &NamespaceSet::All
+        } else {
+            &scope
+        })?;
         let grants = Grants::new(role, &scope);
         if !by.administers_cluster() {
-            grants.namespaces.keys().try_for_each(|namespace| self.check_capacity(namespace))?;
+            grants
+                .namespaces
+                .keys()
+                .try_for_each(|namespace| self.check_capacity(namespace))?;
         }
         let kind = match role {
-            Role::Worker => MemberKind::Fleet(WorkerBounds { namespaces: scope, labels }),
+            Role::Worker => MemberKind::Fleet(WorkerBounds {
+                namespaces: scope,
+                labels,
+            }),
             _ => MemberKind::User,
         };
         let row = MemberRow::new(new_id, name, kind, at.wall);
-        let invited = MemberRow { grants, creator: by.name.clone(), creator_id: by.id, ..row };
+        let invited = MemberRow {
+            grants,
+            creator: by.name.clone(),
+            creator_id: by.id,
+            ..row
+        };
         let member = match self.named(&invited.name) {
             None => self.add_member(invited),
             Some(existing) if existing.is_revoked && by.sees(existing) => {
@@ -316,8 +391,13 @@ impl MemberTable {
 
     fn check_capacity(&self, namespace: &Namespace) -> Result<(), MemberRefusal> {
         let holders = self.tokens().filter_map(|token| self.member(token.member));
-        let rows = self.members().chain(holders).filter(|it| it.kind == MemberKind::User);
-        let count = rows.filter(|it| it.grants.namespaces.contains_key(namespace)).count();
+        let rows = self
+            .members()
+            .chain(holders)
+            .filter(|it| it.kind == MemberKind::User);
+        let count = rows
+            .filter(|it| it.grants.namespaces.contains_key(namespace))
+            .count();
         if count >= ROWS_PER_NAMESPACE_MAX {
             return Err(MemberRefusal::NamespaceFull(namespace.clone()));
         }
@@ -332,7 +412,9 @@ impl MemberTable {
         existing: &MemberRow,
         invited: MemberRow,
     ) -> Result<MemberId, MemberRefusal> {
-        let is_own = by.id.is_some_and(|id| id == existing.id || Some(id) == existing.creator_id);
+        let is_own = by
+            .id
+            .is_some_and(|id| id == existing.id || Some(id) == existing.creator_id);
         if !(by.administers_cluster() || (is_own && by.manages(existing))) {
             return Err(MemberRefusal::NotClusterAdmin);
         }
@@ -340,7 +422,10 @@ impl MemberTable {
         let is_match = existing.kind == invited.kind
             && has.highest_role() == wanted.highest_role()
             && has.cluster >= wanted.cluster
-            && wanted.namespaces.iter().all(|(name, role)| has.role_in(name) == Some(*role));
+            && wanted
+                .namespaces
+                .iter()
+                .all(|(name, role)| has.role_in(name) == Some(*role));
         if !is_match {
             return Err(MemberRefusal::Mismatch(invited.name));
         }
@@ -358,14 +443,20 @@ impl MemberTable {
         at: ChangeTime,
     ) -> Result<(), MemberRefusal> {
         let (grants, issuer) = (account.grants.clone(), account.creator.clone());
-        let known = self.members().find(|member| member.kind == account.kind).map(|it| it.id);
+        let known = self
+            .members()
+            .find(|member| member.kind == account.kind)
+            .map(|it| it.id);
         let member = match known {
             Some(id) => self.valid_member(id)?.id,
             None if self.named(&account.name).is_none() => self.add_member(account),
             None => return Err(MemberRefusal::NameConflict(account.name)),
         };
         if self.tokens_of(member).count() >= TOKENS_PER_MEMBER_MAX
-            && let Some((_, oldest)) = self.tokens_of(member).map(|it| (it.expires_at, it.id)).min()
+            && let Some((_, oldest)) = self
+                .tokens_of(member)
+                .map(|it| (it.expires_at, it.id))
+                .min()
         {
             self.tokens.remove(&oldest);
         }
@@ -435,7 +526,11 @@ impl MemberTable {
 
     fn managed(&self, by: &Administrator, text: &str) -> Result<&MemberRow, MemberRefusal> {
         let member = self.visible(by, text)?;
-        if by.manages(member) { Ok(member) } else { Err(MemberRefusal::NotClusterAdmin) }
+        if by.manages(member) {
+            Ok(member)
+        } else {
+            Err(MemberRefusal::NotClusterAdmin)
+        }
     }
 
     fn tokens_of(&self, member: MemberId) -> impl Iterator<Item = &TokenRow> {
@@ -459,12 +554,16 @@ impl MemberTable {
     }
 
     fn member_mut(&mut self, id: MemberId) -> &mut MemberRow {
-        let Some(member) = self.members.get_mut(&id) else { unreachable!("no member {id}") };
+        let Some(member) = self.members.get_mut(&id) else {
+            unreachable!("no member {id}")
+        };
         Arc::make_mut(member)
     }
 
     fn token_mut(&mut self, id: TokenId) -> &mut TokenRow {
-        let Some(token) = self.tokens.get_mut(&id) else { unreachable!("no token {id}") };
+        let Some(token) = self.tokens.get_mut(&id) else {
+            unreachable!("no token {id}")
+        };
         Arc::make_mut(token)
     }
 }

@@ -124,7 +124,8 @@ impl MemberTable {
     }
 
     pub fn named(&self, name: &str) -> Option<&MemberRow> {
-        self.members().find(|member| member.name.eq_ignore_ascii_case(name))
+        self.members()
+            .find(|member| member.name.eq_ignore_ascii_case(name))
     }
 
     /// Finds a member by its name or id. A name never looks like an id.
@@ -136,12 +137,20 @@ impl MemberTable {
     pub fn valid_token(&self, id: TokenId) -> Result<(&TokenRow, &MemberRow), MemberRefusal> {
         let token = self.token(id).ok_or(MemberRefusal::UnknownCredential)?;
         let member = self.valid_member(token.member)?;
-        if token.is_revoked { Err(MemberRefusal::TokenRevoked) } else { Ok((token, member)) }
+        if token.is_revoked {
+            Err(MemberRefusal::TokenRevoked)
+        } else {
+            Ok((token, member))
+        }
     }
 
     pub fn valid_member(&self, id: MemberId) -> Result<&MemberRow, MemberRefusal> {
         let member = self.member(id).ok_or(MemberRefusal::UnknownCredential)?;
-        if member.is_revoked { Err(MemberRefusal::CallerRevoked) } else { Ok(member) }
+        if member.is_revoked {
+            Err(MemberRefusal::CallerRevoked)
+        } else {
+            Ok(member)
+        }
     }
 
     fn is_worker_revoked(&self, worker: WorkerId) -> bool {
@@ -159,13 +168,21 @@ impl Administrator {
     }
 
     pub fn sees(&self, member: &MemberRow) -> bool {
-        self.administers_cluster() || member.grants.namespaces.keys().any(|it| self.administers(it))
+        self.administers_cluster()
+            || member
+                .grants
+                .namespaces
+                .keys()
+                .any(|it| self.administers(it))
     }
 
     /// Whether the member's credentials reach nothing beyond this admin's namespaces. The roles of
     /// other kinds of members are not all in the table.
     pub fn manages(&self, member: &MemberRow) -> bool {
-        let Grants { cluster, namespaces } = &member.grants;
+        let Grants {
+            cluster,
+            namespaces,
+        } = &member.grants;
         let is_confined = cluster.is_none() && namespaces.keys().all(|it| self.administers(it));
         self.administers_cluster()
             || (member.kind == MemberKind::User && self.sees(member) && is_confined)

@@ -21,7 +21,11 @@ fn scope(names: &str) -> NamespaceSet {
 /// The admin of these namespaces, or else of the cluster.
 fn admin(names: &str) -> Administrator {
     let id = (!names.is_empty()).then_some(MemberId(u64::MAX));
-    Administrator { id, name: "admin".into(), grants: Grants::new(Role::Admin, &scope(names)) }
+    Administrator {
+        id,
+        name: "admin".into(),
+        grants: Grants::new(Role::Admin, &scope(names)),
+    }
 }
 
 impl Fixture {
@@ -31,14 +35,20 @@ impl Fixture {
 
     fn ids(&mut self) -> (MemberId, NewToken) {
         self.last_id += 2;
-        let token = NewToken { id: TokenId(self.last_id + 1), expires_at: self.wall.plus(HOUR) };
+        let token = NewToken {
+            id: TokenId(self.last_id + 1),
+            expires_at: self.wall.plus(HOUR),
+        };
         (MemberId(self.last_id), token)
     }
 
     /// Creates a token for two uses from `ROLE NAME [NAMESPACE…]`. `+NAME` reuses the member.
     fn invite(&mut self, by: &str, line: &str) -> Result<TokenId, MemberRefusal> {
         let (mut words, (new_id, token)) = (line.splitn(3, ' '), self.ids());
-        let (role, name) = (words.next().and_then(Role::parse).unwrap(), words.next().unwrap());
+        let (role, name) = (
+            words.next().and_then(Role::parse).unwrap(),
+            words.next().unwrap(),
+        );
         let invitation = MemberChange::Invite(Invitation {
             by: admin(by),
             new_id,
@@ -56,32 +66,56 @@ impl Fixture {
     }
 
     fn redeem(&mut self, token: TokenId, key: u128) -> Result<(), MemberRefusal> {
-        self.apply(MemberChange::Redeem { token, key: KeyId(key) })
+        self.apply(MemberChange::Redeem {
+            token,
+            key: KeyId(key),
+        })
     }
 
     fn revoke(&mut self, by: &str, target: &str) -> Result<(), MemberRefusal> {
-        self.apply(MemberChange::Revoke { by: admin(by), target: target.into() })
+        self.apply(MemberChange::Revoke {
+            by: admin(by),
+            target: target.into(),
+        })
     }
 
     fn remove(&mut self, by: &str, member: &str) -> Result<(), MemberRefusal> {
-        self.apply(MemberChange::Remove { by: admin(by), member: member.into() })
+        self.apply(MemberChange::Remove {
+            by: admin(by),
+            member: member.into(),
+        })
     }
 
     fn promote(&mut self, by: &str, member: &str, names: &str) -> Result<(), MemberRefusal> {
         let (member, role) = (member.into(), Some(Role::Operator));
-        self.apply(MemberChange::SetRole { by: admin(by), member, role, scope: scope(names) })
+        self.apply(MemberChange::SetRole {
+            by: admin(by),
+            member,
+            role,
+            scope: scope(names),
+        })
     }
 
     fn sign_in(&mut self, subject: &str, name: &str) -> Result<TokenId, MemberRefusal> {
         let ((new_id, token), grants) = (self.ids(), Grants::new(Role::Viewer, &scope("ml")));
-        let subject = SsoSubject { issuer: "https://idp".into(), subject: subject.into() };
-        let change = MemberChange::SignIn { new_id, name: name.into(), subject, grants, token };
+        let subject = SsoSubject {
+            issuer: "https://idp".into(),
+            subject: subject.into(),
+        };
+        let change = MemberChange::SignIn {
+            new_id,
+            name: name.into(),
+            subject,
+            grants,
+            token,
+        };
         self.apply(change).map(|()| token.id)
     }
 
     fn names_after(&mut self, time: Span) -> Vec<&str> {
         self.now = self.now + time;
-        self.apply(MemberChange::SignOut { token: TokenId(0) }).unwrap();
+        self.apply(MemberChange::SignOut { token: TokenId(0) })
+            .unwrap();
         self.table.members().map(|member| &*member.name).collect()
     }
 }
@@ -90,12 +124,27 @@ impl Fixture {
 fn a_further_token_for_a_name_is_explicit_and_states_its_role() {
     let mut it = Fixture::default();
     it.invite("", "submitter anna ml").unwrap();
-    assert_eq!(it.invite("", "submitter Anna ml"), Err(NameTaken("Anna".into())));
-    for other in ["viewer +anna ml", "submitter +anna etl", "submitter +anna", "worker +anna ml"] {
-        assert_eq!(it.invite("", other), Err(Mismatch("anna".into())), "{other}");
+    assert_eq!(
+        it.invite("", "submitter Anna ml"),
+        Err(NameTaken("Anna".into()))
+    );
+    for other in [
+        "viewer +anna ml",
+        "submitter +anna etl",
+        "submitter +anna",
+        "worker +anna ml",
+    ] {
+        assert_eq!(
+            it.invite("", other),
+            Err(Mismatch("anna".into())),
+            "{other}"
+        );
     }
     it.invite("", "submitter +anna ml").unwrap();
-    assert_eq!((it.table.members().count(), it.table.tokens().count()), (1, 2));
+    assert_eq!(
+        (it.table.members().count(), it.table.tokens().count()),
+        (1, 2)
+    );
 }
 
 #[test]
@@ -118,7 +167,10 @@ fn the_credentials_of_a_revoked_member_never_return() {
     it.remove("", "anna").unwrap();
     it.invite("", "admin anna").unwrap();
     assert_eq!(it.redeem(token, 1), Err(UnknownCredential));
-    assert_eq!(it.apply(MemberChange::Renew { member }), Err(UnknownCredential));
+    assert_eq!(
+        it.apply(MemberChange::Renew { member }),
+        Err(UnknownCredential)
+    );
 }
 
 #[test]
@@ -126,11 +178,17 @@ fn a_revoked_worker_cannot_return_with_a_new_key() {
     let mut it = Fixture::default();
     let [used, other] = [(); 2].map(|()| it.invite("", "worker +fleet").unwrap());
     it.redeem(used, 1).unwrap();
-    let revoke = |by| MemberChange::RevokeWorker { by: admin(by), worker: WorkerId(1) };
+    let revoke = |by| MemberChange::RevokeWorker {
+        by: admin(by),
+        worker: WorkerId(1),
+    };
     assert_eq!(it.apply(revoke("ml")), Err(NotClusterAdmin));
     it.apply(revoke("")).unwrap();
     assert_eq!(it.redeem(used, 2), Err(TokenRevoked));
-    assert_eq!([1, 2].map(|key| it.redeem(other, key)), [Err(CallerRevoked), Ok(())]);
+    assert_eq!(
+        [1, 2].map(|key| it.redeem(other, key)),
+        [Err(CallerRevoked), Ok(())]
+    );
 }
 
 #[test]
@@ -143,7 +201,12 @@ fn the_admin_of_a_namespace_cannot_reach_beyond_it() {
     }
     it.promote("", "shared", "etl").unwrap();
     let before = it.table.clone();
-    for line in ["viewer x", "worker x ml", "viewer +colleague ml", "operator +shared ml"] {
+    for line in [
+        "viewer x",
+        "worker x ml",
+        "viewer +colleague ml",
+        "operator +shared ml",
+    ] {
         assert_eq!(it.invite("ml", line), Err(NotClusterAdmin), "{line}");
     }
     let foreign = NotNamespaceAdmin("etl".parse().unwrap());
@@ -177,7 +240,10 @@ fn single_sign_on_neither_takes_over_a_name_nor_escapes_a_revocation() {
         assert_eq!(it.sign_in("2", name), Err(NameConflict(name.into())));
     }
     it.apply(MemberChange::SignOut { token: first }).unwrap();
-    assert_eq!([first, second].map(|id| it.table.valid_token(id).is_ok()), [false, true]);
+    assert_eq!(
+        [first, second].map(|id| it.table.valid_token(id).is_ok()),
+        [false, true]
+    );
     it.revoke("", "bob").unwrap();
     it.now = it.now + CERTIFICATE_LIFETIME;
     assert_eq!(it.sign_in("1", "robert"), Err(CallerRevoked));
@@ -190,10 +256,17 @@ fn rows_are_forgotten_once_no_credential_needs_them() {
     it.redeem(used.unwrap(), 1).unwrap();
     it.sign_in("1", "bob").unwrap();
     it.wall = WallTime(i64::MAX);
-    assert_eq!(it.names_after(HOUR), ["anna", "idle", "busy", "bob"], "the clock is wrong");
+    assert_eq!(
+        it.names_after(HOUR),
+        ["anna", "idle", "busy", "bob"],
+        "the clock is wrong"
+    );
     assert_eq!(it.names_after(HOUR), ["anna", "busy", "bob"]);
     assert_eq!(it.table.tokens().count(), 0);
-    it.apply(MemberChange::Renew { member: it.table.named("busy").unwrap().id }).unwrap();
+    it.apply(MemberChange::Renew {
+        member: it.table.named("busy").unwrap().id,
+    })
+    .unwrap();
     assert_eq!(it.names_after(CERTIFICATE_LIFETIME), ["anna", "busy"]);
     assert_eq!(it.names_after(HOUR), ["anna"]);
 }

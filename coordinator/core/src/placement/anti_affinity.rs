@@ -32,10 +32,16 @@ impl State {
         class: u32,
         worker: WorkerNo,
     ) -> Result<ReadyTrial, AvoidedWorker> {
-        let trials = self.scheduler.classes[class as usize].waiting.iter().flat_map(|head| {
-            let rows = self.runs.get(head.slot).ready_rows(class);
-            rows.map(|row| ReadyTrial { slot: head.slot, row })
-        });
+        let trials = self.scheduler.classes[class as usize]
+            .waiting
+            .iter()
+            .flat_map(|head| {
+                let rows = self.runs.get(head.slot).ready_rows(class);
+                rows.map(|row| ReadyTrial {
+                    slot: head.slot,
+                    row,
+                })
+            });
         let mut until = LogTime(u64::MAX);
         for trial in trials.take(LOOKAHEAD) {
             match self.avoided_until(self.runs.get(trial.slot), trial.row, class, worker) {
@@ -43,7 +49,11 @@ impl State {
                 None => return Ok(trial),
             }
         }
-        Err(AvoidedWorker { class, worker, until })
+        Err(AvoidedWorker {
+            class,
+            worker,
+            until,
+        })
     }
 
     /// Whether a trial skips this worker for a better one: one on which its step has not failed, or
@@ -56,7 +66,10 @@ impl State {
         worker: WorkerNo,
     ) -> Option<LogTime> {
         let avoidance = run.avoidances.get(&row)?;
-        let index = avoidance.workers.iter().position(|failed| *failed == worker)?;
+        let index = avoidance
+            .workers
+            .iter()
+            .position(|failed| *failed == worker)?;
         let (required, now) = (&self.scheduler.classes[class as usize], self.log_time());
         let mut workers = (0..).map(WorkerNo).zip(&self.workers.rows);
         let has_better = workers.any(|(number, other)| {
@@ -73,7 +86,12 @@ impl State {
     /// better worker may leave.
     pub(super) fn requeue_avoided(&mut self, avoided: &[AvoidedWorker]) {
         self.scheduler.recheck_at = None;
-        for AvoidedWorker { class, worker, until } in avoided {
+        for AvoidedWorker {
+            class,
+            worker,
+            until,
+        } in avoided
+        {
             if !self.scheduler.classes[*class as usize].waiting.is_empty() {
                 self.scheduler.candidates.insert(*worker);
                 self.scheduler.recheck(*until);

@@ -40,12 +40,21 @@ impl Window {
     /// After the first window, the last quarter of each doubling of the time `since` is open.
     fn at(since: LogTime, now: LogTime) -> Window {
         let Some(doublings) = ((now.0 - since.0) / FIRST_WINDOW.0).checked_ilog2() else {
-            return Window { is_open: true, until: since + FIRST_WINDOW };
+            return Window {
+                is_open: true,
+                until: since + FIRST_WINDOW,
+            };
         };
         let period = FIRST_WINDOW.0 << doublings;
-        let (opens, closes) = (since + Span(2 * period - period / 4), since + Span(2 * period));
+        let (opens, closes) = (
+            since + Span(2 * period - period / 4),
+            since + Span(2 * period),
+        );
         let is_open = now >= opens;
-        Window { is_open, until: if is_open { closes } else { opens } }
+        Window {
+            is_open,
+            until: if is_open { closes } else { opens },
+        }
     }
 }
 
@@ -53,7 +62,10 @@ impl State {
     /// Claims a worker for the first of these classes that any worker can run.
     pub(super) fn claim_worker(&mut self, classes: &[u32], capacity: ClusterCapacity) {
         let has_claim = |class: &u32| self.scheduler.claims.iter().any(|it| it.class == *class);
-        let mut classes: Vec<u32> = self.startable(classes).filter(|it| !has_claim(it)).collect();
+        let mut classes: Vec<u32> = self
+            .startable(classes)
+            .filter(|it| !has_claim(it))
+            .collect();
         classes.sort_by_cached_key(|class| self.serving_order(*class));
         let options = classes.into_iter().map(|class| {
             let workers = (0..self.workers.rows.len() as u32).map(WorkerNo);
@@ -74,9 +86,14 @@ impl State {
 
     pub(super) fn add_claim(&mut self, claim: Claim, capacity: ClusterCapacity) {
         if self.idles_beyond_share(claim, capacity) {
-            let namespace = self.scheduler.classes[claim.class as usize].namespace.clone();
+            let namespace = self.scheduler.classes[claim.class as usize]
+                .namespace
+                .clone();
             let now = self.log_time();
-            self.scheduler.account_mut(&namespace).overclaiming_since.get_or_insert(now);
+            self.scheduler
+                .account_mut(&namespace)
+                .overclaiming_since
+                .get_or_insert(now);
         }
         self.scheduler.claims.push(claim);
     }
@@ -94,8 +111,9 @@ impl State {
         let claims = self.scheduler.claims.iter().copied().chain([claim]);
         let own = claims
             .filter(|it| self.scheduler.classes[it.class as usize].namespace == class.namespace);
-        let claimed =
-            own.map(|it| self.claimed_by(it)).fold(Allocation::default(), Allocation::plus);
+        let claimed = own
+            .map(|it| self.claimed_by(it))
+            .fold(Allocation::default(), Allocation::plus);
         self.workers.get(claim.worker).free_cpu_millis() > 0
             && self.exceeds_fair_share(&class.namespace, claimed, capacity)
     }
@@ -113,10 +131,14 @@ impl State {
     fn fits_beside_own(&self, claim: Claim) -> bool {
         let class = &self.scheduler.classes[claim.class as usize];
         let worker = self.workers.get(claim.worker);
-        let leases = self.leases_of(claim.worker).filter_map(|fence| self.leases.live(fence));
+        let leases = self
+            .leases_of(claim.worker)
+            .filter_map(|fence| self.leases.live(fence));
         let running = leases.take_while(|lease| lease.is_charged);
         let classes = running.map(|lease| &self.scheduler.classes[lease.class as usize]);
-        let own: Vec<_> = classes.filter(|other| other.namespace == class.namespace).collect();
+        let own: Vec<_> = classes
+            .filter(|other| other.namespace == class.namespace)
+            .collect();
         let cpu_millis: u64 = own.iter().map(|it| u64::from(it.cpu_millis())).sum();
         cpu_millis + self.claimed_by(claim).cpu_millis <= u64::from(worker.cpu_millis)
             && class.placement.amounts.iter().all(|(name, needed)| {
@@ -127,7 +149,11 @@ impl State {
 
     /// Requests a round for the time at which the next window opens or closes.
     pub(super) fn recheck_windows(&mut self, now: LogTime) {
-        let starts = self.scheduler.accounts.values().filter_map(|it| it.overclaiming_since);
+        let starts = self
+            .scheduler
+            .accounts
+            .values()
+            .filter_map(|it| it.overclaiming_since);
         if let Some(change) = starts.map(|since| Window::at(since, now).until).min() {
             self.scheduler.recheck(change);
         }
@@ -135,8 +161,10 @@ impl State {
 
     /// Whether a trial of the class starts on the worker once the claimed resources are free.
     pub(super) fn is_claimable(&self, claim: Claim) -> bool {
-        let (class, worker) =
-            (&self.scheduler.classes[claim.class as usize], self.workers.get(claim.worker));
+        let (class, worker) = (
+            &self.scheduler.classes[claim.class as usize],
+            self.workers.get(claim.worker),
+        );
         self.is_usable(worker, class)
             && !worker.is_reserved_against(claim.class, class)
             && self.next_trial(claim.class, claim.worker).is_ok()
@@ -144,7 +172,11 @@ impl State {
 
     /// The number of trials of a class for which the claims of other namespaces leave room.
     pub(crate) fn unclaimed_slots(&self, class: &SchedulingClass, number: WorkerNo) -> u64 {
-        let claims = self.scheduler.claims.iter().filter(|claim| claim.worker == number);
+        let claims = self
+            .scheduler
+            .claims
+            .iter()
+            .filter(|claim| claim.worker == number);
         let claimants = claims
             .map(|claim| &self.scheduler.classes[claim.class as usize])
             .filter(|claimant| claimant.namespace != class.namespace);
@@ -159,9 +191,14 @@ impl State {
         };
         let worker = self.workers.get(number);
         let resources = class.placement.amounts.iter().map(|(name, _)| {
-            slots(worker.free_resource(name), &|it| amount_of(&it.placement.amounts, name))
+            slots(worker.free_resource(name), &|it| {
+                amount_of(&it.placement.amounts, name)
+            })
         });
-        resources.fold(slots(worker.free_cpu_millis(), &|it| it.cpu_millis().into()), u64::min)
+        resources.fold(
+            slots(worker.free_cpu_millis(), &|it| it.cpu_millis().into()),
+            u64::min,
+        )
     }
 
     /// Offers what the `previous` claims have withheld again, if the claims have changed.

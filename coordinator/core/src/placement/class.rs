@@ -102,7 +102,11 @@ impl SchedulingClass {
 
     /// The first required label that a worker lacks, with the value that the namespace sees instead.
     pub fn mismatched_label<'w>(&self, worker: &'w WorkerRow) -> Option<(&str, Option<&'w str>)> {
-        let mut labels = self.placement.requires.iter().filter(|(key, _)| key != LIFETIME);
+        let mut labels = self
+            .placement
+            .requires
+            .iter()
+            .filter(|(key, _)| key != LIFETIME);
         labels.find_map(|(key, required)| {
             let found = label_of(&worker.labels, key)
                 .and_then(|value| SecretLocation::label_in(&self.namespace, key, value));
@@ -147,13 +151,17 @@ impl SchedulingClass {
         if self.is_isolated || !self.guarantees.is_none() || needs_more {
             return 0;
         }
-        let Some(mean) = self.mean_duration else { return 0 };
+        let Some(mean) = self.mean_duration else {
+            return 0;
+        };
         let mean = (mean / MEAN_SCALE).max(1);
         if mean > ruleset.prefetch_trial_time.0 {
             return 0;
         }
         let capacity = u64::from(cpu_millis / self.cpu_millis());
         let limit = capacity.saturating_mul(ruleset.prefetch_window.0) / mean;
-        u32::try_from(limit).unwrap_or(u32::MAX).min(ruleset.prefetch_leases)
+        u32::try_from(limit)
+            .unwrap_or(u32::MAX)
+            .min(ruleset.prefetch_leases)
     }
 }

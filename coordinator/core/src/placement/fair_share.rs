@@ -107,8 +107,13 @@ impl Scheduler {
         &self,
         contenders: impl Iterator<Item = (&'a Namespace, Standing)> + Clone,
     ) -> Option<usize> {
-        let level = contenders.clone().map(|(_, standing)| standing.next_share).min()?;
-        let eligible = contenders.enumerate().filter(|(_, (_, standing))| standing.share < level);
+        let level = contenders
+            .clone()
+            .map(|(_, standing)| standing.next_share)
+            .min()?;
+        let eligible = contenders
+            .enumerate()
+            .filter(|(_, (_, standing))| standing.share < level);
         let first = eligible.min_by_key(|(_, (namespace, _))| {
             let account = self.account(namespace);
             (account.lead, account.last_fence)
@@ -122,18 +127,33 @@ impl Scheduler {
         &mut self,
         contenders: impl Iterator<Item = &'a Namespace> + Clone,
     ) {
-        let smallest = contenders.clone().map(|it| self.account(it).lead).min().unwrap_or(0);
+        let smallest = contenders
+            .clone()
+            .map(|it| self.account(it).lead)
+            .min()
+            .unwrap_or(0);
         contenders.for_each(|namespace| self.account_mut(namespace).lead -= smallest);
     }
 }
 
 impl State {
     pub(super) fn cluster_capacity(&self) -> ClusterCapacity {
-        let weights =
-            self.scheduler.accounts.keys().map(|it| u128::from(self.namespaces.weight(it)));
+        let weights = self
+            .scheduler
+            .accounts
+            .keys()
+            .map(|it| u128::from(self.namespaces.weight(it)));
         let fair_share = WHOLE_SHARE / weights.sum::<u128>().max(1);
-        let mut capacity = ClusterCapacity { fair_share, ..ClusterCapacity::default() };
-        for worker in self.workers.rows.iter().filter(|it| it.is_ready(self.leader_epoch)) {
+        let mut capacity = ClusterCapacity {
+            fair_share,
+            ..ClusterCapacity::default()
+        };
+        for worker in self
+            .workers
+            .rows
+            .iter()
+            .filter(|it| it.is_ready(self.leader_epoch))
+        {
             capacity.leases += u64::from(self.ruleset.worker_leases);
             capacity.resources = capacity.resources.plus(Allocation {
                 cpu_millis: worker.cpu_millis.into(),
@@ -156,7 +176,10 @@ impl State {
         let used = used.plus(claimed);
         let share = self.share(namespace, used, leases, capacity);
         let next_share = self.share(namespace, used.plus(next_step), leases + 1, capacity);
-        Standing { share, next_share: next_share.max(share + 1) }
+        Standing {
+            share,
+            next_share: next_share.max(share + 1),
+        }
     }
 
     pub(super) fn exceeds_fair_share(
@@ -173,9 +196,14 @@ impl State {
     pub(super) fn set_lead_rates(&mut self, waiting: &WaitingClasses, capacity: ClusterCapacity) {
         let has_worker = |class: u32| {
             let class = &self.scheduler.classes[class as usize];
-            self.workers.rows.iter().any(|worker| self.is_usable(worker, class))
+            self.workers
+                .rows
+                .iter()
+                .any(|worker| self.is_usable(worker, class))
         };
-        let blocked = waiting.iter().filter(|(_, it)| self.startable(it).any(has_worker));
+        let blocked = waiting
+            .iter()
+            .filter(|(_, it)| self.startable(it).any(has_worker));
         let blocked: Vec<&Namespace> = blocked.map(|(namespace, _)| namespace).collect();
         let mut accounts = std::mem::take(&mut self.scheduler.accounts);
         for (namespace, account) in &mut accounts {
@@ -200,11 +228,15 @@ impl State {
         capacity: ClusterCapacity,
     ) -> u128 {
         let fraction = |part: u64, whole: u64| {
-            (u128::from(part) * WHOLE_SHARE).checked_div(whole.into()).unwrap_or(0)
+            (u128::from(part) * WHOLE_SHARE)
+                .checked_div(whole.into())
+                .unwrap_or(0)
         };
         let fractions =
             QuotaResource::ALL.map(|it| fraction(used.of(it), capacity.resources.of(it)));
-        let dominant = fractions.into_iter().fold(fraction(leases, capacity.leases), u128::max);
+        let dominant = fractions
+            .into_iter()
+            .fold(fraction(leases, capacity.leases), u128::max);
         dominant / u128::from(self.namespaces.weight(namespace))
     }
 }

@@ -75,8 +75,14 @@ impl State {
         self.scheduler.update_accounts(waiting, entry.now);
         let shared = (self.scheduler.accounts.len() > 1).then(|| self.cluster_capacity());
         let previous_claims = std::mem::take(&mut self.scheduler.claims);
-        let mut round =
-            Round { entry, waiting, shared, grants: 0, avoided: Vec::new(), has_deferred: false };
+        let mut round = Round {
+            entry,
+            waiting,
+            shared,
+            grants: 0,
+            avoided: Vec::new(),
+            has_deferred: false,
+        };
         self.take_turns(&mut round, out);
         if !self.scheduler.is_unfinished {
             self.scheduler.candidates.clear();
@@ -102,7 +108,9 @@ impl State {
         let mut contenders: Vec<Contender<'_>> = round.waiting.iter().map(contender).collect();
         while let Some(index) = match contenders.len() {
             1 => Some(0),
-            _ => self.scheduler.next_turn(contenders.iter().map(|it| (it.namespace, it.standing))),
+            _ => self
+                .scheduler
+                .next_turn(contenders.iter().map(|it| (it.namespace, it.standing))),
         } {
             if round.grants >= self.ruleset.grants {
                 self.scheduler.is_unfinished = true;
@@ -114,7 +122,8 @@ impl State {
             let is_alone = contenders.len() == 1;
             match self.take_turn(&mut contenders[index], is_alone, round, out) {
                 TurnResult::Granted => {
-                    self.scheduler.rebase_leads(contenders.iter().map(|it| it.namespace));
+                    self.scheduler
+                        .rebase_leads(contenders.iter().map(|it| it.namespace));
                     self.restart_windows(&contenders[index], round);
                 }
                 TurnResult::Claimed => {}
@@ -137,7 +146,9 @@ impl State {
             && self.exceeds_fair_share(contender.namespace, Allocation::default(), capacity)
             && self.oldest_reservation(contender.classes).is_none()
         {
-            self.scheduler.account_mut(contender.namespace).overclaiming_since = None;
+            self.scheduler
+                .account_mut(contender.namespace)
+                .overclaiming_since = None;
         }
     }
 
@@ -150,7 +161,10 @@ impl State {
         let mut contender = Contender {
             namespace,
             classes,
-            open: classes.iter().filter_map(|class| self.open_search(*class)).collect(),
+            open: classes
+                .iter()
+                .filter_map(|class| self.open_search(*class))
+                .collect(),
             pairs: 0,
             standing: Standing::default(),
             overdue: round.shared.and_then(|_| self.oldest_reservation(classes)),
@@ -162,7 +176,9 @@ impl State {
 
     fn update_standing(&self, contender: &mut Contender<'_>, round: &Round<'_>) {
         let Some(capacity) = round.shared else { return };
-        let next = self.startable(contender.classes).min_by_key(|class| self.serving_order(*class));
+        let next = self
+            .startable(contender.classes)
+            .min_by_key(|class| self.serving_order(*class));
         let next = next.map(|class| self.scheduler.classes[class as usize].allocation());
         contender.standing = self.standing(
             contender.namespace,
@@ -183,7 +199,10 @@ impl State {
         let open = &mut contender.open;
         self.close_searches(open);
         if let Some(claim) = contender.overdue.take() {
-            let mut search = open.iter().find(|search| search.class == claim.class).cloned();
+            let mut search = open
+                .iter()
+                .find(|search| search.class == claim.class)
+                .cloned();
             if search
                 .as_mut()
                 .is_some_and(|it| self.place(it, false, &mut contender.pairs, round, out))
@@ -240,12 +259,15 @@ impl State {
             }
         };
         let local_worker = if is_charged {
-            self.best_by_resident(trial, class).or_else(|| self.best_by_locality(trial, class))
+            self.best_by_resident(trial, class)
+                .or_else(|| self.best_by_locality(trial, class))
         } else {
             None
         };
         let allowed = u32::try_from(self.quota_slots(class, Allocation::default()));
-        let allowed = allowed.unwrap_or(u32::MAX).min(self.ruleset.grants - round.grants);
+        let allowed = allowed
+            .unwrap_or(u32::MAX)
+            .min(self.ruleset.grants - round.grants);
         let capacity = local_worker.map_or(capacity.min(allowed), |_| 1);
         let target = (local_worker.unwrap_or(search.worker), capacity, is_charged);
         round.grants += self.grant_run((class, trial), target, is_only_class, round, out);
@@ -273,14 +295,22 @@ impl State {
             }
             let class = &mut self.scheduler.classes[queue.class as usize];
             if let Some(leases) = queue.key {
-                class.waiting.remove(&WaitingRun { leases, run: number, slot });
+                class.waiting.remove(&WaitingRun {
+                    leases,
+                    run: number,
+                    slot,
+                });
             }
             if let Some(leases) = key {
                 if queue.key.is_none() && class.waiting.is_empty() {
                     class.blocked_since = entry.now;
                 }
                 class.needs_full_scan |= queue.key.is_none();
-                class.waiting.insert(WaitingRun { leases, run: number, slot });
+                class.waiting.insert(WaitingRun {
+                    leases,
+                    run: number,
+                    slot,
+                });
             }
             queue.key = key;
         }
@@ -295,7 +325,12 @@ impl State {
         } else {
             (*candidates.first()?, candidates.len() as u32)
         };
-        Some(ClassSearch { class: number, worker, remaining, is_prefetch: false })
+        Some(ClassSearch {
+            class: number,
+            worker,
+            remaining,
+            is_prefetch: false,
+        })
     }
 
     /// Closes classes without waiting runs, and those whose pool or quota is exhausted. The latter
@@ -328,7 +363,10 @@ impl State {
     }
 
     pub(super) fn startable(&self, classes: &[u32]) -> impl Iterator<Item = u32> {
-        classes.iter().copied().filter(|class| self.is_startable(*class))
+        classes
+            .iter()
+            .copied()
+            .filter(|class| self.is_startable(*class))
     }
 
     /// The place of a class among the waiting classes of its namespace; lower ones come first.
@@ -336,7 +374,13 @@ impl State {
         let class = &self.scheduler.classes[number as usize];
         let head = class.waiting.first().map(|head| {
             let run = self.runs.get(head.slot);
-            (head.leases, head.run, run.ready_rows(number).next().map(|row| run.nodes.get(row).at))
+            (
+                head.leases,
+                head.run,
+                run.ready_rows(number)
+                    .next()
+                    .map(|row| run.nodes.get(row).at),
+            )
         });
         (Reverse(class.placement.priority), head)
     }
@@ -367,14 +411,18 @@ impl State {
         let leases_left = self.ruleset.worker_leases.saturating_sub(worker.leases);
         let capacity = if is_prefetch {
             let prefetched = worker.leases - worker.charged;
-            class.prefetch_limit(worker.cpu_millis, &self.ruleset).saturating_sub(prefetched)
+            class
+                .prefetch_limit(worker.cpu_millis, &self.ruleset)
+                .saturating_sub(prefetched)
         } else if worker.first_prefetched == 0 {
             u32::try_from(class.free_slots(worker).min(unclaimed)).unwrap_or(u32::MAX)
         } else {
             // Leases prefetched earlier get free CPUs first.
             0
         };
-        let capacity = capacity.min(leases_left).min(if class.is_isolated { 1 } else { u32::MAX });
+        let capacity = capacity
+            .min(leases_left)
+            .min(if class.is_isolated { 1 } else { u32::MAX });
         (capacity > 0).then_some((capacity, !is_prefetch))
     }
 
@@ -406,8 +454,10 @@ impl State {
             WorkerNo((search.worker.0 + 1) % self.workers.rows.len() as u32)
         } else {
             let candidates = &self.scheduler.candidates;
-            let next =
-                candidates.range(WorkerNo(search.worker.0 + 1)..).next().or(candidates.first());
+            let next = candidates
+                .range(WorkerNo(search.worker.0 + 1)..)
+                .next()
+                .or(candidates.first());
             next.copied().unwrap_or(search.worker)
         };
         true
@@ -425,7 +475,10 @@ impl State {
     ) -> u32 {
         let entry = round.entry;
         let weight_of = |state: &State, trial: ReadyTrial| {
-            1 + state.runs.get(trial.slot).binding_units(trial.row, &state.ruleset)
+            1 + state
+                .runs
+                .get(trial.slot)
+                .binding_units(trial.row, &state.ruleset)
         };
         let class = &mut self.scheduler.classes[number as usize];
         let is_uncontended = is_only_class && class.waiting.len() == 1 && class.pool.is_none();
@@ -488,7 +541,9 @@ impl State {
         );
         self.scheduler.add_lease(class, fence);
         let class = &self.scheduler.classes[class as usize];
-        self.workers.get_mut(worker).link(&mut self.leases, fence, class, is_charged);
+        self.workers
+            .get_mut(worker)
+            .link(&mut self.leases, fence, class, is_charged);
         self.workers.leases += 1;
         out.effects.push(Effect::Start { worker, fence });
         let mut turn = self.turn(slot, entry, out);
@@ -513,20 +568,26 @@ impl State {
                 continue;
             }
             let leader_epoch = self.leader_epoch;
-            let fits = (0..).map(WorkerNo).zip(&self.workers.rows).filter(|(no, worker)| {
-                // A worker with a limited lifetime might leave before it has capacity.
-                let outlives_trial = worker.terminates_at().is_none()
-                    || class.placement.required_lifetime().is_none();
-                let is_free = worker.is_schedulable(leader_epoch)
-                    && !worker.reserved_for.contains_key(&class.namespace);
-                is_free
-                    && outlives_trial
-                    && class.fits(worker)
-                    && self.next_trial(number, *no).is_ok()
-            });
+            let fits = (0..)
+                .map(WorkerNo)
+                .zip(&self.workers.rows)
+                .filter(|(no, worker)| {
+                    // A worker with a limited lifetime might leave before it has capacity.
+                    let outlives_trial = worker.terminates_at().is_none()
+                        || class.placement.required_lifetime().is_none();
+                    let is_free = worker.is_schedulable(leader_epoch)
+                        && !worker.reserved_for.contains_key(&class.namespace);
+                    is_free
+                        && outlives_trial
+                        && class.fits(worker)
+                        && self.next_trial(number, *no).is_ok()
+                });
             let best = fits.max_by_key(|(no, worker)| (worker.free_cpu_millis(), Reverse(*no)));
             if let Some((worker, _)) = best {
-                self.workers.get_mut(worker).reserved_for.insert(class.namespace.clone(), number);
+                self.workers
+                    .get_mut(worker)
+                    .reserved_for
+                    .insert(class.namespace.clone(), number);
                 self.scheduler.classes[number as usize].reserved = Some(worker);
             }
         }
@@ -536,7 +597,12 @@ impl State {
     fn oldest_reservation(&self, classes: &[u32]) -> Option<Claim> {
         let row = |class: u32| &self.scheduler.classes[class as usize];
         self.startable(classes)
-            .filter_map(|class| Some(Claim { class, worker: row(class).reserved? }))
+            .filter_map(|class| {
+                Some(Claim {
+                    class,
+                    worker: row(class).reserved?,
+                })
+            })
             .filter(|claim| self.is_claimable(*claim))
             .min_by_key(|claim| row(claim.class).blocked_since)
     }
@@ -551,8 +617,13 @@ impl State {
     /// Ends the reservation. Other classes skipped the reserved worker, so scheduling runs again.
     fn unreserve(&mut self, class: u32) {
         let class = &mut self.scheduler.classes[class as usize];
-        let Some(worker) = class.reserved.take() else { return };
-        self.workers.get_mut(worker).reserved_for.remove(&class.namespace);
+        let Some(worker) = class.reserved.take() else {
+            return;
+        };
+        self.workers
+            .get_mut(worker)
+            .reserved_for
+            .remove(&class.namespace);
         self.scheduler.candidates.insert(worker);
         self.scheduler.is_unfinished = true;
     }

@@ -83,9 +83,16 @@ impl State {
         let limit = self.ruleset.namespace_classes;
         let excess = (classes.len() + others.len()).saturating_sub(limit as usize);
         let replaced = excess.min(missing.len());
-        let mut unused = if replaced > 0 { self.unused_classes(others) } else { BTreeSet::new() };
+        let mut unused = if replaced > 0 {
+            self.unused_classes(others)
+        } else {
+            BTreeSet::new()
+        };
         if unused.len() < replaced {
-            return Err(LimitExceeded::new(namespace, NamespaceLimit::Requirements(limit)));
+            return Err(LimitExceeded::new(
+                namespace,
+                NamespaceLimit::Requirements(limit),
+            ));
         }
 
         let mut missing = Vec::from_iter(missing);
@@ -103,15 +110,25 @@ impl State {
                 }
             };
         }
-        Ok(positions.into_iter().map(|position| classes[position]).collect())
+        Ok(positions
+            .into_iter()
+            .map(|position| classes[position])
+            .collect())
     }
 
     /// Those of the classes to which nothing in the state refers.
     fn unused_classes(&self, mut classes: BTreeSet<u32>) -> BTreeSet<u32> {
         let scheduler = &self.scheduler;
-        let queues = self.runs.live().flat_map(|(_, run)| &run.queues).map(|queue| queue.class);
+        let queues = self
+            .runs
+            .live()
+            .flat_map(|(_, run)| &run.queues)
+            .map(|queue| queue.class);
         let claims = scheduler.claims.iter().map(|claim| claim.class);
-        let quotas = scheduler.accounts.values().filter_map(|account| account.quota_reserved_for);
+        let quotas = scheduler
+            .accounts
+            .values()
+            .filter_map(|account| account.quota_reserved_for);
         for class in queues.chain(claims).chain(quotas) {
             classes.remove(&class);
         }

@@ -116,8 +116,13 @@ impl State {
         }
         while self.file_holders.len() > FILES_MAX {
             let last = |holders: &[(WorkerNo, LogIndex)]| holders.last().map(|(_, since)| *since);
-            let oldest = self.file_holders.iter().min_by_key(|(_, holders)| last(holders));
-            let Some(file) = oldest.map(|(file, _)| *file) else { return };
+            let oldest = self
+                .file_holders
+                .iter()
+                .min_by_key(|(_, holders)| last(holders));
+            let Some(file) = oldest.map(|(file, _)| *file) else {
+                return;
+            };
             self.file_holders.remove(&file);
         }
     }
@@ -126,8 +131,13 @@ impl State {
 /// The large input files of a step. A pattern is approximated by its prefix before the first
 /// wildcard.
 fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
-    let bound = run.task_of(row).and_then(|it| run.bind(row, &run.graph.tasks[it.0 as usize]).ok());
-    let mut patterns = bound.iter().flat_map(|it| it.task.catalog.get.iter()).peekable();
+    let bound = run
+        .task_of(row)
+        .and_then(|it| run.bind(row, &run.graph.tasks[it.0 as usize]).ok());
+    let mut patterns = bound
+        .iter()
+        .flat_map(|it| it.task.catalog.get.iter())
+        .peekable();
     let mut files = Vec::new();
     if patterns.peek().is_some() {
         let scope = scope::of_node(run, row);
@@ -143,8 +153,13 @@ fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
     // Which values a function needs is unknown here, so all count that the step may get.
     let mut remaining = FILES_READ_MAX;
     let arguments = bound.and_then(|bound| bound.arguments);
-    let given =
-        arguments.map_or_else(|| scope::of_node(run, row), |overlay| Scope { overlay, base: None });
+    let given = arguments.map_or_else(
+        || scope::of_node(run, row),
+        |overlay| Scope {
+            overlay,
+            base: None,
+        },
+    );
     given.for_each_while(&mut |value| {
         files.extend(large_data(value));
         remaining -= 1;
@@ -177,6 +192,9 @@ mod tests {
     fn forged_sizes_do_not_overflow() {
         let (mut state, inputs) = (State::default(), [(1, u64::MAX), (2, u64::MAX)]);
         state.record_holder(WorkerNo(1), &inputs, LogIndex(1));
-        assert_eq!(state.held_bytes(&inputs, LogIndex(1))[&WorkerNo(1)], u64::MAX);
+        assert_eq!(
+            state.held_bytes(&inputs, LogIndex(1))[&WorkerNo(1)],
+            u64::MAX
+        );
     }
 }

@@ -47,20 +47,41 @@ pub(crate) struct Scheduler {
 impl Scheduler {
     /// The class with the same requirements whose trials run in isolation.
     pub fn intern_isolated(&mut self, class: u32, now: LogTime) -> u32 {
-        let SchedulingClass { namespace, resources, guarantees, pool, placement, .. } =
-            &self.classes[class as usize];
+        let SchedulingClass {
+            namespace,
+            resources,
+            guarantees,
+            pool,
+            placement,
+            ..
+        } = &self.classes[class as usize];
         let (pool, placement) = (pool.clone(), placement.clone());
         let base = SchedulingClass::new(namespace.clone(), *resources, *guarantees, now);
-        self.intern_class(SchedulingClass { is_isolated: true, pool, placement, ..base })
+        self.intern_class(SchedulingClass {
+            is_isolated: true,
+            pool,
+            placement,
+            ..base
+        })
     }
 
     /// The class with the same requirements, but more memory.
     pub fn intern_with_memory(&mut self, class: u32, memory: u64, now: LogTime) -> u32 {
-        let SchedulingClass { namespace, resources, guarantees, pool, placement, .. } =
-            &self.classes[class as usize];
+        let SchedulingClass {
+            namespace,
+            resources,
+            guarantees,
+            pool,
+            placement,
+            ..
+        } = &self.classes[class as usize];
         let (pool, placement) = (pool.clone(), placement.with_memory(memory));
         let base = SchedulingClass::new(namespace.clone(), *resources, *guarantees, now);
-        self.intern_class(SchedulingClass { pool, placement, ..base })
+        self.intern_class(SchedulingClass {
+            pool,
+            placement,
+            ..base
+        })
     }
 
     fn intern_class(&mut self, new_class: SchedulingClass) -> u32 {
@@ -89,8 +110,11 @@ impl Scheduler {
                 class.guarantees,
                 class.blocked_since,
             );
-            (base.is_isolated, base.mean_duration, base.needs_full_scan) =
-                (class.is_isolated, class.mean_duration, class.needs_full_scan);
+            (base.is_isolated, base.mean_duration, base.needs_full_scan) = (
+                class.is_isolated,
+                class.mean_duration,
+                class.needs_full_scan,
+            );
             (base.cursor, base.reserved) = (class.cursor, class.reserved);
             base.pool = class.pool.clone();
             base.placement = class.placement.clone();
@@ -110,8 +134,14 @@ impl Scheduler {
 
     fn waiting_classes(&self) -> WaitingClasses {
         let mut waiting = WaitingClasses::new();
-        for (number, class) in (0..).zip(&self.classes).filter(|(_, it)| !it.waiting.is_empty()) {
-            waiting.entry(class.namespace.clone()).or_default().push(number);
+        for (number, class) in (0..)
+            .zip(&self.classes)
+            .filter(|(_, it)| !it.waiting.is_empty())
+        {
+            waiting
+                .entry(class.namespace.clone())
+                .or_default()
+                .push(number);
         }
         waiting
     }

@@ -38,12 +38,17 @@ impl PoolUsage {
 impl Pools {
     /// None if the pool is not defined.
     pub fn size(&self, namespace: &Namespace, pool: &PoolId) -> Option<u32> {
-        if pool.is_mutex { Some(1) } else { self.sizes[namespace].get(&pool.name).copied() }
+        if pool.is_mutex {
+            Some(1)
+        } else {
+            self.sizes[namespace].get(&pool.name).copied()
+        }
     }
 
     /// The number of slots that the scheduler may hand out.
     pub fn limit(&self, namespace: &Namespace, pool: &PoolId) -> u32 {
-        self.size(namespace, pool).unwrap_or(if self.are_external { u32::MAX } else { 0 })
+        self.size(namespace, pool)
+            .unwrap_or(if self.are_external { u32::MAX } else { 0 })
     }
 
     pub fn used(&self, namespace: &Namespace, pool: &PoolId) -> u32 {
@@ -51,7 +56,8 @@ impl Pools {
     }
 
     pub fn free_slots(&self, namespace: &Namespace, pool: &PoolId) -> u32 {
-        self.limit(namespace, pool).saturating_sub(self.used(namespace, pool))
+        self.limit(namespace, pool)
+            .saturating_sub(self.used(namespace, pool))
     }
 
     /// When the next slot of a lost trial becomes free.
@@ -68,8 +74,11 @@ impl Pools {
 impl Scheduler {
     /// True if the class has no pool, or its pool has a free slot.
     pub fn has_slot(&self, class: u32) -> bool {
-        let SchedulingClass { namespace, pool, .. } = &self.classes[class as usize];
-        pool.as_ref().is_none_or(|pool| self.pools.free_slots(namespace, pool) > 0)
+        let SchedulingClass {
+            namespace, pool, ..
+        } = &self.classes[class as usize];
+        pool.as_ref()
+            .is_none_or(|pool| self.pools.free_slots(namespace, pool) > 0)
     }
 
     pub fn take_slot(&mut self, class: u32, fence: Fence) {
@@ -87,7 +96,9 @@ impl Scheduler {
     }
 
     pub fn release_slot(&mut self, class: u32, fence: Fence) {
-        let Some(pool) = self.classes[class as usize].pool.clone() else { return };
+        let Some(pool) = self.classes[class as usize].pool.clone() else {
+            return;
+        };
         let namespace = &self.classes[class as usize].namespace.clone();
         if let Some(usage) = self.pools.usage[namespace].get_mut(&pool) {
             usage.leases.remove(&fence);
@@ -106,7 +117,9 @@ impl Scheduler {
                 usage.used() > 0
             });
         }
-        freed.iter().for_each(|(namespace, pool)| self.rescan(namespace, pool));
+        freed
+            .iter()
+            .for_each(|(namespace, pool)| self.rescan(namespace, pool));
     }
 
     /// Defines or resizes a pool, or removes it (None). Trials keep the slots that they hold.

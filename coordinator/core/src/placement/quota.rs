@@ -83,7 +83,9 @@ impl QuotaUsage {
     }
 
     fn free(&self) -> u64 {
-        self.limit.saturating_sub(self.used).saturating_sub(self.reserved)
+        self.limit
+            .saturating_sub(self.used)
+            .saturating_sub(self.reserved)
     }
 }
 
@@ -103,7 +105,9 @@ impl State {
 
     /// The quota that allows no further trial of the class; preferably one that never will.
     pub(crate) fn exhausted_quota(&self, class: u32) -> Option<QuotaUsage> {
-        let exhausted = self.quotas_of(class).filter(|quota| quota.free() < quota.needed);
+        let exhausted = self
+            .quotas_of(class)
+            .filter(|quota| quota.free() < quota.needed);
         exhausted.min_by_key(|quota| !quota.is_too_small())
     }
 
@@ -139,10 +143,18 @@ impl State {
                 && self
                     .exhausted_quota(*number)
                     .map_or(previous == Some(*number), |quota| !quota.is_too_small())
-                && self.workers.rows.iter().any(|worker| self.is_usable(worker, class))
+                && self
+                    .workers
+                    .rows
+                    .iter()
+                    .any(|worker| self.is_usable(worker, class))
         };
         let next = previous.filter(is_overdue).or_else(|| {
-            waiting.iter().copied().filter(is_overdue).min_by_key(|it| class(*it).blocked_since)
+            waiting
+                .iter()
+                .copied()
+                .filter(is_overdue)
+                .min_by_key(|it| class(*it).blocked_since)
         });
         if next != previous {
             self.scheduler.account_mut(namespace).quota_reserved_for = next;

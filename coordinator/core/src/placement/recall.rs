@@ -16,7 +16,9 @@ impl State {
         worker: &WorkerRow,
     ) -> impl Iterator<Item = (Fence, &LeaseRow)> {
         let lease = |fence: u64| Some((Fence(fence), self.leases.live(Fence(fence))?));
-        std::iter::successors(lease(worker.first_prefetched), move |(_, row)| lease(row.next))
+        std::iter::successors(lease(worker.first_prefetched), move |(_, row)| {
+            lease(row.next)
+        })
     }
 
     /// A prefetched lease gets the next free CPUs without a turn, so only a namespace without
@@ -27,20 +29,27 @@ impl State {
         worker: WorkerNo,
         waiting: &WaitingClasses,
     ) -> bool {
-        let (namespace, worker) =
-            (&self.scheduler.classes[class as usize].namespace, self.workers.get(worker));
+        let (namespace, worker) = (
+            &self.scheduler.classes[class as usize].namespace,
+            self.workers.get(worker),
+        );
         self.namespaces.quota(namespace).cpu_millis.is_none()
-            && self.prefetching_namespace(worker).is_none_or(|first| first == namespace)
+            && self
+                .prefetching_namespace(worker)
+                .is_none_or(|first| first == namespace)
             && !self.has_rival(namespace, worker, waiting)
     }
 
     /// Recalls all prefetched leases of the workers for which another namespace waits.
     pub(super) fn recall_contested(&mut self, waiting: &WaitingClasses, out: &mut ApplyOutput) {
         let contested = self.workers.rows.iter().filter(|worker| {
-            self.prefetching_namespace(worker).is_some_and(|it| self.has_rival(it, worker, waiting))
+            self.prefetching_namespace(worker)
+                .is_some_and(|it| self.has_rival(it, worker, waiting))
         });
         let leases = contested.flat_map(|worker| self.prefetched(worker));
-        let fences = leases.filter(|(_, lease)| !lease.is_recalled).map(|(fence, _)| fence);
+        let fences = leases
+            .filter(|(_, lease)| !lease.is_recalled)
+            .map(|(fence, _)| fence);
         for fence in fences.collect::<Vec<_>>() {
             self.recall_lease(fence, out);
         }
@@ -83,7 +92,11 @@ impl State {
         };
         let idle = numbered().filter(|(no, row)| {
             let is_free = row.reserved_for.is_empty()
-                && self.scheduler.claims.iter().all(|claim| claim.worker != *no);
+                && self
+                    .scheduler
+                    .claims
+                    .iter()
+                    .all(|claim| claim.worker != *no);
             *no != from
                 && is_free
                 && row.first_prefetched == 0
@@ -100,8 +113,10 @@ impl State {
         let mut fence = Fence(self.workers.get(from).last_lease);
         while let Some(lease) = self.leases.get(fence).filter(|lease| !lease.is_charged) {
             let cpu_millis = self.scheduler.cpu_millis(lease.class);
-            let (class, idle) =
-                (&self.scheduler.classes[lease.class as usize], self.workers.get(to));
+            let (class, idle) = (
+                &self.scheduler.classes[lease.class as usize],
+                self.workers.get(to),
+            );
             let fits = class.fits(idle) && class.fits_lifetime(idle, now);
             if u64::from(cpu_millis) > capacity || !fits {
                 break;
@@ -113,12 +128,17 @@ impl State {
                 self.scheduler.recheck(until);
                 break;
             }
-            let Some(lease) = self.leases.get_mut(fence) else { break };
+            let Some(lease) = self.leases.get_mut(fence) else {
+                break;
+            };
             capacity -= u64::from(cpu_millis);
             lease.is_recalled = true;
             let previous = lease.previous;
             self.workers.get_mut(from).recalled += 1;
-            out.effects.push(Effect::Recall { worker: from, fence });
+            out.effects.push(Effect::Recall {
+                worker: from,
+                fence,
+            });
             fence = Fence(previous);
         }
     }

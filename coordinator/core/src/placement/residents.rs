@@ -17,7 +17,9 @@ impl RunRow {
     /// Records that a worker has run the task at `row`.
     pub(crate) fn record_resident(&mut self, row: u32, worker: WorkerNo) {
         let task = self.task_of(row).map(|task| self.graph.graph.task(task));
-        let Some(function) = task.and_then(|task| task.resident_function()) else { return };
+        let Some(function) = task.and_then(|task| task.resident_function()) else {
+            return;
+        };
         let workers = self.resident_workers.entry(function.into()).or_default();
         workers.retain(|other| *other != worker);
         workers.truncate(WORKERS_MAX - 1);
@@ -30,10 +32,18 @@ impl State {
     /// its function last.
     pub(super) fn best_by_resident(&self, trial: ReadyTrial, class: u32) -> Option<WorkerNo> {
         let run = self.runs.get(trial.slot);
-        let function = run.graph.graph.task(run.task_of(trial.row)?).resident_function()?;
-        run.resident_workers.get(function)?.iter().copied().find(|worker| {
-            self.capacity_at(class, *worker, false).is_some()
-                && self.avoided_until(run, trial.row, class, *worker).is_none()
-        })
+        let function = run
+            .graph
+            .graph
+            .task(run.task_of(trial.row)?)
+            .resident_function()?;
+        run.resident_workers
+            .get(function)?
+            .iter()
+            .copied()
+            .find(|worker| {
+                self.capacity_at(class, *worker, false).is_some()
+                    && self.avoided_until(run, trial.row, class, *worker).is_none()
+            })
     }
 }

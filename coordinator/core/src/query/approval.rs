@@ -41,7 +41,11 @@ impl PendingApproval {
         decision: &ApprovalDecision,
         role: Option<Role>,
     ) -> Result<(), ApprovalDenial> {
-        if let Some(required) = self.approvers.role.filter(|required| role < Some(*required)) {
+        if let Some(required) = self
+            .approvers
+            .role
+            .filter(|required| role < Some(*required))
+        {
             return Err(ApprovalDenial::NeedsRole(required));
         }
         let is_own = self.initiators.contains(&decision.user);
@@ -64,7 +68,9 @@ impl PendingApproval {
 
 /// All approvals that a run waits for.
 pub fn pending_approvals(state: &State, run: RunNo) -> Vec<PendingApproval> {
-    let Some(slot) = state.runs.slot(run) else { return Vec::new() };
+    let Some(slot) = state.runs.slot(run) else {
+        return Vec::new();
+    };
     let row = state.runs.get(slot);
     let awaiting = row.awaiting_approval.iter();
     awaiting
@@ -74,7 +80,11 @@ pub fn pending_approvals(state: &State, run: RunNo) -> Vec<PendingApproval> {
             node: *node,
             ticket: row.nodes.get(*node).at,
             // A local run has only one user.
-            approvers: if state.is_local() { Approvers::default() } else { row.approvers(*node) },
+            approvers: if state.is_local() {
+                Approvers::default()
+            } else {
+                row.approvers(*node)
+            },
             initiators: row.initiators(),
         })
         .collect()
@@ -93,19 +103,40 @@ impl RunRow {
     /// Names the steps that wait for an approval, if there are any.
     pub(super) fn awaited_approvals(&self) -> Option<String> {
         let first = self.awaiting_approval.first()?;
-        Some(display::awaiting_approval(&self.path(*first), self.awaiting_approval.len()))
+        Some(display::awaiting_approval(
+            &self.path(*first),
+            self.awaiting_approval.len(),
+        ))
     }
 
     /// The question and the command that answers it; empty for other nodes.
     pub(super) fn describe_approval(&self, row: u32) -> String {
-        let Some(message) = self.approval_message(row) else { return String::new() };
-        let message = if message.is_empty() { "" } else { &format!(": {}", sanitize(&message)) };
+        let Some(message) = self.approval_message(row) else {
+            return String::new();
+        };
+        let message = if message.is_empty() {
+            ""
+        } else {
+            &format!(": {}", sanitize(&message))
+        };
         let step = shell_quote(&format_step_reference(&self.id, &self.path(row)));
         let by = match self.approvers(row) {
-            Approvers { role: None, second_person: false } => String::new(),
-            Approvers { role: None, second_person: true } => " by a second person".to_owned(),
-            Approvers { role: Some(role), second_person: false } => format!(" by an {role}"),
-            Approvers { role: Some(role), second_person: true } => {
+            Approvers {
+                role: None,
+                second_person: false,
+            } => String::new(),
+            Approvers {
+                role: None,
+                second_person: true,
+            } => " by a second person".to_owned(),
+            Approvers {
+                role: Some(role),
+                second_person: false,
+            } => format!(" by an {role}"),
+            Approvers {
+                role: Some(role),
+                second_person: true,
+            } => {
                 format!(" by a second person who is an {role}")
             }
         };
@@ -120,11 +151,20 @@ impl RunRow {
     /// of its scope.
     pub(super) fn approval_prompt(&self, row: u32) -> Option<ApprovalPrompt> {
         let message = self.approval_message(row)?;
-        let wait @ &Wait::Approval { approvers, .. } = self.wait_at(row)? else { return None };
+        let wait @ &Wait::Approval { approvers, .. } = self.wait_at(row)? else {
+            return None;
+        };
         let patterns = self.bind_show(row, wait).ok()?;
-        let request = (!patterns.is_empty())
-            .then(|| ShowRequest { patterns, scope: scope::of_node(self, row) });
-        Some(ApprovalPrompt { message, approvers, request, ..ApprovalPrompt::default() })
+        let request = (!patterns.is_empty()).then(|| ShowRequest {
+            patterns,
+            scope: scope::of_node(self, row),
+        });
+        Some(ApprovalPrompt {
+            message,
+            approvers,
+            request,
+            ..ApprovalPrompt::default()
+        })
     }
 
     /// The entries of `show` with the values of the node's scope.

@@ -64,12 +64,15 @@ impl RunRow {
     fn composite_work(&self, row: u32, composite: &Composite) -> usize {
         let (arguments, mut bytes) = match &composite.mode {
             CompositeMode::Nested { arguments, .. } => (arguments.len(), 0),
-            CompositeMode::Dynamic { arguments, .. } => {
-                (arguments.len(), self.section_source(row).map_or(0, |it| it.raw_json().len()))
-            }
-            CompositeMode::Conditional { parameter, branches, .. } => {
-                (branches.len(), self.value_bytes(row, parameter))
-            }
+            CompositeMode::Dynamic { arguments, .. } => (
+                arguments.len(),
+                self.section_source(row).map_or(0, |it| it.raw_json().len()),
+            ),
+            CompositeMode::Conditional {
+                parameter,
+                branches,
+                ..
+            } => (branches.len(), self.value_bytes(row, parameter)),
             _ => (0, 0),
         };
         match composite.items().map(|items| &items.source) {
@@ -99,7 +102,9 @@ impl RunRow {
     /// Checks that the scope of the node at `row` has all that its definition names.
     pub(crate) fn check_binding(&self, row: u32) -> Result<(), BindError> {
         match self.kind(row) {
-            NodeKind::Task(task) => self.bind(row, &self.graph.tasks[task.0 as usize]).map(|_| ()),
+            NodeKind::Task(task) => self
+                .bind(row, &self.graph.tasks[task.0 as usize])
+                .map(|_| ()),
             NodeKind::Wait(wait) => {
                 let wait = self.graph.graph.wait(wait);
                 self.bind_text(row, wait)?;
@@ -125,7 +130,11 @@ impl RunRow {
 
     /// Whether the `env` of a nested step depends on more than the parameters of the run.
     fn has_variables_of_its_own(&self, row: u32, task: &Task) -> bool {
-        let values = task.environment.env.iter().map(|(_, value)| Template(value));
+        let values = task
+            .environment
+            .env
+            .iter()
+            .map(|(_, value)| Template(value));
         let mut names = values.flat_map(Template::placeholders).map(|it| it.name());
         !self.frames.get(self.nodes.get(row).frame).is_root()
             && names.any(|name| {
@@ -140,12 +149,20 @@ impl RunRow {
     pub(crate) fn attempt_view(&self, row: u32) -> ValueView {
         let view = &self.nodes.get(row).view;
         let task = self.task_of(row).map(|task| self.graph.graph.task(task));
-        let Some(task) = task.filter(|task| task.needs_binding()) else { return view.clone() };
+        let Some(task) = task.filter(|task| task.needs_binding()) else {
+            return view.clone();
+        };
         let find = |name: &str| scope::find(self, row, name);
         let arguments = task.arguments.iter().flatten();
         let arguments = arguments.map(|it| (it.name(), it.source(), it.resolve(&find).ok()));
-        let substituted = task.substituted_names().map(|name| (name, Some(name), find(name)));
-        let mut view = if task.arguments.is_some() { view.artifacts() } else { view.clone() };
+        let substituted = task
+            .substituted_names()
+            .map(|name| (name, Some(name), find(name)));
+        let mut view = if task.arguments.is_some() {
+            view.artifacts()
+        } else {
+            view.clone()
+        };
         for (name, source, value) in arguments.chain(substituted) {
             let Some(value) = value else { continue };
             // The graph or the parameters of the run have it, and each item would repeat it.

@@ -61,7 +61,9 @@ pub enum DecisionKind {
 impl State {
     /// Whether a decision with this ticket is still needed.
     pub fn awaits_decision(&self, run: RunNo, node: u32, ticket: u64) -> bool {
-        let Some(slot) = self.runs.slot(run) else { return false };
+        let Some(slot) = self.runs.slot(run) else {
+            return false;
+        };
         let row = self.runs.get(slot);
         row.deciding.contains(&node) && row.nodes.get(node).at == ticket
     }
@@ -72,7 +74,12 @@ impl State {
         if !row.deciding.contains(&node) {
             return None;
         }
-        let request = |kind| DecisionRequest { run, node, ticket: row.nodes.get(node).at, kind };
+        let request = |kind| DecisionRequest {
+            run,
+            node,
+            ticket: row.nodes.get(node).at,
+            kind,
+        };
         if let Some(message) = row.approval_message(node) {
             return Some(request(DecisionKind::Approval { message }));
         }
@@ -108,8 +115,12 @@ impl State {
         let condition = row.condition(node)?;
         let frame = row.frames.get(row.nodes.get(node).frame);
         let section = row.graph.graph.section(condition.section);
-        let state =
-            |no: &NodeNo| (section.name(*no).to_owned(), row.nodes.get(frame.row(*no)).status);
+        let state = |no: &NodeNo| {
+            (
+                section.name(*no).to_owned(),
+                row.nodes.get(frame.row(*no)).status,
+            )
+        };
         let when = condition.when.clone()?;
         // The search covers the whole section, so skip it unless needed.
         let needs_failure = when.contains("failure");
@@ -130,7 +141,10 @@ impl State {
 fn section_has_failed(run: &RunRow, node: u32) -> bool {
     let frame = run.frames.get(run.nodes.get(node).frame);
     frame.flags.has(FrameFlags::FAILED_BEFORE_FINALIZERS)
-        || matches!(run.stop, Some(StopReason::TimeLimit | StopReason::StateLimit { .. }))
+        || matches!(
+            run.stop,
+            Some(StopReason::TimeLimit | StopReason::StateLimit { .. })
+        )
 }
 
 /// Whether a cause of failure is among the steps that lead to this node.
@@ -138,7 +152,11 @@ fn has_upstream_failure(run: &RunRow, node: u32, section: &Section) -> bool {
     let frame = run.frames.get(run.nodes.get(node).frame);
     let mut predecessors: Vec<Vec<NodeNo>> = vec![Vec::new(); section.len() as usize];
     for from in section.nodes() {
-        section.edges(from).targets.iter().for_each(|to| predecessors[to.0 as usize].push(from));
+        section
+            .edges(from)
+            .targets
+            .iter()
+            .for_each(|to| predecessors[to.0 as usize].push(from));
     }
     let status = |no: NodeNo| run.nodes.get(frame.row(no)).status;
     let led_to_fail = failure_causes(section, status);

@@ -56,7 +56,10 @@ impl State {
             let class = &self.scheduler.classes[number as usize];
             let time_limit = longest_time_limit(run, index);
             let placement = class.placement.clone().with_lifetime(None);
-            let placement = Placement { priority: 0, ..placement };
+            let placement = Placement {
+                priority: 0,
+                ..placement
+            };
             let key = (
                 class.cpu_millis(),
                 placement,
@@ -86,7 +89,11 @@ impl State {
         let mut planned: BTreeMap<&Namespace, Allocation> = BTreeMap::new();
         for (slot, run) in self.runs.live() {
             // Queues of a stopping run have no key.
-            let queues = run.queues.iter().enumerate().filter(|(_, queue)| queue.key.is_some());
+            let queues = run
+                .queues
+                .iter()
+                .enumerate()
+                .filter(|(_, queue)| queue.key.is_some());
             for (index, queue) in queues {
                 // More workers do not help the steps that a quota or a pool holds back.
                 let planned = planned.entry(&run.namespace).or_default();
@@ -118,7 +125,10 @@ impl State {
 
     fn unavailable_workers(&self, class: u32) -> UnavailableWorkers {
         let mut unavailable = UnavailableWorkers::default();
-        for (_, worker) in self.workers.serving(&self.scheduler.classes[class as usize].namespace) {
+        for (_, worker) in self
+            .workers
+            .serving(&self.scheduler.classes[class as usize].namespace)
+        {
             let count = match unschedulable_reason(self, worker, class) {
                 UnschedulableReason::Suspended { .. } | UnschedulableReason::Lost => {
                     &mut unavailable.disconnected
@@ -147,9 +157,14 @@ impl State {
 /// The longest time limit of the tasks of a queue; None if one has none.
 fn longest_time_limit(run: &RunRow, queue: usize) -> Option<Span> {
     // Isolated trials have their own queue, but tasks refer to the regular one.
-    let regular = run.queues.iter().position(|regular| regular.isolated == Some(queue as u32));
+    let regular = run
+        .queues
+        .iter()
+        .position(|regular| regular.isolated == Some(queue as u32));
     let regular = regular.unwrap_or(queue) as u32;
     let tasks = run.queue_of.iter().zip(&run.graph.graph.tasks);
-    let mut limits = tasks.filter(|(index, _)| **index == regular).map(|(_, task)| task.time_limit);
+    let mut limits = tasks
+        .filter(|(index, _)| **index == regular)
+        .map(|(_, task)| task.time_limit);
     limits.try_fold(Span(0), |longest, limit| Some(longest.max(limit?)))
 }

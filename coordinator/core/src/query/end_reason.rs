@@ -56,9 +56,9 @@ impl RunRow {
             },
             EndReason::RunStopped => "the run was stopped".into(),
             EndReason::CancelUnconfirmed => "cancellation not confirmed".into(),
-            EndReason::ItemsFailed => {
-                group().map(|group| self.describe_nested_failure(group)).unwrap_or_default()
-            }
+            EndReason::ItemsFailed => group()
+                .map(|group| self.describe_nested_failure(group))
+                .unwrap_or_default(),
             EndReason::NoBranch => match group() {
                 Some(group) if large_value::as_reference(&group.items).is_some() => {
                     let name = self.parameter_of(rows.kind(no)).unwrap_or_default();
@@ -97,12 +97,15 @@ impl RunRow {
         no: NodeNo,
         indices: &[u32],
     ) -> Option<&ApprovalDecision> {
-        self.approvals.get(&*self.graph.graph.path(section, no, indices))
+        self.approvals
+            .get(&*self.graph.graph.path(section, no, indices))
     }
 
     /// The parameter that a composite reads before it opens a frame.
     fn parameter_of(&self, kind: NodeKind) -> Option<&str> {
-        let NodeKind::Composite(composite) = kind else { return None };
+        let NodeKind::Composite(composite) = kind else {
+            return None;
+        };
         match &self.graph.graph.composite(composite).mode {
             CompositeMode::Map { items, .. } => items.plain_source(),
             CompositeMode::Conditional { parameter, .. } => Some(parameter),
@@ -111,27 +114,43 @@ impl RunRow {
     }
 
     fn describe_missing_parameter(&self, kind: NodeKind) -> String {
-        let NodeKind::Composite(composite) = kind else { return String::new() };
+        let NodeKind::Composite(composite) = kind else {
+            return String::new();
+        };
         match &self.graph.graph.composite(composite).mode {
             CompositeMode::Map { items, .. } => {
-                let names: Vec<_> = items.source_names().map(|name| format!("`{name}`")).collect();
-                format!("parameter {} not found (needed to iterate)", names.join(" or "))
+                let names: Vec<_> = items
+                    .source_names()
+                    .map(|name| format!("`{name}`"))
+                    .collect();
+                format!(
+                    "parameter {} not found (needed to iterate)",
+                    names.join(" or ")
+                )
             }
             CompositeMode::Conditional { parameter, .. } => {
                 format!("parameter `{parameter}` not found (needed to choose a branch)")
             }
-            CompositeMode::Nested { arguments: with, .. } => {
+            CompositeMode::Nested {
+                arguments: with, ..
+            } => {
                 format!(
                     "a parameter in `with` was not found (needs {})",
                     referenced_parameters(with).join(", ")
                 )
             }
-            CompositeMode::Dynamic { parameter, arguments: with, .. }
-                if referenced_parameters(with).is_empty() =>
-            {
+            CompositeMode::Dynamic {
+                parameter,
+                arguments: with,
+                ..
+            } if referenced_parameters(with).is_empty() => {
                 format!("parameter `{parameter}` not found (needed to generate the section)")
             }
-            CompositeMode::Dynamic { parameter, arguments: with, .. } => {
+            CompositeMode::Dynamic {
+                parameter,
+                arguments: with,
+                ..
+            } => {
                 let names = referenced_parameters(with).join(", ");
                 format!("a parameter was not found (needs `{parameter}`, {names})")
             }
@@ -143,8 +162,14 @@ impl RunRow {
         let count = group.frame_count();
         match self.mode(group) {
             CompositeMode::Map { .. } if group.is_reducing => "the reducer failed".into(),
-            CompositeMode::Map { allowance: Some(allowance), .. } => {
-                format!("{} of {count} items failed ({allowance} allowed)", group.failed)
+            CompositeMode::Map {
+                allowance: Some(allowance),
+                ..
+            } => {
+                format!(
+                    "{} of {count} items failed ({allowance} allowed)",
+                    group.failed
+                )
             }
             CompositeMode::Map { .. } => format!("{} of {count} items failed", group.failed),
             CompositeMode::Parallel { .. } => {
@@ -166,5 +191,8 @@ impl RunRow {
 
 /// The parameters that a section's `with` refers to.
 fn referenced_parameters(with: &[StepArgument]) -> Vec<String> {
-    with.iter().filter_map(StepArgument::source).map(|from| format!("`{from}`")).collect()
+    with.iter()
+        .filter_map(StepArgument::source)
+        .map(|from| format!("`{from}`"))
+        .collect()
 }

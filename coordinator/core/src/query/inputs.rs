@@ -25,7 +25,8 @@ pub(super) struct InputTracker {
 impl InputTracker {
     /// Marks the outputs of a record of this frame as emitted.
     pub fn mark_emitted<'a>(&mut self, outputs: impl Iterator<Item = (&'a Arc<str>, Rank)>) {
-        self.emitted.extend(outputs.map(|(name, rank)| (name.clone(), rank)));
+        self.emitted
+            .extend(outputs.map(|(name, rank)| (name.clone(), rank)));
     }
 
     /// The parameters of an attempt with this view, and the artifacts that may match its patterns.
@@ -40,14 +41,23 @@ impl InputTracker {
             None => self.inherited_parameters(enclosing, view),
         };
         let find = |name: &str| view.get(name).map(|(_, value)| value.clone());
-        let arguments = task.arguments.iter().flatten().map(|argument| argument.name());
+        let arguments = task
+            .arguments
+            .iter()
+            .flatten()
+            .map(|argument| argument.name());
         let named = arguments.chain(task.substituted_names());
         inputs.extend(named.filter_map(|name| Some((name.into(), find(name)?))));
         let input_patterns = task.recorded_input_patterns(&find);
-        let input_patterns: Vec<PathPattern> =
-            input_patterns.iter().filter_map(|text| PathPattern::new(text).ok()).collect();
+        let input_patterns: Vec<PathPattern> = input_patterns
+            .iter()
+            .filter_map(|text| PathPattern::new(text).ok())
+            .collect();
         if !input_patterns.is_empty() {
-            inputs.extend(input_artifacts(enclosing.iter().chain([view]), &input_patterns));
+            inputs.extend(input_artifacts(
+                enclosing.iter().chain([view]),
+                &input_patterns,
+            ));
         }
         inputs.into_iter().collect()
     }
@@ -68,7 +78,11 @@ impl InputTracker {
         if !self.is_single_record {
             self.collect_unemitted(view, &mut unemitted);
         }
-        if is_within_budget { parameters } else { unemitted }
+        if is_within_budget {
+            parameters
+        } else {
+            unemitted
+        }
     }
 
     /// Collects what no record of this frame has written yet. Subtrees written whole are skipped by
@@ -110,7 +124,11 @@ fn input_artifacts<'v>(
     }
     let is_ordered = has_tree && found.len() > 1;
     found.into_iter().map(move |(name, (position, value))| {
-        let value = if is_ordered { artifact::nest(&name, &value, &position) } else { value };
+        let value = if is_ordered {
+            artifact::nest(&name, &value, &position)
+        } else {
+            value
+        };
         (name, value)
     })
 }
@@ -121,7 +139,9 @@ fn collect_within_budget(
     parameters: &mut BTreeMap<Arc<str>, Value>,
     budget: &mut usize,
 ) -> bool {
-    let Some((name, _, value, left, right)) = view.parts() else { return true };
+    let Some((name, _, value, left, right)) = view.parts() else {
+        return true;
+    };
     if !OutputKind::File.matches(name) {
         let Some(remaining) = budget.checked_sub(name.len() + value.raw_json().len() + 1) else {
             return false;

@@ -38,15 +38,28 @@ impl State {
                 footprint: self.footprint(namespace),
             }
         };
-        let mut all: BTreeMap<_, _> =
-            self.namespaces.settings.iter().map(|it| (it.0, status(it))).collect();
+        let mut all: BTreeMap<_, _> = self
+            .namespaces
+            .settings
+            .iter()
+            .map(|it| (it.0, status(it)))
+            .collect();
         for (_, run) in self.runs.live() {
-            let Some(status) = all.get_mut(&run.namespace) else { continue };
+            let Some(status) = all.get_mut(&run.namespace) else {
+                continue;
+            };
             status.waiting_steps += run.queues.iter().map(|it| u64::from(it.len)).sum::<u64>();
         }
-        for (_, lease) in self.workers.rows.iter().flat_map(|worker| self.prefetched(worker)) {
+        for (_, lease) in self
+            .workers
+            .rows
+            .iter()
+            .flat_map(|worker| self.prefetched(worker))
+        {
             let class = &self.scheduler.classes[lease.class as usize];
-            let Some(status) = all.get_mut(&class.namespace) else { continue };
+            let Some(status) = all.get_mut(&class.namespace) else {
+                continue;
+            };
             status.used = status.used.minus(class.allocation());
             status.waiting_steps += 1;
         }

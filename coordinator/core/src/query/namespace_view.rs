@@ -18,7 +18,10 @@ pub struct NamespaceView<'a> {
 
 impl State {
     pub fn within<'a>(&'a self, namespace: &'a Namespace) -> NamespaceView<'a> {
-        NamespaceView { state: self, namespace }
+        NamespaceView {
+            state: self,
+            namespace,
+        }
     }
 
     /// The only namespace of a local run.
@@ -33,21 +36,27 @@ impl<'a> NamespaceView<'a> {
     }
 
     pub fn run(self, run: RunNo) -> Option<RunView<'a>> {
-        self.state.run(run).filter(|run| run.namespace() == self.namespace)
+        self.state
+            .run(run)
+            .filter(|run| run.namespace() == self.namespace)
     }
 
     /// The runs in the state, oldest first.
     pub fn runs(self) -> impl DoubleEndedIterator<Item = RunView<'a>> {
-        self.state.runs().filter(move |run| run.namespace() == self.namespace)
+        self.state
+            .runs()
+            .filter(move |run| run.namespace() == self.namespace)
     }
 
     /// Finds a run in the state by its id.
     pub fn find_run(self, run: &RunId) -> Option<RunView<'a>> {
         let NamespaceView { state, namespace } = self;
         match state.runs.by_id[namespace].get(run)? {
-            RunLocation::Live(slot) => {
-                Some(RunView { state, run: state.runs.get(*slot), running: None })
-            }
+            RunLocation::Live(slot) => Some(RunView {
+                state,
+                run: state.runs.get(*slot),
+                running: None,
+            }),
             RunLocation::Archived(_) => None,
         }
     }
@@ -69,12 +78,16 @@ impl<'a> NamespaceView<'a> {
 
     /// Whether a recent request with this id has been applied.
     pub fn has_answered(self, request: RequestId) -> bool {
-        self.state.requests[self.namespace].log.get(&request).is_some()
+        self.state.requests[self.namespace]
+            .log
+            .get(&request)
+            .is_some()
     }
 
     /// The number of scheduled times or objects that a pipeline accepts now. Further ones wait.
     pub fn trigger_room(self, pipeline: &str) -> usize {
-        self.deployments().trigger_room(pipeline, &self.state.ruleset)
+        self.deployments()
+            .trigger_room(pipeline, &self.state.ruleset)
     }
 
     pub fn deployments(self) -> &'a Deployments {

@@ -20,13 +20,20 @@ impl NamespaceView<'_> {
     /// The pools that are defined, in use or waited for, by name. Mutexes are not listed.
     pub fn pools(self) -> Vec<PoolView> {
         let pools = &self.state.scheduler.pools;
-        let used =
-            pools.usage[self.namespace].keys().filter(|pool| !pool.is_mutex).map(|pool| &pool.name);
-        let mut waiting: BTreeMap<&String, u64> =
-            pools.sizes[self.namespace].keys().chain(used).map(|name| (name, 0)).collect();
+        let used = pools.usage[self.namespace]
+            .keys()
+            .filter(|pool| !pool.is_mutex)
+            .map(|pool| &pool.name);
+        let mut waiting: BTreeMap<&String, u64> = pools.sizes[self.namespace]
+            .keys()
+            .chain(used)
+            .map(|name| (name, 0))
+            .collect();
         let queues = self.runs().flat_map(|view| &view.run.queues);
         for queue in queues.filter(|queue| queue.key.is_some()) {
-            let pool = self.state.scheduler.classes[queue.class as usize].pool.as_ref();
+            let pool = self.state.scheduler.classes[queue.class as usize]
+                .pool
+                .as_ref();
             if let Some(pool) = pool.filter(|pool| !pool.is_mutex) {
                 *waiting.entry(&pool.name).or_default() += u64::from(queue.len);
             }
@@ -41,12 +48,16 @@ impl NamespaceView<'_> {
 
     pub fn pool_occupancy(self, pool: &PoolId) -> PoolOccupancy {
         let pools = &self.state.scheduler.pools;
-        let fences =
-            pools.usage[self.namespace].get(pool).into_iter().flat_map(|usage| &usage.leases);
-        let holders = fences.filter_map(|fence| self.state.leases.live(*fence)).map(|lease| {
-            let run = self.state.runs.get(lease.slot);
-            format_step_reference(&run.id, &run.path(lease.node))
-        });
+        let fences = pools.usage[self.namespace]
+            .get(pool)
+            .into_iter()
+            .flat_map(|usage| &usage.leases);
+        let holders = fences
+            .filter_map(|fence| self.state.leases.live(*fence))
+            .map(|lease| {
+                let run = self.state.runs.get(lease.slot);
+                format_step_reference(&run.id, &run.path(lease.node))
+            });
         let holders = holders.take(HOLDERS_LISTED_MAX).collect();
         PoolOccupancy {
             size: pools.size(self.namespace, pool),
@@ -57,7 +68,11 @@ impl NamespaceView<'_> {
 
     /// The sorted names of the pools that the graph uses and that are not defined.
     pub fn undefined_pools(self, graph: &Graph) -> Vec<String> {
-        let names: BTreeSet<_> = graph.tasks.iter().filter_map(|task| task.pool.as_ref()).collect();
+        let names: BTreeSet<_> = graph
+            .tasks
+            .iter()
+            .filter_map(|task| task.pool.as_ref())
+            .collect();
         let is_undefined =
             |name: &&String| !self.state.scheduler.pools.sizes[self.namespace].contains_key(*name);
         names.into_iter().filter(is_undefined).cloned().collect()

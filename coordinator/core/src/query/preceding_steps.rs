@@ -41,12 +41,23 @@ impl RunRow {
             return None;
         }
         let frame = self.frames.get(self.nodes.get(row).frame);
-        let (section, location) = (frame.section, FrameLocation::Open { first: frame.first_row });
+        let (section, location) = (
+            frame.section,
+            FrameLocation::Open {
+                first: frame.first_row,
+            },
+        );
         let rows = self.graph.graph.section(section);
         let is_handled = |no: NodeNo| {
-            rows.edges(no).iter().any(|edge| edge == (EdgeKind::OnFailure, frame.node(row)))
+            rows.edges(no)
+                .iter()
+                .any(|edge| edge == (EdgeKind::OnFailure, frame.node(row)))
         };
-        let mut failures = FailureCollector { run: self, entries: Vec::new(), item: None };
+        let mut failures = FailureCollector {
+            run: self,
+            entries: Vec::new(),
+            item: None,
+        };
         for no in rows.nodes().filter(|no| is_finalizer || is_handled(*no)) {
             failures.visit_node(location, section, no, &frame.indices);
         }
@@ -111,7 +122,10 @@ impl FailureCollector<'_> {
                 return;
             }
             let section = self.run.body(row, range.first);
-            let location = FrameLocation::Ended { block: range.block, ended: None };
+            let location = FrameLocation::Ended {
+                block: range.block,
+                ended: None,
+            };
             for frame in range.first..range.first + range.count.min(FAILURES_REPORTED_MAX as u32) {
                 let indices: Vec<u32> = row.indices.iter().copied().chain([frame]).collect();
                 let outer_item = self.item.clone();
@@ -143,19 +157,32 @@ impl FailureCollector<'_> {
         let (reason, lines) = match trial {
             Some(trial) => {
                 number += u32::from(trial.number);
-                (trial.reason, trial.details.as_ref().map(|details| details.last_lines.to_string()))
+                (
+                    trial.reason,
+                    trial
+                        .details
+                        .as_ref()
+                        .map(|details| details.last_lines.to_string()),
+                )
             }
             None => earlier.map_or((None, None), |earlier| {
                 (earlier.reason, Some(earlier.last_lines.to_string()))
             }),
         };
-        let text = self.run.describe_end(location, section, no, summary, indices);
+        let text = self
+            .run
+            .describe_end(location, section, no, summary, indices);
         let reason = match reason {
             Some(reason) if text.is_empty() => display::exit_reason(reason),
             _ => text,
         };
-        let (item, lines) = (self.item.as_ref().map(Value::raw_json), lines.unwrap_or_default());
-        self.entries.push(PrecedingResults::failure_json(&path, item, number, &reason, &lines));
+        let (item, lines) = (
+            self.item.as_ref().map(Value::raw_json),
+            lines.unwrap_or_default(),
+        );
+        self.entries.push(PrecedingResults::failure_json(
+            &path, item, number, &reason, &lines,
+        ));
     }
 }
 
@@ -164,7 +191,9 @@ impl RunRow {
     pub(super) fn enclosing_item(&self, section: SectionNo, indices: &[u32]) -> Option<String> {
         let (frame, outer_indices) = indices.split_last()?;
         let (parent, node) = self.graph.graph.section(section).parent()?;
-        let group = self.node_summary(self.locate_frame(parent, outer_indices)?, node).group;
+        let group = self
+            .node_summary(self.locate_frame(parent, outer_indices)?, node)
+            .group;
         if group == NONE {
             return None;
         }

@@ -58,11 +58,14 @@ impl QueueClock {
 
     /// Since when the oldest step has waited that lacks nothing but a worker.
     pub fn waiting_since(&self, state: &State) -> Option<WallTime> {
-        let heads = state.waiting_trials().into_keys().filter_map(|(slot, queue)| {
-            let run = state.runs.get(slot);
-            let head = run.queues[queue].head;
-            (head != NONE).then(|| run.nodes.get(head).at)
-        });
+        let heads = state
+            .waiting_trials()
+            .into_keys()
+            .filter_map(|(slot, queue)| {
+                let run = state.runs.get(slot);
+                let head = run.queues[queue].head;
+                (head != NONE).then(|| run.nodes.get(head).at)
+            });
         self.time_of(heads.min()?)
     }
 
@@ -72,10 +75,18 @@ impl QueueClock {
     }
 
     fn mark(&mut self, sequence: u64, now: WallTime) {
-        if self.marks.last().is_some_and(|last| last.sequence >= sequence) {
+        if self
+            .marks
+            .last()
+            .is_some_and(|last| last.sequence >= sequence)
+        {
             return;
         }
-        self.marks.push(Mark { sequence, earliest: now, latest: now });
+        self.marks.push(Mark {
+            sequence,
+            earliest: now,
+            latest: now,
+        });
         if self.marks.len() < MARKS_MAX {
             return;
         }
@@ -88,7 +99,8 @@ impl QueueClock {
             is_close
         });
         // Only a clock that jumps back and forth leaves this many.
-        self.marks.drain(..self.marks.len().saturating_sub(MARKS_MAX / 2));
+        self.marks
+            .drain(..self.marks.len().saturating_sub(MARKS_MAX / 2));
     }
 }
 
@@ -108,8 +120,15 @@ mod tests {
             harness.time = Span::from_secs(seconds).0;
             harness.apply(vec![command]);
             let report = |wait: Span| waits.push(wait.as_std().as_secs());
-            clock.on_applied(&harness.state, &harness.applied.effects, WallTime(0), report);
-            clock.waiting_since(&harness.state).map(|time| time.0 / 1_000_000 % 100)
+            clock.on_applied(
+                &harness.state,
+                &harness.applied.effects,
+                WallTime(0),
+                report,
+            );
+            clock
+                .waiting_since(&harness.state)
+                .map(|time| time.0 / 1_000_000 % 100)
         };
         // Such a step is never prefetched.
         let graph = graph(&[task("a").non_idempotent()]);
@@ -121,7 +140,10 @@ mod tests {
         }
         let (fence, _) = harness.running.pop_first().unwrap();
         let outcomes = vec![outcome(fence, TrialStatus::Succeeded, &[])];
-        let finish = Command::Outcomes { worker: WORKER, outcomes };
+        let finish = Command::Outcomes {
+            worker: WORKER,
+            outcomes,
+        };
         assert_eq!(apply(&mut harness, 45, finish), Some(30));
         assert_eq!(waits, [0, 25]);
     }
@@ -133,8 +155,15 @@ mod tests {
         (1..=entries).for_each(|sequence| clock.mark(sequence, time(sequence)));
         assert!(clock.marks.len() < MARKS_MAX);
         for sequence in (1..entries).step_by(997) {
-            let error = clock.time_of(sequence).unwrap().0.abs_diff(time(sequence).0);
-            assert!(error <= time(entries).since(time(sequence)).0 / PRECISION, "{sequence}");
+            let error = clock
+                .time_of(sequence)
+                .unwrap()
+                .0
+                .abs_diff(time(sequence).0);
+            assert!(
+                error <= time(entries).since(time(sequence)).0 / PRECISION,
+                "{sequence}"
+            );
         }
     }
 }

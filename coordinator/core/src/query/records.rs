@@ -85,9 +85,16 @@ impl<'a> NodeRecords<'a> {
         run: &'a RunRow,
         running: Option<&'a RunningTrials>,
     ) -> Self {
-        let location = FrameLocation::Open { first: run.frames.get(0).first_row };
+        let location = FrameLocation::Open {
+            first: run.frames.get(0).first_row,
+        };
         let root = FrameCursor::new(location, SectionNo(0), Arc::default());
-        NodeRecords { state, run, running, stack: vec![Level::Frame(root)] }
+        NodeRecords {
+            state,
+            run,
+            running,
+            stack: vec![Level::Frame(root)],
+        }
     }
 
     /// Leaves out the contents of the composites and frames that have not failed.
@@ -161,7 +168,14 @@ impl Iterator for NodeRecords<'_> {
 impl FrameCursor {
     fn new(location: FrameLocation, section: SectionNo, indices: Arc<[u32]>) -> Self {
         let (enclosing, input_tracker) = (Arc::default(), InputTracker::default());
-        FrameCursor { location, section, next: 0, indices, enclosing, input_tracker }
+        FrameCursor {
+            location,
+            section,
+            next: 0,
+            indices,
+            enclosing,
+            input_tracker,
+        }
     }
 }
 
@@ -195,13 +209,18 @@ impl CompositeCursor {
             return None;
         }
         if let Some(frame) = self.open.get(&item) {
-            let location = FrameLocation::Open { first: run.frames.get(*frame).first_row };
+            let location = FrameLocation::Open {
+                first: run.frames.get(*frame).first_row,
+            };
             return Some(self.frame_record(run, location, NodeStatus::Leased));
         }
         if self.range.is_none_or(|(_, end)| item >= end) {
             let range = group.range_starting_at(item)?;
             let ended = (!range.is_distinct).then_some(range.ended_at);
-            let location = FrameLocation::Ended { block: range.block, ended };
+            let location = FrameLocation::Ended {
+                block: range.block,
+                ended,
+            };
             self.range = Some((location, item + range.count));
         }
         let (location, end) = self.range?;
@@ -225,9 +244,16 @@ impl CompositeCursor {
         let composite = run.composite(group);
         let indices: Arc<[u32]> = group.indices.iter().copied().chain([item]).collect();
         let body = run.body(group, item);
-        let path =
-            format!("{}.{}", run.composite_path(self.group), composite.frame_key(item, body));
-        let frame = FrameRecord { path: path.into(), label: self.take_label(run), status };
+        let path = format!(
+            "{}.{}",
+            run.composite_path(self.group),
+            composite.frame_key(item, body)
+        );
+        let frame = FrameRecord {
+            path: path.into(),
+            label: self.take_label(run),
+            status,
+        };
         let mut block = FrameCursor::new(location, body, indices);
         let inputs = group.initial_values(item, composite.is_loop());
         block.enclosing = if inputs.is_empty() {
@@ -254,11 +280,19 @@ impl CompositeCursor {
         let section = run.graph.graph.section(group.body);
         let indices = group.indices.iter().copied().chain([first]).collect();
         let block = FrameCursor::new(location, group.body, indices);
-        let mut block = FrameCursor { enclosing: self.enclosing.clone(), ..block };
-        let steps = section.nodes().filter(|no| !section.kind(*no).is_terminal());
+        let mut block = FrameCursor {
+            enclosing: self.enclosing.clone(),
+            ..block
+        };
+        let steps = section
+            .nodes()
+            .filter(|no| !section.kind(*no).is_terminal());
         let nodes = steps.map(|no| {
             let record = run.node_record(state, &mut block, no);
-            NodeRecord { path: section.name(no).into(), ..record }
+            NodeRecord {
+                path: section.name(no).into(),
+                ..record
+            }
         });
         let composite = run.composite_path(self.group).into();
         RepeatedFrames {
@@ -282,7 +316,9 @@ impl CompositeCursor {
         } else {
             Some((0, list.len() as u32, 0))
         };
-        let Some((start, end, next_cursor)) = span else { return Arc::default() };
+        let Some((start, end, next_cursor)) = span else {
+            return Arc::default();
+        };
         self.cursor = next_cursor;
         map_items::label(&list[start as usize..end as usize]).into()
     }
@@ -309,29 +345,42 @@ impl RunRow {
         indices: &[u32],
     ) -> Option<FrameLocation> {
         let [outer_indices @ .., item] = indices else {
-            return Some(FrameLocation::Open { first: self.frames.get(0).first_row });
+            return Some(FrameLocation::Open {
+                first: self.frames.get(0).first_row,
+            });
         };
         let open = self.frames.iter().find(|frame| {
             !frame.is_free() && frame.section == section && *frame.indices == *indices
         });
         if let Some(frame) = open {
-            return Some(FrameLocation::Open { first: frame.first_row });
+            return Some(FrameLocation::Open {
+                first: frame.first_row,
+            });
         }
         let (parent, composite) = self.graph.graph.section(section).parent()?;
-        let group = self.node_summary(self.locate_frame(parent, outer_indices)?, composite).group;
+        let group = self
+            .node_summary(self.locate_frame(parent, outer_indices)?, composite)
+            .group;
         if group == NONE {
             return None;
         }
         let group = self.groups.get(group);
-        let range = (0..=*item).rev().find_map(|first| group.range_starting_at(first))?;
+        let range = (0..=*item)
+            .rev()
+            .find_map(|first| group.range_starting_at(first))?;
         let ended = (!range.is_distinct).then_some(range.ended_at);
         let contains_item = range.first + range.count > *item;
-        contains_item.then_some(FrameLocation::Ended { block: range.block, ended })
+        contains_item.then_some(FrameLocation::Ended {
+            block: range.block,
+            ended,
+        })
     }
 
     pub(crate) fn has_composites(&self, section: SectionNo) -> bool {
         let section = self.graph.graph.section(section);
-        section.nodes().any(|no| matches!(section.kind(no), NodeKind::Composite(_)))
+        section
+            .nodes()
+            .any(|no| matches!(section.kind(no), NodeKind::Composite(_)))
     }
 
     /// The status of an ended frame, derived from its nodes.
@@ -366,7 +415,10 @@ impl RunRow {
             FrameLocation::Open { first } => NodeSummary::from_row(self.nodes.get(first + no.0)),
             FrameLocation::Ended { block, ended } => {
                 let node = self.ended_nodes.get(block + no.0).clone();
-                NodeSummary { ended_at: ended.unwrap_or(node.ended_at), ..node }
+                NodeSummary {
+                    ended_at: ended.unwrap_or(node.ended_at),
+                    ..node
+                }
             }
         }
     }
@@ -384,7 +436,9 @@ impl RunRow {
         }
         let imported = self.imported(block.section, no, &block.indices);
         let earlier_attempts = imported.as_ref().map_or(0, NodeRecord::last_attempt);
-        let reused = imported.as_ref().filter(|_| summary.end_reason == EndReason::Reused);
+        let reused = imported
+            .as_ref()
+            .filter(|_| summary.end_reason == EndReason::Reused);
         let mut outputs: Vec<(Arc<str>, Rank, Value)> = Vec::new();
         if is_group {
             let written = &self.groups.get(summary.group).outputs;
@@ -401,10 +455,13 @@ impl RunRow {
             let written = details.iter().flat_map(|details| &details.outputs);
             let written = written.filter(|output| is_visible(&output.key));
             let rank = |way| rank_of(self.rank(block.section, no), way);
-            outputs.extend(
-                written
-                    .map(|output| (output.key.clone(), rank(output.source), output.value.clone())),
-            );
+            outputs.extend(written.map(|output| {
+                (
+                    output.key.clone(),
+                    rank(output.source),
+                    output.value.clone(),
+                )
+            }));
         }
         if let Some(reused) = reused {
             let rank = |name| rank_of(self.rank(block.section, no), reused.source_of(name));
@@ -418,12 +475,17 @@ impl RunRow {
                 .into(),
         };
         let approval = match summary.end_reason {
-            EndReason::ApprovalDecided => {
-                self.approval_decision(block.section, no, &block.indices).cloned().map(Box::new)
-            }
+            EndReason::ApprovalDecided => self
+                .approval_decision(block.section, no, &block.indices)
+                .cloned()
+                .map(Box::new),
             _ => reused.and_then(|reused| reused.approval.clone()),
         };
-        let path: Arc<str> = self.graph.graph.path(block.section, no, &block.indices).into();
+        let path: Arc<str> = self
+            .graph
+            .graph
+            .path(block.section, no, &block.indices)
+            .into();
         let wait_ended_at = match summary.end_reason {
             EndReason::WaitEnded => self.wait_ends.get(&path).copied(),
             _ => reused.and_then(|reused| reused.wait_ended_at),
@@ -431,17 +493,24 @@ impl RunRow {
         let mut own = Vec::new();
         if let NodeKind::Task(task) = section.kind(no) {
             let task = self.graph.graph.task(task);
-            own.extend(trials.iter().rev().map(|trial| attempt_record(state, block, task, trial)));
+            own.extend(
+                trials
+                    .iter()
+                    .rev()
+                    .map(|trial| attempt_record(state, block, task, trial)),
+            );
             if summary.status == NodeStatus::Leased {
                 own.extend(self.running_attempt(state, block, task, no));
             }
         }
         let mut attempts = imported.map_or_else(Vec::new, |imported| imported.attempts);
-        attempts.extend(
-            own.into_iter()
-                .map(|own| AttemptRecord { number: earlier_attempts + own.number, ..own }),
-        );
-        block.input_tracker.mark_emitted(outputs.iter().map(|(name, rank, _)| (name, *rank)));
+        attempts.extend(own.into_iter().map(|own| AttemptRecord {
+            number: earlier_attempts + own.number,
+            ..own
+        }));
+        block
+            .input_tracker
+            .mark_emitted(outputs.iter().map(|(name, rank, _)| (name, *rank)));
         NodeRecord {
             path,
             status: summary.status,
@@ -449,14 +518,24 @@ impl RunRow {
             approval,
             wait_ended_at,
             attempts,
-            end_index: summary.status.has_ended().then_some(LogIndex(summary.ended_at)),
+            end_index: summary
+                .status
+                .has_ended()
+                .then_some(LogIndex(summary.ended_at)),
             exported: outputs
                 .iter()
                 .filter(|(_, rank, _)| output_source_of(*rank) == OutputSource::Variable)
                 .map(|(name, ..)| name.clone())
                 .collect(),
-            outputs: outputs.into_iter().map(|(name, _, value)| (name, value)).collect(),
-            frame_count: if is_group { self.groups.get(summary.group).frame_count() } else { 0 },
+            outputs: outputs
+                .into_iter()
+                .map(|(name, _, value)| (name, value))
+                .collect(),
+            frame_count: if is_group {
+                self.groups.get(summary.group).frame_count()
+            } else {
+                0
+            },
         }
     }
 
@@ -468,7 +547,9 @@ impl RunRow {
         task: &Task,
         no: NodeNo,
     ) -> Option<AttemptRecord> {
-        let FrameLocation::Open { first } = block.location else { return None };
+        let FrameLocation::Open { first } = block.location else {
+            return None;
+        };
         let node = self.nodes.get(first + no.0);
         let lease = state.leases.live(Fence(node.fence))?;
         let view = self.attempt_view(first + no.0);
@@ -484,7 +565,10 @@ impl RunRow {
             log: Some(log_on(
                 state,
                 lease.worker,
-                LogRange { fence: Fence(node.fence), ..LogRange::default() },
+                LogRange {
+                    fence: Fence(node.fence),
+                    ..LogRange::default()
+                },
             )),
             last_lines: Arc::default(),
             usage: None,
@@ -496,7 +580,10 @@ impl RunRow {
 }
 
 fn log_on(state: &State, worker: WorkerNo, log: LogRange) -> LogRange {
-    LogRange { worker: state.workers.get(worker).id.short(), ..log }
+    LogRange {
+        worker: state.workers.get(worker).id.short(),
+        ..log
+    }
 }
 
 fn attempt_record(
@@ -505,7 +592,9 @@ fn attempt_record(
     task: &Task,
     trial: &TrialRow,
 ) -> AttemptRecord {
-    let parameters = block.input_tracker.inputs(&block.enclosing, &trial.view, task);
+    let parameters = block
+        .input_tracker
+        .inputs(&block.enclosing, &trial.view, task);
     AttemptRecord {
         number: u32::from(trial.number),
         status: trial.status,
@@ -538,7 +627,9 @@ impl RunRow {
             RestartTarget::Step(row) => {
                 let node = self.nodes.get(row);
                 let frame = self.frames.get(node.frame);
-                let location = FrameLocation::Open { first: frame.first_row };
+                let location = FrameLocation::Open {
+                    first: frame.first_row,
+                };
                 let mut block = FrameCursor::new(location, frame.section, frame.indices.clone());
                 block.enclosing = self.enclosing_views(node.frame);
                 let record = self.node_record(state, &mut block, frame.node(row));
@@ -548,8 +639,11 @@ impl RunRow {
                 (Some(RunLogEntry::Node(record)), items)
             }
             RestartTarget::Item { group, item } => {
-                match (CompositeCursor { next: item, ..self.composite_cursor(group) })
-                    .next_entry(state, self)
+                match (CompositeCursor {
+                    next: item,
+                    ..self.composite_cursor(group)
+                })
+                .next_entry(state, self)
                 {
                     Some(CompositeEntry::Frame(frame, block)) => {
                         (Some(RunLogEntry::Frame(frame)), Some(Level::Frame(block)))
@@ -562,15 +656,26 @@ impl RunRow {
             }
         };
         let stack = level.into_iter().collect();
-        let inside = NodeRecords { state, run: self, running: None, stack };
-        first.into_iter().chain(iter::once(inside).flatten()).collect()
+        let inside = NodeRecords {
+            state,
+            run: self,
+            running: None,
+            stack,
+        };
+        first
+            .into_iter()
+            .chain(iter::once(inside).flatten())
+            .collect()
     }
 
     /// Whether an ended item makes its map fail.
     pub(crate) fn has_failed(&self, group: u32, item: u32) -> bool {
         let row = self.groups.get(group);
         row.range_starting_at(item).is_some_and(|range| {
-            let location = FrameLocation::Ended { block: range.block, ended: None };
+            let location = FrameLocation::Ended {
+                block: range.block,
+                ended: None,
+            };
             self.frame_status(location, self.body(row, item)) == NodeStatus::Failed
         })
     }
@@ -578,7 +683,11 @@ impl RunRow {
     fn composite_cursor(&self, group: u32) -> CompositeCursor {
         let row = self.groups.get(group);
         let enclosing = self.enclosing_views(self.nodes.get(row.node).frame);
-        CompositeCursor::new(self, group, enclosing.iter().chain([&row.view]).cloned().collect())
+        CompositeCursor::new(
+            self,
+            group,
+            enclosing.iter().chain([&row.view]).cloned().collect(),
+        )
     }
 
     /// Views of the composites that enclose a frame, outermost first.

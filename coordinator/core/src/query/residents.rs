@@ -31,7 +31,9 @@ impl CallIndex {
             for node in section.nodes() {
                 let sites = match section.kind(node) {
                     NodeKind::Task(task) => {
-                        let Some(path) = graph.task(task).resident_function() else { continue };
+                        let Some(path) = graph.task(task).resident_function() else {
+                            continue;
+                        };
                         index.by_function.entry(path.to_owned()).or_default()
                     }
                     NodeKind::Composite(it) if graph.composite(it).is_dynamic() => {
@@ -47,7 +49,11 @@ impl CallIndex {
 
     /// The nodes of a section that can lead to a call. The last come first: they usually end last.
     fn nodes(&self, function: &str, section: SectionNo) -> impl Iterator<Item = NodeNo> {
-        let sites = self.by_function.get(function).into_iter().chain([&self.generated]);
+        let sites = self
+            .by_function
+            .get(function)
+            .into_iter()
+            .chain([&self.generated]);
         let nodes = sites.filter_map(move |sites| sites.0.get(&section));
         nodes.flat_map(|nodes| nodes.iter().rev().copied())
     }
@@ -75,7 +81,10 @@ impl State {
 
 impl RunRow {
     fn may_call(&self, function: &str) -> bool {
-        let index = self.graph.calls.get_or_init(|| CallIndex::of(&self.graph.graph));
+        let index = self
+            .graph
+            .calls
+            .get_or_init(|| CallIndex::of(&self.graph.graph));
         let calls = |section| index.nodes(function, section).next().is_some();
         let mut examined = 0;
         let mut is_over_limit = || {
@@ -89,7 +98,10 @@ impl RunRow {
             if frame.is_free() {
                 continue;
             }
-            for row in index.nodes(function, frame.section).map(|node| frame.row(node)) {
+            for row in index
+                .nodes(function, frame.section)
+                .map(|node| frame.row(node))
+            {
                 let node = self.nodes.get(row);
                 let has_work = if node.status.has_ended() {
                     false

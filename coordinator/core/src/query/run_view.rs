@@ -38,12 +38,20 @@ pub struct RunView<'a> {
 impl State {
     pub fn run(&self, run: RunNo) -> Option<RunView<'_>> {
         let run = self.runs.get(self.runs.slot(run)?);
-        Some(RunView { state: self, run, running: None })
+        Some(RunView {
+            state: self,
+            run,
+            running: None,
+        })
     }
 
     /// The runs of all namespaces, oldest first.
     pub fn runs(&self) -> impl DoubleEndedIterator<Item = RunView<'_>> {
-        self.runs.live().map(|(_, run)| RunView { state: self, run, running: None })
+        self.runs.live().map(|(_, run)| RunView {
+            state: self,
+            run,
+            running: None,
+        })
     }
 
     pub fn graph(&self, run: RunNo) -> Option<&Arc<Graph>> {
@@ -62,7 +70,10 @@ impl<'a> RunView<'a> {
     /// The same view, in which only trials that have started are shown as running.
     #[must_use]
     pub fn with_running(self, running: &'a RunningTrials) -> Self {
-        RunView { running: Some(running), ..self }
+        RunView {
+            running: Some(running),
+            ..self
+        }
     }
 
     pub fn number(&self) -> RunNo {
@@ -157,7 +168,10 @@ impl<'a> RunView<'a> {
 
     /// Whether the frame that `indices` name has ended.
     pub fn has_frame_ended(&self, section: SectionNo, indices: &[u32]) -> bool {
-        matches!(self.run.locate_frame(section, indices), Some(FrameLocation::Ended { .. }))
+        matches!(
+            self.run.locate_frame(section, indices),
+            Some(FrameLocation::Ended { .. })
+        )
     }
 
     /// The text of the innermost map item that encloses a frame; None if there is none.
@@ -169,14 +183,20 @@ impl<'a> RunView<'a> {
         let run = self.run;
         let (hold, reason) = match (&run.stop, &run.paused_by) {
             (Some(stop), _) => (None, stop.to_string()),
-            (None, Some(by)) => (run.is_live().then_some(RunHold::Paused), display::paused(by)),
+            (None, Some(by)) => (
+                run.is_live().then_some(RunHold::Paused),
+                display::paused(by),
+            ),
             (None, None) if run.quota_status == RunQuotaStatus::Queued => (
                 Some(RunHold::Queued),
                 format!("waiting for the run quota of namespace {}", run.namespace),
             ),
             (None, None) if run.awaits_admission => {
                 let pipeline = run.context.fields.pipeline();
-                (Some(RunHold::Queued), format!("waiting for other runs of {pipeline}"))
+                (
+                    Some(RunHold::Queued),
+                    format!("waiting for other runs of {pipeline}"),
+                )
             }
             (None, None) => match run.awaited_approvals() {
                 Some(text) => (Some(RunHold::AwaitingApproval), text),
@@ -194,7 +214,11 @@ impl<'a> RunView<'a> {
             reason,
             submitted_at: run.submitted,
             ended_at: run.ended,
-            final_parameters: if run.is_live() { start.clone() } else { self.parameters_at_end() },
+            final_parameters: if run.is_live() {
+                start.clone()
+            } else {
+                self.parameters_at_end()
+            },
             initial_parameters: start,
             context: (*run.context.fields).clone(),
             counts: self.counts(),
@@ -206,7 +230,10 @@ impl<'a> RunView<'a> {
     /// The initial values overlaid by the outputs of the root frame's succeeded nodes.
     fn parameters_at_end(&self) -> Vec<(Arc<str>, Value)> {
         let overlay = self.run.frames.get(0).result.clone();
-        flatten_parameters(&Scope { overlay, base: Some(self.run.initial_scope.clone()) })
+        flatten_parameters(&Scope {
+            overlay,
+            base: Some(self.run.initial_scope.clone()),
+        })
     }
 }
 
@@ -221,13 +248,18 @@ impl RunRow {
         running: Option<&'a RunningTrials>,
     ) -> impl Iterator<Item = StepProgress> + use<'a> {
         let section = self.graph.graph.root();
-        let steps = section.nodes().filter(|no| !section.kind(*no).is_terminal());
+        let steps = section
+            .nodes()
+            .filter(|no| !section.kind(*no).is_terminal());
         steps.map(move |no| self.step_progress(no, running))
     }
 
     pub(super) fn root_len(&self) -> u64 {
         let section = self.graph.graph.root();
-        section.nodes().filter(|no| !section.kind(*no).is_terminal()).count() as u64
+        section
+            .nodes()
+            .filter(|no| !section.kind(*no).is_terminal())
+            .count() as u64
     }
 
     fn step_progress(&self, no: NodeNo, running: Option<&RunningTrials>) -> StepProgress {
@@ -269,12 +301,22 @@ impl RunRow {
         let reason = match reused {
             Some(reused) => reused.reason,
             None => self
-                .describe_end(FrameLocation::Open { first }, SectionNo(0), no, &summary, &[])
+                .describe_end(
+                    FrameLocation::Open { first },
+                    SectionNo(0),
+                    no,
+                    &summary,
+                    &[],
+                )
                 .into(),
         };
         StepProgress {
             name: section.name(no).into(),
-            status: if is_leased && !is_running { NodeStatus::Ready } else { summary.status },
+            status: if is_leased && !is_running {
+                NodeStatus::Ready
+            } else {
+                summary.status
+            },
             // A lost attempt has the same number as the next one.
             attempt: match last {
                 _ if is_running => earlier_attempts + u32::from(node.failed_attempts) + 1,

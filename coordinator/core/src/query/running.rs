@@ -26,7 +26,11 @@ impl RunningTrials {
         let suspended = numbered
             .filter(|(_, row)| row.leases > 0 && row.suspended_since(state.leader_epoch).is_some());
         for fence in suspended.flat_map(|(worker, _)| state.leases_of(worker)) {
-            if state.leases.live(fence).is_some_and(|lease| lease.is_charged) {
+            if state
+                .leases
+                .live(fence)
+                .is_some_and(|lease| lease.is_charged)
+            {
                 self.insert(fence, None);
             }
         }
@@ -51,7 +55,8 @@ impl RunningTrials {
 
     /// Adds those of a worker's reported starts for which `is_own` holds.
     pub(crate) fn extend_own(&mut self, reported: &RunningTrials, is_own: impl Fn(Fence) -> bool) {
-        self.trials.extend(reported.trials.iter().filter(|(fence, _)| is_own(**fence)));
+        self.trials
+            .extend(reported.trials.iter().filter(|(fence, _)| is_own(**fence)));
     }
 
     pub fn len(&self) -> usize {
@@ -77,7 +82,9 @@ impl RunningTrials {
     /// Shows a leased trial that waits for its CPUs as ready, not as an attempt.
     pub(super) fn adjust(&self, mut node: NodeRecord) -> NodeRecord {
         let is_running = |attempt: &&mut AttemptRecord| attempt.status == AttemptStatus::Running;
-        let Some(attempt) = node.attempts.last_mut().filter(is_running) else { return node };
+        let Some(attempt) = node.attempts.last_mut().filter(is_running) else {
+            return node;
+        };
         match attempt.log.and_then(|log| self.trials.get(&log.fence)) {
             Some(started_at) => attempt.started_at = started_at.unwrap_or_default(),
             None => {
@@ -95,13 +102,20 @@ impl RunningTrials {
         let queued: u64 = run.queues.iter().map(|queue| u64::from(queue.len)).sum();
         let idle = queued + u64::from(run.leases).saturating_sub(running.count() as u64);
         let (counts, idle) = (run.counts, idle.min(run.counts.active));
-        NodeCounts { waiting: counts.waiting + idle, active: counts.active - idle, ..counts }
+        NodeCounts {
+            waiting: counts.waiting + idle,
+            active: counts.active - idle,
+            ..counts
+        }
     }
 }
 
 impl FromIterator<Fence> for RunningTrials {
     fn from_iter<I: IntoIterator<Item = Fence>>(fences: I) -> Self {
         let trials = fences.into_iter().map(|fence| (fence, None)).collect();
-        RunningTrials { trials, now: LogTime(0) }
+        RunningTrials {
+            trials,
+            now: LogTime(0),
+        }
     }
 }

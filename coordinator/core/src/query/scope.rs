@@ -65,7 +65,10 @@ fn frame_value(run: &RunRow, group: &GroupRow, frame: &FrameRow, name: &str) -> 
 /// The full scope of the node at `row`, as a chain that shares its outer parts.
 pub(crate) fn of_node(run: &RunRow, row: u32) -> Scope {
     let node = run.nodes.get(row);
-    Scope { overlay: node.view.clone(), base: Some(frame_scope(run, node.frame)) }
+    Scope {
+        overlay: node.view.clone(),
+        base: Some(frame_scope(run, node.frame)),
+    }
 }
 
 /// The scope of a step that has `with`: its arguments, and the artifacts that it can see.
@@ -76,11 +79,16 @@ pub(crate) fn of_arguments(run: &RunRow, row: u32, arguments: &ValueView) -> Sco
         run.initial_scope.only_artifacts()
     } else {
         let group = run.groups.get(frame.group);
-        let shared =
-            group.scope.artifacts.get_or_init(|| of_node(run, group.node).only_artifacts());
+        let shared = group
+            .scope
+            .artifacts
+            .get_or_init(|| of_node(run, group.node).only_artifacts());
         Scope::stack(frame_values(run, frame).artifacts(), shared.clone())
     };
-    Scope { overlay: node.view.artifacts().join(arguments), base }
+    Scope {
+        overlay: node.view.artifacts().join(arguments),
+        base,
+    }
 }
 
 /// The scope with which every node of a frame starts.
@@ -90,8 +98,14 @@ fn frame_scope(run: &RunRow, frame: u32) -> Arc<Scope> {
         return run.initial_scope.clone();
     }
     let group = run.groups.get(frame.group);
-    let shared = group.scope.all.get_or_init(|| Arc::new(of_node(run, group.node)));
-    Arc::new(Scope { overlay: frame_values(run, frame), base: Some(shared.clone()) })
+    let shared = group
+        .scope
+        .all
+        .get_or_init(|| Arc::new(of_node(run, group.node)));
+    Arc::new(Scope {
+        overlay: frame_values(run, frame),
+        base: Some(shared.clone()),
+    })
 }
 
 /// The values that a frame provides to its steps: an item and its index, the outputs of earlier
@@ -105,7 +119,11 @@ pub(crate) fn frame_values(run: &RunRow, frame: &FrameRow) -> ValueView {
         view = view.with(&name.into(), Rank::MAX, item_value(frame, position, text));
     }
     if let Some(name) = index_name {
-        view = view.with(&name.into(), Rank::MAX, Value::from_raw_json(frame.item.to_string()));
+        view = view.with(
+            &name.into(),
+            Rank::MAX,
+            Value::from_raw_json(frame.item.to_string()),
+        );
     }
     view
 }
@@ -118,7 +136,9 @@ fn item_names<'a>(
 ) -> (Option<&'a MapItems>, Option<&'a str>) {
     match run.mode(group) {
         _ if group.is_reducer(frame.item) => (None, None),
-        CompositeMode::Map { items, index_as, .. } => (Some(items), index_as.as_deref()),
+        CompositeMode::Map {
+            items, index_as, ..
+        } => (Some(items), index_as.as_deref()),
         CompositeMode::Loop { index_as, .. } => (None, index_as.as_deref()),
         _ => (None, None),
     }
@@ -151,7 +171,9 @@ pub(crate) fn item_numbers(run: &RunRow, frame: u32) -> Arc<[u32]> {
     let graph = &run.graph.graph;
     let (mut numbers, mut section) = (Vec::new(), frame.section);
     for index in frame.indices.iter().rev() {
-        let Some((parent, node)) = graph.section(section).parent() else { break };
+        let Some((parent, node)) = graph.section(section).parent() else {
+            break;
+        };
         if let NodeKind::Composite(composite) = graph.section(parent).kind(node)
             && graph.composite(composite).is_numbered()
             && graph.composite(composite).reducer() != Some(section)
@@ -171,10 +193,17 @@ fn item_bindings<'a>(
     frame: &FrameRow,
 ) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
     let span = frame.item_start as usize..frame.item_end as usize;
-    items.map(|items| items.bindings(&group.items.raw_json()[span])).into_iter().flatten()
+    items
+        .map(|items| items.bindings(&group.items.raw_json()[span]))
+        .into_iter()
+        .flatten()
 }
 
 /// The value of the binding at `position`, which has this text.
 fn item_value(frame: &FrameRow, position: usize, text: &str) -> Value {
-    frame.item_values.get(position).cloned().unwrap_or_else(|| Value::from_raw_json(text))
+    frame
+        .item_values
+        .get(position)
+        .cloned()
+        .unwrap_or_else(|| Value::from_raw_json(text))
 }

@@ -15,7 +15,10 @@ impl State {
     /// Everything that `worker` needs to run the lease `fence`; None if it no longer holds that
     /// lease. Large values are shared with the state.
     pub fn start_message(&self, worker: WorkerNo, fence: Fence) -> Option<StartTrial> {
-        let lease = self.leases.live(fence).filter(|lease| lease.worker == worker)?;
+        let lease = self
+            .leases
+            .live(fence)
+            .filter(|lease| lease.worker == worker)?;
         let run = self.runs.get(lease.slot);
         let row = lease.node;
         let node = run.nodes.get(row);
@@ -34,16 +37,28 @@ impl State {
             run.path(row).into()
         };
         let context = &run.context.fields;
-        let code = context.step_snapshots.get(&*path).copied().or(context.code_snapshot);
+        let code = context
+            .step_snapshots
+            .get(&*path)
+            .copied()
+            .or(context.code_snapshot);
         // Here and not in the graph, so that it also applies to generated steps.
         let task = match &context.reproduction {
             Some(reproduction) => Arc::new(task.at_step(&path, reproduction)),
             None => task,
         };
-        let project =
-            if task.is_traced() { context.project.as_str().into() } else { Arc::default() };
+        let project = if task.is_traced() {
+            context.project.as_str().into()
+        } else {
+            Arc::default()
+        };
         let preceding_steps = run.preceding_steps(row).map(Arc::new);
-        let is_named = || context.rerun_steps.iter().any(|named| is_inside(&path, named));
+        let is_named = || {
+            context
+                .rerun_steps
+                .iter()
+                .any(|named| is_inside(&path, named))
+        };
         let reuse = if run.earlier_attempts(row) == 0 && node.failed_attempts == 0 {
             Reuse::Cache
         } else if node.failed_attempts > 0 || is_named() {
@@ -92,7 +107,10 @@ fn task_at(run: &RunRow, row: u32, task: TaskNo) -> Arc<Task> {
     let task = &run.graph.tasks[task.0 as usize];
     let with_more_memory = run.memory_increases.get(&row).map(|memory_increase| {
         let placement = task.placement.with_memory(memory_increase.memory);
-        Arc::new(Task { placement, ..(**task).clone() })
+        Arc::new(Task {
+            placement,
+            ..(**task).clone()
+        })
     });
     let task = with_more_memory.as_ref().unwrap_or(task);
     let frame = run.frames.get(run.nodes.get(row).frame);
@@ -101,5 +119,8 @@ fn task_at(run: &RunRow, row: u32, task: TaskNo) -> Arc<Task> {
     }
     let lists = list_names(&run.groups.get(frame.group).inputs).into_iter();
     let returns = lists.map(|name| Return::named(&name));
-    Arc::new(Task { returns: returns.collect(), ..(**task).clone() })
+    Arc::new(Task {
+        returns: returns.collect(),
+        ..(**task).clone()
+    })
 }

@@ -53,12 +53,23 @@ impl State {
 
     pub fn totals(&self) -> StateTotals {
         let mut totals = StateTotals::default();
-        for (_, run) in self.runs.live().filter(|(_, run)| run.status == RunStatus::Running) {
+        for (_, run) in self
+            .runs
+            .live()
+            .filter(|(_, run)| run.status == RunStatus::Running)
+        {
             totals.runs += 1;
-            totals.ready += run.queues.iter().map(|queue| u64::from(queue.len)).sum::<u64>();
+            totals.ready += run
+                .queues
+                .iter()
+                .map(|queue| u64::from(queue.len))
+                .sum::<u64>();
             totals.leased += u64::from(run.leases);
         }
-        for worker in self.workers().filter(|worker| worker.ready_session.is_some()) {
+        for worker in self
+            .workers()
+            .filter(|worker| worker.ready_session.is_some())
+        {
             totals.cpu_millis += u64::from(worker.cpu_millis);
             totals.cpu_millis_used += worker.used_cpu_millis;
         }

@@ -229,14 +229,18 @@ pub fn wait_reasons(
     run: RunNo,
     path: Option<&str>,
 ) -> Vec<WaitReason> {
-    let Some(slot) = state.runs.slot(run) else { return vec![WaitReason::NoSuchRun] };
+    let Some(slot) = state.runs.slot(run) else {
+        return vec![WaitReason::NoSuchRun];
+    };
     let row = state.runs.get(slot);
     if !row.is_live() {
         return vec![WaitReason::RunEnded { status: row.status }];
     }
     let mut reasons = Vec::new();
     if let Some(stop) = &row.stop {
-        reasons.push(WaitReason::RunStopping { reason: stop.to_string().into() });
+        reasons.push(WaitReason::RunStopping {
+            reason: stop.to_string().into(),
+        });
     } else if let Some(by) = &row.paused_by {
         reasons.push(WaitReason::RunPaused { by: by.clone() });
     }
@@ -251,7 +255,11 @@ pub fn wait_reasons(
         Some(Some(StepLocation::Unopened { group: number })) => {
             let group = row.groups.get(number);
             let noun = row.frame_noun(group);
-            reasons.push(WaitReason::ItemPending { noun, open: group.open, next: group.next });
+            reasons.push(WaitReason::ItemPending {
+                noun,
+                open: group.open,
+                next: group.next,
+            });
             reasons.extend(throttle_reason(state, row, number));
         }
     }
@@ -266,10 +274,16 @@ fn throttle_reason(state: &State, run: &RunRow, group: u32) -> Option<WaitReason
     }
     let ruleset = &state.ruleset;
     Some(if run.open_steps >= u64::from(ruleset.run_open_steps) {
-        WaitReason::OpenSteps { limit: ruleset.run_open_steps, namespace: None }
+        WaitReason::OpenSteps {
+            limit: ruleset.run_open_steps,
+            namespace: None,
+        }
     } else {
         let namespace = Some(run.namespace.clone());
-        WaitReason::OpenSteps { limit: ruleset.namespace_open_steps, namespace }
+        WaitReason::OpenSteps {
+            limit: ruleset.namespace_open_steps,
+            namespace,
+        }
     })
 }
 
@@ -281,7 +295,10 @@ fn queue_reason(state: &State, run: &RunRow) -> Option<WaitReason> {
         return Some(WaitReason::RunQuota {
             namespace: run.namespace.clone(),
             limit: state.namespaces.quota(&run.namespace).live_runs?,
-            active: active.take(RUNS_LISTED_MAX).map(|it| state.runs.get(it).id.clone()).collect(),
+            active: active
+                .take(RUNS_LISTED_MAX)
+                .map(|it| state.runs.get(it).id.clone())
+                .collect(),
             ahead: runs.queued.range(..run.number).count(),
         });
     }
@@ -289,12 +306,19 @@ fn queue_reason(state: &State, run: &RunRow) -> Option<WaitReason> {
     let pipeline = state.deployments[&run.namespace].get(context.pipeline())?;
     if let Some(other) = pipeline.active_run_for_partition_of(run.number) {
         let partition = context.partition.as_ref()?.key.clone();
-        return Some(WaitReason::PartitionInUse { partition, run: other.clone() });
+        return Some(WaitReason::PartitionInUse {
+            partition,
+            run: other.clone(),
+        });
     }
     Some(WaitReason::MaxRuns {
         pipeline: context.pipeline().to_owned(),
         limit: pipeline.settings.max_runs?,
-        active: pipeline.active_runs().take(RUNS_LISTED_MAX).cloned().collect(),
+        active: pipeline
+            .active_runs()
+            .take(RUNS_LISTED_MAX)
+            .cloned()
+            .collect(),
         ahead: pipeline.queued.range(..run.number).count(),
     })
 }
@@ -302,7 +326,11 @@ fn queue_reason(state: &State, run: &RunRow) -> Option<WaitReason> {
 /// Reasons of the steps that wait for something other than another step.
 fn add_run_reasons(view: LeaderView<'_>, run: &RunRow, reasons: &mut Vec<WaitReason>) {
     let (mut approvals, mut others, mut omitted) = (0, 0, 0);
-    for frame in run.frames.iter().filter(|frame| !frame.is_free() && frame.remaining_nodes > 0) {
+    for frame in run
+        .frames
+        .iter()
+        .filter(|frame| !frame.is_free() && frame.remaining_nodes > 0)
+    {
         let section = run.graph.graph.section(frame.section);
         for no in section.nodes() {
             let row = frame.row(no);
@@ -314,8 +342,11 @@ fn add_run_reasons(view: LeaderView<'_>, run: &RunRow, reasons: &mut Vec<WaitRea
                 continue;
             }
             // Approvals have a limit of their own, so that busy steps cannot hide them.
-            let listed =
-                if run.awaiting_approval.contains(&row) { &mut approvals } else { &mut others };
+            let listed = if run.awaiting_approval.contains(&row) {
+                &mut approvals
+            } else {
+                &mut others
+            };
             if *listed == STEPS_LISTED_MAX {
                 omitted += 1;
                 continue;
@@ -325,12 +356,10 @@ fn add_run_reasons(view: LeaderView<'_>, run: &RunRow, reasons: &mut Vec<WaitRea
             let mut step_reasons = Vec::new();
             add_node_reasons(view, run, row, &mut step_reasons);
             let steps = step_reasons.into_iter();
-            reasons.extend(
-                steps.map(|reason| WaitReason::Step {
-                    path: path.clone(),
-                    reason: Box::new(reason),
-                }),
-            );
+            reasons.extend(steps.map(|reason| WaitReason::Step {
+                path: path.clone(),
+                reason: Box::new(reason),
+            }));
         }
     }
     if omitted > 0 {
@@ -352,29 +381,41 @@ fn add_node_reasons(
     let description = run.describe_wait(row).map(Arc::<str>::from);
     match node.status {
         NodeStatus::Waiting if description.is_some() => {
-            reasons.extend(description.map(|description| match run.approval_prompt(row) {
-                Some(prompt) => WaitReason::Approval { description, prompt: Box::new(prompt) },
-                None => WaitReason::Waiting { description },
-            }));
+            reasons.extend(
+                description.map(|description| match run.approval_prompt(row) {
+                    Some(prompt) => WaitReason::Approval {
+                        description,
+                        prompt: Box::new(prompt),
+                    },
+                    None => WaitReason::Waiting { description },
+                }),
+            );
         }
         NodeStatus::Waiting if node.flags.has(NodeFlags::BACKOFF) => {
             let until = state.timers.rows.get(node.link).deadline;
             reasons.push(match state.lost_processes.deadline(run, row) {
-                Some(deadline) if deadline >= until => {
-                    WaitReason::LostProcess { until: deadline, attempt }
-                }
+                Some(deadline) if deadline >= until => WaitReason::LostProcess {
+                    until: deadline,
+                    attempt,
+                },
                 _ => WaitReason::Backoff { until, attempt },
             });
         }
         NodeStatus::Waiting => add_upstream_reasons(running, run, row, reasons),
         NodeStatus::Ready => add_ready_reasons(state, run, row, reasons),
         NodeStatus::Leased if run.task_of(row).is_some() => {
-            let Some(lease) = state.leases.live(Fence(node.fence)) else { return };
+            let Some(lease) = state.leases.live(Fence(node.fence)) else {
+                return;
+            };
             let has_started = running.contains(Fence(node.fence));
             let pool = state.scheduler.classes[lease.class as usize].pool.clone();
             if let Some(pool) = pool.filter(|_| !has_started && state.scheduler.pools.are_external)
             {
-                return reasons.push(WaitReason::Pool { pool, attempt, occupancy: None });
+                return reasons.push(WaitReason::Pool {
+                    pool,
+                    attempt,
+                    occupancy: None,
+                });
             }
             let worker = state.workers.get(lease.worker);
             reasons.push(WaitReason::Running {
@@ -406,7 +447,13 @@ fn add_node_reasons(
             let (open, ended, failed, count) =
                 (group.open, group.ended, group.failed, group.frame_count());
             let noun = run.frame_noun(group);
-            reasons.push(WaitReason::Items { noun, open, ended, failed, count });
+            reasons.push(WaitReason::Items {
+                noun,
+                open,
+                ended,
+                failed,
+                count,
+            });
             reasons.extend(throttle_reason(state, run, node.link));
         }
         status => reasons.push(WaitReason::Ended { status }),
@@ -416,7 +463,10 @@ fn add_node_reasons(
         && let Some((worker, reason)) = &avoidance.last_staging_failure
     {
         let worker = state.workers.get(*worker).name.clone();
-        reasons.push(WaitReason::StagingFailed { worker, reason: reason.clone() });
+        reasons.push(WaitReason::StagingFailed {
+            worker,
+            reason: reason.clone(),
+        });
     }
 }
 
@@ -431,7 +481,9 @@ fn add_upstream_reasons(
     let (section, no) = (run.graph.graph.section(frame.section), frame.node(row));
     let count_before = reasons.len();
     // A finalizer waits for its whole section, without an edge from each step.
-    let waits_for_all = run.condition(row).is_some_and(|condition| condition.ends_section);
+    let waits_for_all = run
+        .condition(row)
+        .is_some_and(|condition| condition.ends_section);
     let is_upstream = |from: &NodeNo| {
         let is_step = !section.kind(*from).is_terminal() && *from != no;
         section.edges(*from).targets.contains(&no)
@@ -445,7 +497,11 @@ fn add_upstream_reasons(
         if !node.status.has_ended() {
             let is_idle =
                 run.task_of(frame.row(from)).is_some() && !running.contains(Fence(node.fence));
-            let status = if is_idle { NodeStatus::Waiting } else { node.status };
+            let status = if is_idle {
+                NodeStatus::Waiting
+            } else {
+                node.status
+            };
             let step = run.path(frame.row(from)).into();
             reasons.push(WaitReason::Upstream { step, status });
         }
@@ -459,10 +515,18 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
     let Some(task) = run.task_of(row) else { return };
     let queue = &run.queues[run.queue_index(row, task)];
     let class = &state.scheduler.classes[queue.class as usize];
-    if let Some(pool) = class.pool.clone().filter(|_| !state.scheduler.has_slot(queue.class)) {
+    if let Some(pool) = class
+        .pool
+        .clone()
+        .filter(|_| !state.scheduler.has_slot(queue.class))
+    {
         let attempt = run.earlier_attempts(row) + u32::from(run.nodes.get(row).failed_attempts) + 1;
         let occupancy = Some(state.within(&run.namespace).pool_occupancy(&pool));
-        return reasons.push(WaitReason::Pool { pool, attempt, occupancy });
+        return reasons.push(WaitReason::Pool {
+            pool,
+            attempt,
+            occupancy,
+        });
     }
     if let Some(until) = state.held_after_restore(queue.class) {
         return reasons.push(WaitReason::Restored { until });
@@ -482,19 +546,33 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
         }
         (reason, _) => reason,
     };
-    let worker_reasons =
-        workers.map(|(no, worker)| (worker.name.clone(), reason_for(no, worker))).collect();
+    let worker_reasons = workers
+        .map(|(no, worker)| (worker.name.clone(), reason_for(no, worker)))
+        .collect();
     let placement = class.placement.clone();
     reasons.push(WaitReason::Unschedulable {
         cpu_millis: need,
         placement,
         workers: worker_reasons,
     });
-    let others = || state.scheduler.accounts.keys().filter(|other| **other != run.namespace);
-    let mut usable = state.workers.rows.iter().filter(|worker| state.is_usable(worker, class));
+    let others = || {
+        state
+            .scheduler
+            .accounts
+            .keys()
+            .filter(|other| **other != run.namespace)
+    };
+    let mut usable = state
+        .workers
+        .rows
+        .iter()
+        .filter(|worker| state.is_usable(worker, class));
     if usable.any(|worker| others().any(|other| worker.namespaces.contains(other))) {
         let weight = state.namespaces.weight(&run.namespace);
-        reasons.push(WaitReason::FairShare { namespace: run.namespace.clone(), weight });
+        reasons.push(WaitReason::FairShare {
+            namespace: run.namespace.clone(),
+            weight,
+        });
     }
     let ahead = std::iter::successors(Some(run.nodes.get(row).back_link), |previous| {
         (*previous != NONE).then(|| run.nodes.get(*previous).back_link)
@@ -503,7 +581,11 @@ fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Wa
     if ahead > 0 {
         reasons.push(WaitReason::BehindSteps { ready: ahead });
     }
-    let runs = class.waiting.iter().take_while(|head| head.run != run.number).count() as u32;
+    let runs = class
+        .waiting
+        .iter()
+        .take_while(|head| head.run != run.number)
+        .count() as u32;
     if runs > 0 {
         reasons.push(WaitReason::BehindRuns { runs });
     }
@@ -527,19 +609,32 @@ pub(super) fn unschedulable_reason(
         UnschedulableReason::Unhealthy {
             reason: state.redact_fault(&worker.namespaces, reason).into(),
         }
-    } else if let Some(end) = worker.terminates_at().filter(|_| !class.fits_lifetime(worker, now)) {
-        UnschedulableReason::Terminating { remaining: Span(end.0.saturating_sub(now.0)) }
+    } else if let Some(end) = worker
+        .terminates_at()
+        .filter(|_| !class.fits_lifetime(worker, now))
+    {
+        UnschedulableReason::Terminating {
+            remaining: Span(end.0.saturating_sub(now.0)),
+        }
     } else if worker.is_reserved_against(number, class) {
         UnschedulableReason::Reserved
-    } else if let Some((name, _)) =
-        class.placement.amounts.iter().find(|(name, need)| worker.free_resource(name) < *need)
+    } else if let Some((name, _)) = class
+        .placement
+        .amounts
+        .iter()
+        .find(|(name, need)| worker.free_resource(name) < *need)
     {
-        UnschedulableReason::ResourceInUse { name: name.clone(), free: worker.free_resource(name) }
+        UnschedulableReason::ResourceInUse {
+            name: name.clone(),
+            free: worker.free_resource(name),
+        }
     } else if class.free_slots(worker) == 0
         || worker.first_prefetched != 0
         || worker.leases >= state.ruleset.worker_leases
     {
-        UnschedulableReason::Busy { free: worker.free_cpu_millis() }
+        UnschedulableReason::Busy {
+            free: worker.free_cpu_millis(),
+        }
     } else {
         UnschedulableReason::Schedulable
     }
@@ -549,7 +644,9 @@ pub(super) fn unschedulable_reason(
 fn permanent_reason(class: &SchedulingClass, worker: &WorkerRow) -> Option<UnschedulableReason> {
     let amounts = &class.placement.amounts;
     if class.cpu_millis() > worker.cpu_millis {
-        return Some(UnschedulableReason::InsufficientCpu { cpu_millis: worker.cpu_millis });
+        return Some(UnschedulableReason::InsufficientCpu {
+            cpu_millis: worker.cpu_millis,
+        });
     }
     let amount = |name: &str| amount_of(&worker.resources, name);
     if let Some((name, _)) = amounts.iter().find(|(name, need)| amount(name) < *need) {
@@ -580,22 +677,42 @@ impl UnschedulableReason {
 /// The tasks of a run that no current worker can ever run: one step per requirement, with what it
 /// needs as [`WaitReason::Unschedulable`], or as [`WaitReason::Quota`] if it exceeds one.
 pub fn unschedulable_steps(state: &State, run: RunNo) -> Vec<(Arc<str>, WaitReason)> {
-    let Some(slot) = state.runs.slot(run) else { return Vec::new() };
+    let Some(slot) = state.runs.slot(run) else {
+        return Vec::new();
+    };
     let run = state.runs.get(slot);
     let mut steps = Vec::new();
     for (index, queue) in run.queues.iter().enumerate() {
         let class = &state.scheduler.classes[queue.class as usize];
-        if let Some(quota) = state.exhausted_quota(queue.class).filter(QuotaUsage::is_too_small) {
-            steps.push((first_step(run, index as u32).into(), WaitReason::Quota(quota)));
+        if let Some(quota) = state
+            .exhausted_quota(queue.class)
+            .filter(QuotaUsage::is_too_small)
+        {
+            steps.push((
+                first_step(run, index as u32).into(),
+                WaitReason::Quota(quota),
+            ));
             continue;
         }
-        let workers = state.workers.serving(&run.namespace).map(|(_, worker)| worker);
+        let workers = state
+            .workers
+            .serving(&run.namespace)
+            .map(|(_, worker)| worker);
         let worker_reasons =
             workers.map(|worker| Some((worker.name.clone(), permanent_reason(class, worker)?)));
-        let Some(workers) = worker_reasons.collect::<Option<Vec<_>>>() else { continue };
+        let Some(workers) = worker_reasons.collect::<Option<Vec<_>>>() else {
+            continue;
+        };
         let (cpu_millis, placement) = (class.cpu_millis(), class.placement.clone());
         let step = first_step(run, index as u32).into();
-        steps.push((step, WaitReason::Unschedulable { cpu_millis, placement, workers }));
+        steps.push((
+            step,
+            WaitReason::Unschedulable {
+                cpu_millis,
+                placement,
+                workers,
+            },
+        ));
     }
     steps
 }
@@ -682,12 +799,17 @@ pub(crate) fn find_step(run: &RunRow, path: &str) -> Option<StepLocation> {
 }
 
 fn item_rows(run: &RunRow, group: u32, item: u32) -> Option<FrameRows> {
-    let mut frames = run.frames.iter().filter(|frame| !frame.is_free() && frame.group == group);
+    let mut frames = run
+        .frames
+        .iter()
+        .filter(|frame| !frame.is_free() && frame.group == group);
     if let Some(frame) = frames.find(|frame| frame.item == item) {
         return Some(FrameRows::Open(frame.first_row));
     }
     let group = run.groups.get(group);
-    let range =
-        group.ranges.iter().find(|range| (range.first..range.first + range.count).contains(&item));
+    let range = group
+        .ranges
+        .iter()
+        .find(|range| (range.first..range.first + range.count).contains(&item));
     range.map(|range| FrameRows::Ended(range.block))
 }

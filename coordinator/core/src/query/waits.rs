@@ -34,7 +34,9 @@ pub struct ChildRequest {
 impl RunRow {
     /// The text of a wait with the values of its scope; empty if it has none.
     pub(super) fn bind_text(&self, row: u32, wait: &Wait) -> Result<String, BindError> {
-        let Some((key, template)) = wait.template() else { return Ok(String::new()) };
+        let Some((key, template)) = wait.template() else {
+            return Ok(String::new());
+        };
         let result =
             template.to_message(&TemplateValues::new(&|name| scope::find(self, row, name)));
         result.map_err(|error| BindError::in_template(key, template.0, error))
@@ -46,7 +48,10 @@ impl RunRow {
         wait: &Wait,
     ) -> Result<Vec<(Arc<str>, Value)>, BindError> {
         let find = |name: &str| scope::find(self, row, name);
-        wait.arguments().iter().map(|it| Ok((it.name().into(), it.resolve(&find)?))).collect()
+        wait.arguments()
+            .iter()
+            .map(|it| Ok((it.name().into(), it.resolve(&find)?)))
+            .collect()
     }
 
     /// What the leader has to do for the started wait at `row`, if anything.
@@ -80,7 +85,10 @@ impl RunRow {
     pub(super) fn describe_wait(&self, row: u32) -> Option<String> {
         let active = self.waits.get(&row)?;
         let end = active.ends_at.map(|time| time.rfc3339_seconds());
-        let timeout = end.as_ref().map(|end| format!(" (times out at {end})")).unwrap_or_default();
+        let timeout = end
+            .as_ref()
+            .map(|end| format!(" (times out at {end})"))
+            .unwrap_or_default();
         Some(match self.wait_at(row) {
             Some(Wait::Approval { .. }) => self.describe_approval(row) + &timeout,
             Some(Wait::Duration(_) | Wait::Time(_)) => format!("waiting until {}", end?),
@@ -90,11 +98,18 @@ impl RunRow {
             },
             None => {
                 let node = self.nodes.get(row);
-                let next = active.next_poll.filter(|_| node.flags.has(NodeFlags::BACKOFF))?;
+                let next = active
+                    .next_poll
+                    .filter(|_| node.flags.has(NodeFlags::BACKOFF))?;
                 let last = (node.last_trial != NONE).then(|| self.trials.get(node.last_trial));
-                let exit = last.and_then(|trial| trial.reason).map(display::exit_reason);
+                let exit = last
+                    .and_then(|trial| trial.reason)
+                    .map(display::exit_reason);
                 let exit = exit.map(|exit| format!(" ({exit})")).unwrap_or_default();
-                format!("not ready{exit}; next poll at {}{timeout}", next.rfc3339_seconds())
+                format!(
+                    "not ready{exit}; next poll at {}{timeout}",
+                    next.rfc3339_seconds()
+                )
             }
         })
     }

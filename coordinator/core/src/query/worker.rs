@@ -72,8 +72,17 @@ impl State {
     /// A worker's description of a fault, for a member of one namespace. It may name files and
     /// steps of any namespace that the worker serves.
     pub fn redact_fault<'a>(&self, served: &NamespaceSet, reason: &'a str) -> &'a str {
-        let is_shared = self.namespaces.names().filter(|it| served.contains(it)).count() > 1;
-        if is_shared { "has a fault that only the cluster's operators can see" } else { reason }
+        let is_shared = self
+            .namespaces
+            .names()
+            .filter(|it| served.contains(it))
+            .count()
+            > 1;
+        if is_shared {
+            "has a fault that only the cluster's operators can see"
+        } else {
+            reason
+        }
     }
 
     fn worker_view<'a>(&'a self, number: WorkerNo, row: &'a WorkerRow) -> WorkerView<'a> {
@@ -105,8 +114,13 @@ impl State {
 
     /// The time at which the first lease of an absent worker can end.
     pub(crate) fn lost_at(&self, worker: WorkerNo) -> Option<LogTime> {
-        let since = self.workers.get(worker).suspended_since(self.leader_epoch)?;
-        self.leases_of(worker).map(|fence| since + self.lost_after(worker, fence)).min()
+        let since = self
+            .workers
+            .get(worker)
+            .suspended_since(self.leader_epoch)?;
+        self.leases_of(worker)
+            .map(|fence| since + self.lost_after(worker, fence))
+            .min()
     }
 
     /// How long a worker keeps a lease without contact. The time limit of the task shortens that,
@@ -123,7 +137,11 @@ impl State {
 
     /// The leases of a worker, oldest first.
     pub fn leases_of(&self, worker: WorkerNo) -> impl Iterator<Item = Fence> + '_ {
-        let first = self.workers.rows.get(worker.0 as usize).map_or(0, |row| row.first_lease);
+        let first = self
+            .workers
+            .rows
+            .get(worker.0 as usize)
+            .map_or(0, |row| row.first_lease);
         let next = |fence: &Fence| self.leases.get(*fence).map(|lease| Fence(lease.next));
         std::iter::successors(Some(Fence(first)), next).take_while(|fence| fence.0 != 0)
     }
@@ -131,7 +149,9 @@ impl State {
     /// The lease with this fence, if the worker may report on it. That includes an expired lease
     /// while its trial waits to be granted again.
     pub(crate) fn own_lease(&self, worker: WorkerNo, fence: Fence) -> Option<&LeaseRow> {
-        self.leases.get(fence).filter(|lease| self.is_holder(worker, lease))
+        self.leases
+            .get(fence)
+            .filter(|lease| self.is_holder(worker, lease))
     }
 
     fn is_holder(&self, worker: WorkerNo, lease: &LeaseRow) -> bool {
@@ -148,7 +168,9 @@ impl State {
         let grantee = self.workers.get(lease.worker);
         grantee.readiness == Readiness::Removed
             && grantee.id.short() == row.id.short()
-            && row.namespaces.contains(&self.runs.get(lease.slot).namespace)
+            && row
+                .namespaces
+                .contains(&self.runs.get(lease.slot).namespace)
     }
 
     /// The run to which a lease belongs, if the worker may report on that lease.
@@ -166,7 +188,9 @@ impl State {
     /// Whether a worker may report on some lease in the namespace.
     pub fn has_lease_in(&self, worker: WorkerNo, namespace: &Namespace) -> bool {
         // The worker's own list usually decides it.
-        let live = self.leases_of(worker).filter_map(|fence| self.leases.get(fence));
+        let live = self
+            .leases_of(worker)
+            .filter_map(|fence| self.leases.get(fence));
         let mut leases = live.chain(self.leases.iter().map(|(_, lease)| lease));
         leases.any(|lease| {
             self.is_holder(worker, lease) && self.runs.get(lease.slot).namespace == *namespace
@@ -176,8 +200,11 @@ impl State {
     /// Live leases of `exclusive` and `idempotent: false` trials.
     pub fn guarded_leases(&self) -> Vec<Fence> {
         let live = self.leases.iter().filter(|(_, lease)| lease.is_live);
-        let guarded = live
-            .filter(|(_, row)| !self.scheduler.classes[row.class as usize].guarantees.is_none());
+        let guarded = live.filter(|(_, row)| {
+            !self.scheduler.classes[row.class as usize]
+                .guarantees
+                .is_none()
+        });
         guarded.map(|(fence, _)| fence).collect()
     }
 
@@ -185,7 +212,10 @@ impl State {
     /// so that the worker can reacquire it. Never for `exclusive` trials, which have stopped by
     /// then, nor for `idempotent: false` ones, which do not wait.
     pub fn can_reacquire(&self, worker: WorkerNo, fence: Fence) -> bool {
-        let lease = self.leases.get(fence).filter(|row| !row.is_live && row.worker == worker);
+        let lease = self
+            .leases
+            .get(fence)
+            .filter(|row| !row.is_live && row.worker == worker);
         lease.is_some_and(|lease| {
             let guarantees = self.scheduler.classes[lease.class as usize].guarantees;
             guarantees.is_none() && self.runs.get(lease.slot).stop.is_none()

@@ -52,9 +52,13 @@ pub struct ListEdit {
 
 impl ListEdit {
     pub fn between<T: PartialEq>(earlier: &[T], current: &[T]) -> ListEdit {
-        let changed =
-            (0..earlier.len()).filter(|at| earlier.get(*at) != current.get(*at)).collect();
-        ListEdit { changed, growth: current.len() as i64 - earlier.len() as i64 }
+        let changed = (0..earlier.len())
+            .filter(|at| earlier.get(*at) != current.get(*at))
+            .collect();
+        ListEdit {
+            changed,
+            growth: current.len() as i64 - earlier.len() as i64,
+        }
     }
 }
 
@@ -103,14 +107,20 @@ impl GraphChanges {
         };
         comparison.compare_sections("", Some(SectionNo(0)), SectionNo(0));
         let mut changes = comparison.changes;
-        let instances =
-            external.changed_inputs.iter().filter(|(path, _)| wildcard_path(path) != ***path);
-        changes.instances = instances.map(|(path, why)| (path.clone(), why.clone())).collect();
+        let instances = external
+            .changed_inputs
+            .iter()
+            .filter(|(path, _)| wildcard_path(path) != ***path);
+        changes.instances = instances
+            .map(|(path, why)| (path.clone(), why.clone()))
+            .collect();
         // Generated sections, and branches whose names are numbers, share paths.
         let mut seen = BTreeSet::new();
         changes.tasks.retain(|path| seen.insert(path.clone()));
         if earlier.composites.iter().any(Composite::is_dynamic) {
-            let non_idempotent = earlier.steps().filter(|(_, task)| task.guarantees.at_most_once);
+            let non_idempotent = earlier
+                .steps()
+                .filter(|(_, task)| task.guarantees.at_most_once);
             let is_regenerated = |path: &String| {
                 !changes.has_step(path) && changed.may_contain(&path.replace(".*.", ".0."))
             };
@@ -126,7 +136,10 @@ impl GraphChanges {
     /// Why a task runs again: its own reasons, or those of an enclosing step.
     pub(super) fn reasons_for(&self, path: &str) -> Vec<PlanReason> {
         let mut reasons = self_and_ancestors(path).filter_map(|step| self.reasons.get(step));
-        reasons.find(|reasons| !reasons.is_empty()).cloned().unwrap_or_default()
+        reasons
+            .find(|reasons| !reasons.is_empty())
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Follows the dependencies in `reasons` to a step that has changed itself.
@@ -158,7 +171,10 @@ impl GraphChanges {
     pub(super) fn own_reasons(&self, path: &str) -> Vec<PlanReason> {
         let reasons = self.reasons.get(&wildcard_path(path)).into_iter();
         let reasons = reasons.chain(self.instances.get(path)).flatten();
-        reasons.filter(|reason| !reason.is_inherited()).cloned().collect()
+        reasons
+            .filter(|reason| !reason.is_inherited())
+            .cloned()
+            .collect()
     }
 
     /// Whether the changed graph has such a step.
@@ -168,7 +184,9 @@ impl GraphChanges {
 
     /// Whether a step has to run again, because of itself or of a step before it.
     pub(super) fn is_changed(&self, path: &str) -> bool {
-        self.reasons.get(&wildcard_path(path)).is_none_or(|reasons| !reasons.is_empty())
+        self.reasons
+            .get(&wildcard_path(path))
+            .is_none_or(|reasons| !reasons.is_empty())
             || self.instances.contains_key(path)
     }
 
@@ -208,7 +226,9 @@ impl GraphChanges {
 /// The paths of the composites around a step, outermost first.
 pub(super) fn enclosing(path: &str) -> impl Iterator<Item = &str> {
     // Names of steps and keys of frames alternate.
-    path.match_indices('.').step_by(2).map(|(end, _)| &path[..end])
+    path.match_indices('.')
+        .step_by(2)
+        .map(|(end, _)| &path[..end])
 }
 
 fn self_and_ancestors(path: &str) -> impl Iterator<Item = &str> {
@@ -237,12 +257,16 @@ impl Comparison<'_> {
     ) -> bool {
         let [graph, changed] = self.graphs;
         let section = changed.section(number);
-        let earlier_steps =
-            earlier.map(|earlier| steps_by_name(graph, earlier)).unwrap_or_default();
+        let earlier_steps = earlier
+            .map(|earlier| steps_by_name(graph, earlier))
+            .unwrap_or_default();
         let current = steps_by_name(changed, number);
         let reordered = self.reordered_writers(prefix, [&earlier_steps, &current]);
         let (mut reasons, mut reevaluated) = (BTreeMap::new(), BTreeSet::new());
-        for node in section.nodes().filter(|node| !section.kind(*node).is_terminal()) {
+        for node in section
+            .nodes()
+            .filter(|node| !section.kind(*node).is_terminal())
+        {
             let name = section.name(node);
             let path = format!("{prefix}{name}");
             let (enclosing, deciding) = (self.deciding.len(), self.deciding_at(number, node));
@@ -272,7 +296,10 @@ impl Comparison<'_> {
         }
         let is_partly = |node: &NodeNo| {
             reevaluated.contains(node)
-                || self.changes.partly_changed.contains(&format!("{prefix}{}", section.name(*node)))
+                || self
+                    .changes
+                    .partly_changed
+                    .contains(&format!("{prefix}{}", section.name(*node)))
         };
         let sources = reasons
             .iter()
@@ -286,7 +313,11 @@ impl Comparison<'_> {
         for (node, step_reasons) in reasons {
             // Branches whose names are numbers share a path.
             let path = format!("{prefix}{}", section.name(node));
-            self.changes.reasons.entry(path).or_default().extend(step_reasons);
+            self.changes
+                .reasons
+                .entry(path)
+                .or_default()
+                .extend(step_reasons);
         }
         differs
     }
@@ -294,13 +325,21 @@ impl Comparison<'_> {
     /// The changed parameters that the condition of a node, or its composite, may read.
     fn deciding_at(&self, section: SectionNo, node: NodeNo) -> Vec<Arc<str>> {
         let graph = self.graphs[1];
-        let when = graph.condition(section, node).and_then(|it| it.when.as_deref()).unwrap_or("");
+        let when = graph
+            .condition(section, node)
+            .and_then(|it| it.when.as_deref())
+            .unwrap_or("");
         let referenced = match graph.section(section).kind(node) {
             NodeKind::Composite(composite) => graph.composite(composite).referenced_names(),
             _ => Vec::new(),
         };
         let is_read = |name: &str| when.contains(name) || referenced.contains(&name);
-        self.external.parameters.iter().filter(|name| is_read(name)).cloned().collect()
+        self.external
+            .parameters
+            .iter()
+            .filter(|name| is_read(name))
+            .cloned()
+            .collect()
     }
 
     /// Finds steps that write the same value and were reordered, which matters because the last
@@ -310,7 +349,10 @@ impl Comparison<'_> {
         prefix: &str,
         [previous, current]: [&BTreeMap<&'g str, StepInfo<'g>>; 2],
     ) -> BTreeMap<&'g str, Arc<str>> {
-        let common = previous.keys().copied().filter(|name| current.contains_key(name));
+        let common = previous
+            .keys()
+            .copied()
+            .filter(|name| current.contains_key(name));
         let common: Vec<&str> = common.collect();
         let ordered = |steps: &BTreeMap<&str, StepInfo<'_>>, mut names: Vec<&'g str>| {
             names.sort_by_key(|name| steps[name].rank);
@@ -322,7 +364,12 @@ impl Comparison<'_> {
         let output_names = self.output_names.get_or_init(self.external.output_names);
         let mut writers: BTreeMap<&Arc<str>, Vec<&str>> = BTreeMap::new();
         for step in common {
-            for value in output_names.0.get(&format!("{prefix}{step}")).into_iter().flatten() {
+            for value in output_names
+                .0
+                .get(&format!("{prefix}{step}"))
+                .into_iter()
+                .flatten()
+            {
                 writers.entry(value).or_default().push(step);
             }
         }
@@ -339,14 +386,20 @@ impl Comparison<'_> {
         match kinds {
             [NodeKind::Task(earlier), NodeKind::Task(task)] => {
                 self.changes.tasks.push(path.to_owned());
-                self.compare_tasks(path, self.graphs[0].task(earlier), self.graphs[1].task(task))
+                self.compare_tasks(
+                    path,
+                    self.graphs[0].task(earlier),
+                    self.graphs[1].task(task),
+                )
             }
             [NodeKind::Composite(earlier), NodeKind::Composite(composite)] => {
                 self.compare_composites(path, Some(earlier), composite)
             }
-            [NodeKind::Wait(earlier), NodeKind::Wait(wait)] => {
-                self.compare_waits(path, self.graphs[0].wait(earlier), self.graphs[1].wait(wait))
-            }
+            [NodeKind::Wait(earlier), NodeKind::Wait(wait)] => self.compare_waits(
+                path,
+                self.graphs[0].wait(earlier),
+                self.graphs[1].wait(wait),
+            ),
             [_, NodeKind::Composite(composite)] => {
                 self.compare_composites(path, None, composite);
                 vec![PlanReason::DefinitionChanged("step type")]
@@ -374,11 +427,12 @@ impl Comparison<'_> {
             {
                 Some("approval message")
             }
-            (Wait::Approval { approvers: asked, .. }, Wait::Approval { approvers, .. })
-                if asked != approvers =>
-            {
-                Some("approvers")
-            }
+            (
+                Wait::Approval {
+                    approvers: asked, ..
+                },
+                Wait::Approval { approvers, .. },
+            ) if asked != approvers => Some("approvers"),
             (Wait::Approval { .. }, Wait::Approval { .. }) => {
                 (earlier.show() != wait.show()).then_some("`show`")
             }
@@ -393,30 +447,46 @@ impl Comparison<'_> {
         let parameters = self.external.parameters.iter();
         let parameters = parameters.filter(|name| Some(*name) != list && is_used(name));
         let parameters = parameters.cloned().map(PlanReason::ParameterChanged);
-        difference.map(PlanReason::DefinitionChanged).into_iter().chain(parameters).collect()
+        difference
+            .map(PlanReason::DefinitionChanged)
+            .into_iter()
+            .chain(parameters)
+            .collect()
     }
 
     fn compare_tasks(&self, path: &str, earlier: &Task, task: &Task) -> Vec<PlanReason> {
         let [previous, current] = [&earlier.environment, &task.environment];
         let fields = [
-            (as_written(&earlier.function) != as_written(&task.function), "command"),
+            (
+                as_written(&earlier.function) != as_written(&task.function),
+                "command",
+            ),
             (earlier.arguments != task.arguments, "`with`"),
             (previous.container != current.container, "image"),
             (previous.python != current.python, "Python environment"),
             (previous.working_dir != current.working_dir, "directory"),
             (earlier.catalog != task.catalog, "declared artifacts"),
             (earlier.returns != task.returns, "declared outputs"),
-            (earlier.secrets.declared() != task.secrets.declared(), "secrets"),
+            (
+                earlier.secrets.declared() != task.secrets.declared(),
+                "secrets",
+            ),
         ];
         let mut differences: Vec<PlanReason> = fields
             .iter()
             .filter(|(differs, _)| *differs)
             .map(|(_, name)| PlanReason::DefinitionChanged(name))
             .collect();
-        let names: BTreeSet<&String> =
-            previous.env.iter().chain(&current.env).map(|(name, _)| name).collect();
+        let names: BTreeSet<&String> = previous
+            .env
+            .iter()
+            .chain(&current.env)
+            .map(|(name, _)| name)
+            .collect();
         let value = |env: &[(String, String)], name: &str| {
-            env.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone())
+            env.iter()
+                .find(|(key, _)| key == name)
+                .map(|(_, value)| value.clone())
         };
         let variables = names
             .into_iter()
@@ -424,7 +494,10 @@ impl Comparison<'_> {
         differences.extend(variables.cloned().map(PlanReason::VariableChanged));
         let list = self.changes.enclosing_list(path).map(|(name, _)| name);
         let affects_task = |name: &&Arc<str>| {
-            if task.referenced_names().any(|referenced| *referenced == ***name) {
+            if task
+                .referenced_names()
+                .any(|referenced| *referenced == ***name)
+            {
                 return true;
             }
             // The items of an edited list are compared one by one.
@@ -439,16 +512,27 @@ impl Comparison<'_> {
         };
         let parameters = self.external.parameters.iter().filter(affects_task);
         differences.extend(parameters.cloned().map(PlanReason::ParameterChanged));
-        differences.extend(self.external.changed_inputs.get(path).into_iter().flatten().cloned());
+        differences.extend(
+            self.external
+                .changed_inputs
+                .get(path)
+                .into_iter()
+                .flatten()
+                .cloned(),
+        );
         differences
     }
 
     /// The edited list of a map of the pipeline itself. None if conditions or composites in its
     /// items could look at the whole list.
     fn edited_list(&self, path: &str, mode: &CompositeMode) -> Option<(Arc<str>, ListEdit)> {
-        let CompositeMode::Map { items, body, .. } = mode else { return None };
+        let CompositeMode::Map { items, body, .. } = mode else {
+            return None;
+        };
         // Any further list that has changed makes all items run again.
-        let name = items.source_names().find_map(|name| self.external.parameters.get(name))?;
+        let name = items
+            .source_names()
+            .find_map(|name| self.external.parameters.get(name))?;
         let (graph, section) = (self.graphs[1], self.graphs[1].section(*body));
         let is_plain = |node| {
             !matches!(section.kind(node), NodeKind::Composite(_))
@@ -471,7 +555,9 @@ impl Comparison<'_> {
         let composite = changed.composite(composite);
         let list = self.edited_list(path, &composite.mode);
         let (mut differs, mut earlier_sections) = (list.is_some(), BTreeMap::new());
-        self.changes.lists.extend(list.map(|list| (path.to_owned(), list)));
+        self.changes
+            .lists
+            .extend(list.map(|list| (path.to_owned(), list)));
         if let Some(earlier) = earlier {
             let sections = earlier.sections().into_iter().enumerate();
             earlier_sections.extend(
@@ -527,8 +613,9 @@ fn propagate_downstream(
     let finalizers =
         finalizers.filter(|condition| condition.section == number && condition.ends_section);
     for node in finalizers.map(|condition| condition.node) {
-        if let Some(step_reasons) =
-            reasons.get_mut(&node).filter(|step_reasons| step_reasons.is_empty())
+        if let Some(step_reasons) = reasons
+            .get_mut(&node)
+            .filter(|step_reasons| step_reasons.is_empty())
         {
             step_reasons.push(PlanReason::FollowsAllSteps);
             sources.push(node);
@@ -536,8 +623,9 @@ fn propagate_downstream(
     }
     while let Some(node) = sources.pop() {
         for target in section.edges(node).targets {
-            if let Some(step_reasons) =
-                reasons.get_mut(target).filter(|step_reasons| step_reasons.is_empty())
+            if let Some(step_reasons) = reasons
+                .get_mut(target)
+                .filter(|step_reasons| step_reasons.is_empty())
             {
                 step_reasons.push(PlanReason::DependsOn(section.name(node).to_owned()));
                 sources.push(*target);
@@ -562,16 +650,30 @@ fn normalized_mode(mode: &CompositeMode) -> CompositeMode {
     let none = SectionNo(0);
     let mut mode = mode.clone();
     match &mut mode {
-        CompositeMode::Map { body, max_parallel, reducer, allowance, .. } => {
+        CompositeMode::Map {
+            body,
+            max_parallel,
+            reducer,
+            allowance,
+            ..
+        } => {
             *allowance = None;
             (*body, *max_parallel, *reducer) = (none, None, reducer.map(|_| none));
         }
-        CompositeMode::Parallel { branches, max_parallel } => {
+        CompositeMode::Parallel {
+            branches,
+            max_parallel,
+        } => {
             branches.clear();
             *max_parallel = None;
         }
         CompositeMode::Nested { body, .. } | CompositeMode::Loop { body, .. } => *body = none,
-        CompositeMode::Dynamic { sections, cache_defaults, value_defaults, .. } => {
+        CompositeMode::Dynamic {
+            sections,
+            cache_defaults,
+            value_defaults,
+            ..
+        } => {
             sections.clear();
             *cache_defaults = Default::default();
             value_defaults.python_values.clear();
@@ -599,12 +701,18 @@ fn steps_by_name(graph: &Graph, number: SectionNo) -> BTreeMap<&str, StepInfo<'_
             needs[target.0 as usize].push((kind, section.name(node)));
         }
     }
-    let named = section.nodes().zip(needs).filter(|(node, _)| !section.kind(*node).is_terminal());
+    let named = section
+        .nodes()
+        .zip(needs)
+        .filter(|(node, _)| !section.kind(*node).is_terminal());
     let named = named.map(|(node, mut needs)| {
         needs.sort_unstable();
         let condition = graph.condition(number, node).map(|condition| {
-            let states =
-                condition.referenced_steps.iter().map(|node| section.name(*node)).collect();
+            let states = condition
+                .referenced_steps
+                .iter()
+                .map(|node| section.name(*node))
+                .collect();
             let condition = Condition {
                 section: SectionNo(0),
                 node: NodeNo(0),
@@ -615,7 +723,12 @@ fn steps_by_name(graph: &Graph, number: SectionNo) -> BTreeMap<&str, StepInfo<'_
         });
         (
             section.name(node),
-            StepInfo { kind: section.kind(node), rank: section.rank(node), needs, condition },
+            StepInfo {
+                kind: section.kind(node),
+                rank: section.rank(node),
+                needs,
+                condition,
+            },
         )
     });
     named.collect()

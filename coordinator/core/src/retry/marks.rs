@@ -77,8 +77,10 @@ impl MarkedSteps {
                 let is_valid = parameter::is_name(name) && !parameter::is_hidden(name);
                 if declared.is_some() || task.returns.is_empty() && is_valid {
                     let kind = declared.map_or(ParameterKind::Any, |it| it.declared_type);
-                    outputs
-                        .push((OutputKind::Parameter.key(name), parse(name, text, kind, &kinds)?));
+                    outputs.push((
+                        OutputKind::Parameter.key(name),
+                        parse(name, text, kind, &kinds)?,
+                    ));
                     unused.remove(name);
                 }
             }
@@ -86,8 +88,13 @@ impl MarkedSteps {
             steps.insert(path.clone(), outputs);
         }
         match unused.first() {
-            Some(name) => Err(MarkError::UnknownOutput { name: (*name).clone() }),
-            None => Ok(MarkedSteps { steps, reason: mark.to_string().into() }),
+            Some(name) => Err(MarkError::UnknownOutput {
+                name: (*name).clone(),
+            }),
+            None => Ok(MarkedSteps {
+                steps,
+                reason: mark.to_string().into(),
+            }),
         }
     }
 
@@ -103,7 +110,13 @@ impl MarkedSteps {
     pub(super) fn apply(&self, node: NodeRecord) -> NodeRecord {
         let outputs = self.steps.get(&*node.path).cloned().unwrap_or_default();
         let (status, reason) = (NodeStatus::Succeeded, self.reason.clone());
-        NodeRecord { status, reason, outputs, exported: Vec::new(), ..node }
+        NodeRecord {
+            status,
+            reason,
+            outputs,
+            exported: Vec::new(),
+            ..node
+        }
     }
 }
 
@@ -122,8 +135,15 @@ fn task_to_mark<'g>(
         });
     };
     let declared = task.returns.iter().map(|it| &it.name);
-    let names: Vec<_> = declared.filter(|it| !request.outputs.contains_key(*it)).cloned().collect();
-    if names.is_empty() { Ok(task) } else { Err(MarkError::MissingOutputs { path, names }) }
+    let names: Vec<_> = declared
+        .filter(|it| !request.outputs.contains_key(*it))
+        .cloned()
+        .collect();
+    if names.is_empty() {
+        Ok(task)
+    } else {
+        Err(MarkError::MissingOutputs { path, names })
+    }
 }
 
 /// The path of the frame around a step; empty at the top level.
@@ -137,7 +157,9 @@ fn parse(
     kind: ParameterKind,
     kinds: &ParameterKinds,
 ) -> Result<Value, MarkError> {
-    let not_inline = || MarkError::NotInline { name: name.to_owned() };
+    let not_inline = || MarkError::NotInline {
+        name: name.to_owned(),
+    };
     if kind.is_data() || text.len() > LARGE_VALUE_BYTES {
         return Err(not_inline());
     }
@@ -145,24 +167,42 @@ fn parse(
         ParameterKind::Any => Some(kinds.parse(name, text)),
         kind => kind.parse(text),
     };
-    let value = value.ok_or_else(|| MarkError::WrongType { name: name.to_owned(), kind })?;
+    let value = value.ok_or_else(|| MarkError::WrongType {
+        name: name.to_owned(),
+        kind,
+    })?;
     let has_references = data::references_in(&value).next().is_some()
         || !large_value::references_in(&value).is_empty();
-    if has_references { Err(not_inline()) } else { Ok(value) }
+    if has_references {
+        Err(not_inline())
+    } else {
+        Ok(value)
+    }
 }
 
 impl fmt::Display for MarkError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cannot =
-            |path: &str| format!("cannot mark {} as succeeded", sanitize(&format_step_path(path)));
+        let cannot = |path: &str| {
+            format!(
+                "cannot mark {} as succeeded",
+                sanitize(&format_step_path(path))
+            )
+        };
         match self {
             Self::InvalidReason => {
-                write!(f, "marking a step requires a reason of at most {REASON_BYTES_MAX} bytes")
+                write!(
+                    f,
+                    "marking a step requires a reason of at most {REASON_BYTES_MAX} bytes"
+                )
             }
             Self::NoSuchStep { path } => write!(f, "{}: there is no such step", cannot(path)),
             Self::NotATask { path } => write!(f, "{}: it is not a task", cannot(path)),
             Self::NotFailed { path } => {
-                write!(f, "{}: it has neither failed nor been cancelled", cannot(path))
+                write!(
+                    f,
+                    "{}: it has neither failed nor been cancelled",
+                    cannot(path)
+                )
             }
             Self::InRestartedFrame { path } => {
                 write!(f, "{}: its enclosing step would restart", cannot(path))

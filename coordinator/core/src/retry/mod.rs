@@ -124,14 +124,22 @@ impl StoredResult {
                 || data::references_in(value).next().is_some()
                 || !large_value::references_in(value).is_empty()
         });
-        stored.cloned().map(|(key, value)| StoredResult { step: node.path.clone(), key, value })
+        stored.cloned().map(|(key, value)| StoredResult {
+            step: node.path.clone(),
+            key,
+            value,
+        })
     }
 }
 
 /// Encodes the records of steps that ended in other processes of the same run, for
 /// [`Import::encode_steps`](crate::command::Import).
 pub fn encode_step_records(nodes: impl Iterator<Item = NodeRecord>) -> Vec<u8> {
-    encode_steps(&nodes.map(|node| (node.path.clone(), encode(node))).collect())
+    encode_steps(
+        &nodes
+            .map(|node| (node.path.clone(), encode(node)))
+            .collect(),
+    )
 }
 
 fn encode(node: NodeRecord) -> Vec<u8> {
@@ -161,16 +169,27 @@ impl<'a> RetryPlanner<'a> {
         changes: GraphChanges,
     ) -> Self {
         let mut planner = RetryPlanner::new(graph, selection);
-        planner.outcomes.add_non_idempotent(&changes.regenerated_non_idempotent);
-        changes.instances.keys().for_each(|path| planner.outcomes.mark_frames(path));
-        RetryPlanner { changes: Some(changes), ..planner }
+        planner
+            .outcomes
+            .add_non_idempotent(&changes.regenerated_non_idempotent);
+        changes
+            .instances
+            .keys()
+            .for_each(|path| planner.outcomes.mark_frames(path));
+        RetryPlanner {
+            changes: Some(changes),
+            ..planner
+        }
     }
 
     /// Plans a new run that reuses the valid results of `source`.
     pub fn reusing(graph: &'a Graph, source: RunId, changes: GraphChanges) -> Self {
         let mut planner = RetryPlanner::with_changes(graph, RetrySelection::AllFailed, changes);
         planner.outcomes.clear_non_idempotent();
-        RetryPlanner { source: Some(source), ..planner }
+        RetryPlanner {
+            source: Some(source),
+            ..planner
+        }
     }
 
     /// Imports these steps as succeeded, and runs their dependents.
@@ -192,9 +211,17 @@ impl<'a> RetryPlanner<'a> {
             let step = changes::enclosing(path)
                 .last()
                 .filter(|_| path.split('.').count().is_multiple_of(2));
-            self.changes.as_ref().is_some_and(|changes| !changes.has_step(step.unwrap_or(path)))
+            self.changes
+                .as_ref()
+                .is_some_and(|changes| !changes.has_step(step.unwrap_or(path)))
         };
-        if let Some(path) = self.selection.named().into_iter().flatten().find(is_removed) {
+        if let Some(path) = self
+            .selection
+            .named()
+            .into_iter()
+            .flatten()
+            .find(is_removed)
+        {
             return Err(RetryError::NoSuchStep { path: path.clone() });
         }
         let rerun = plan::rerun_set(
@@ -208,13 +235,26 @@ impl<'a> RetryPlanner<'a> {
         if is_empty && self.changes.is_none() {
             return Err(RetryError::NothingToRun);
         }
-        let mut rerun = RerunSet { changes: self.changes, ..rerun.unwrap_or_default() };
-        rerun.items = rerun.paths.iter().flat_map(|path| enclosing_items(path)).collect();
+        let mut rerun = RerunSet {
+            changes: self.changes,
+            ..rerun.unwrap_or_default()
+        };
+        rerun.items = rerun
+            .paths
+            .iter()
+            .flat_map(|path| enclosing_items(path))
+            .collect();
         for path in self.marks.paths() {
-            rerun.check_mark(path, &self.outcomes).map_err(RetryError::CannotMark)?;
+            rerun
+                .check_mark(path, &self.outcomes)
+                .map_err(RetryError::CannotMark)?;
         }
         let is_chosen = |path: &str| self.selection.covers(path) || self.marks.contains(path);
-        for path in self.outcomes.executed_non_idempotent().filter(|path| !is_chosen(path)) {
+        for path in self
+            .outcomes
+            .executed_non_idempotent()
+            .filter(|path| !is_chosen(path))
+        {
             rerun.protect(path)?;
         }
         let outdated = rerun.first_outdated(self.graph, &self.outcomes);
@@ -238,9 +278,15 @@ fn is_handler(graph: &Graph, path: &str) -> bool {
         return false;
     };
     let section = graph.section(step.section);
-    let leads_here =
-        |node| section.edges(node).iter().any(|it| it == (EdgeKind::OnFailure, step.node));
-    graph.condition(step.section, step.node).is_some_and(|it| it.finalizer.is_some())
+    let leads_here = |node| {
+        section
+            .edges(node)
+            .iter()
+            .any(|it| it == (EdgeKind::OnFailure, step.node))
+    };
+    graph
+        .condition(step.section, step.node)
+        .is_some_and(|it| it.finalizer.is_some())
         || section.nodes().any(leads_here)
 }
 
@@ -256,8 +302,10 @@ fn enclosing_items(path: &str) -> impl Iterator<Item = (Arc<str>, u32)> {
 impl RerunSet {
     fn check_mark(&self, step: &str, outcomes: &StepOutcomes) -> Result<(), MarkError> {
         let path = step.to_owned();
-        let has_failed =
-            !matches!(outcomes.get(step), StepOutcome::Succeeded | StepOutcome::Skipped);
+        let has_failed = !matches!(
+            outcomes.get(step),
+            StepOutcome::Succeeded | StepOutcome::Skipped
+        );
         if !has_failed && !outcomes.was_marked(step) {
             return Err(MarkError::NotFailed { path });
         }
@@ -276,10 +324,15 @@ impl RerunSet {
     fn protect(&mut self, path: &Arc<str>) -> Result<(), RetryError> {
         let is_removed = self.changes.as_ref().is_some_and(|changes| {
             !changes.has_step(path)
-                && !changes.regenerated_non_idempotent.contains(&wildcard_path(path))
+                && !changes
+                    .regenerated_non_idempotent
+                    .contains(&wildcard_path(path))
         });
         let is_affected = self.follows_selection(path)
-            || self.changes.as_ref().is_some_and(|changes| changes.is_affected(path));
+            || self
+                .changes
+                .as_ref()
+                .is_some_and(|changes| changes.is_affected(path));
         if is_removed || !is_affected {
             return Ok(());
         }
@@ -295,8 +348,10 @@ impl RerunSet {
     /// they ended then.
     fn first_outdated(&self, graph: &Graph, outcomes: &StepOutcomes) -> Option<OutdatedStep> {
         let changes = self.changes.as_ref()?;
-        let mut successful =
-            self.protected.iter().filter(|path| outcomes.get(path) == StepOutcome::Succeeded);
+        let mut successful = self
+            .protected
+            .iter()
+            .filter(|path| outcomes.get(path) == StepOutcome::Succeeded);
         successful.find_map(|path| {
             let mut reasons = changes.own_reasons(path);
             if reasons.is_empty() {
@@ -309,15 +364,20 @@ impl RerunSet {
                 reasons.push(PlanReason::DependsOnRerun);
             }
             let root_cause = changes.root_cause(path, &reasons);
-            Some(OutdatedStep { path: path.clone(), reasons, root_cause })
+            Some(OutdatedStep {
+                path: path.clone(),
+                reasons,
+                root_cause,
+            })
         })
     }
 
     /// Whether something runs again in items that ended identically.
     fn intersects(&self, repeated: &RepeatedFrames) -> bool {
         let key = |item| (repeated.composite.clone(), item);
-        let mut items =
-            self.items.range(key(repeated.first_index)..key(repeated.first_index + repeated.count));
+        let mut items = self
+            .items
+            .range(key(repeated.first_index)..key(repeated.first_index + repeated.count));
         items.next().is_some()
             || self.loops.contains_key(&repeated.composite)
             || self.contains(&repeated.composite)
@@ -343,7 +403,9 @@ impl RerunSet {
     }
 
     fn is_later_iteration(&self, path: &str) -> bool {
-        let Some((composite, key)) = path.rsplit_once('.') else { return false };
+        let Some((composite, key)) = path.rsplit_once('.') else {
+            return false;
+        };
         let first = self.loops.get(composite);
         first.is_some_and(|first| key.parse().is_ok_and(|iteration: u32| iteration > *first))
     }
@@ -360,11 +422,13 @@ impl RetryPlan {
         unfold(entry, &mut |entry| match entry {
             RunLogEntry::Node(node) if self.marks.contains(&node.path) => {
                 self.summary.push_marked(&node.path);
-                self.steps.insert(node.path.clone(), encode(self.marks.apply(node)));
+                self.steps
+                    .insert(node.path.clone(), encode(self.marks.apply(node)));
                 Ok(())
             }
             RunLogEntry::Node(node) => {
-                self.summary.push(&node, &self.rerun, self.selection.covers(&node.path));
+                self.summary
+                    .push(&node, &self.rerun, self.selection.covers(&node.path));
                 self.import(node)
             }
             RunLogEntry::Frame(_) | RunLogEntry::Repeated(_) => Ok(()),
@@ -381,15 +445,25 @@ impl RetryPlan {
     }
 
     fn import_range(&mut self, mut repeated: RepeatedFrames) -> Result<(), ArchiveDecodeError> {
-        let ran = repeated.nodes.iter().filter(|node| !node.attempts.is_empty()).count();
+        let ran = repeated
+            .nodes
+            .iter()
+            .filter(|node| !node.attempts.is_empty())
+            .count();
         self.reused_count += ran as u64 * u64::from(repeated.count);
         for node in &repeated.nodes {
-            let path = format!("{}.{}.{}", repeated.composite, repeated.first_index, node.path);
+            let path = format!(
+                "{}.{}.{}",
+                repeated.composite, repeated.first_index, node.path
+            );
             self.summary.push_reused(&path, repeated.count.into());
         }
         // The labels can be derived from the map's list.
         repeated.labels.clear();
-        let (key, mut record) = (range_key(&repeated.composite, repeated.first_index), Vec::new());
+        let (key, mut record) = (
+            range_key(&repeated.composite, repeated.first_index),
+            Vec::new(),
+        );
         encode_entry(&RunLogEntry::Repeated(repeated), &mut record);
         self.steps.insert(key.into(), record);
         Ok(())
@@ -405,7 +479,11 @@ impl RetryPlan {
                 let is_needed =
                     self.rerun.contains(&node.path) || self.non_idempotent.has_executed(&node);
                 let is_missing = is_needed && !self.steps.contains_key(&node.path);
-                if is_missing { self.import(node) } else { Ok(()) }
+                if is_missing {
+                    self.import(node)
+                } else {
+                    Ok(())
+                }
             }
             RunLogEntry::Node(_) | RunLogEntry::Frame(_) | RunLogEntry::Repeated(_) => Ok(()),
         })
@@ -422,7 +500,12 @@ impl RetryPlan {
     /// steps are evaluated again, as are stubs and composites, which have no attempts.
     fn import(&mut self, mut node: NodeRecord) -> Result<(), ArchiveDecodeError> {
         let runs_again = self.rerun.contains(&node.path);
-        if self.rerun.changes.as_ref().is_some_and(|changes| !changes.has_step(&node.path)) {
+        if self
+            .rerun
+            .changes
+            .as_ref()
+            .is_some_and(|changes| !changes.has_step(&node.path))
+        {
             return Ok(());
         }
         if node.status == NodeStatus::Cancelled && !node.attempts.is_empty() && !runs_again {
@@ -431,10 +514,15 @@ impl RetryPlan {
         }
         let has_result = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
         let is_reused = has_result && !runs_again;
-        let is_cache_hit =
-            node.outputs.iter().any(|(name, _)| OutputKind::CacheStatus.matches(name));
+        let is_cache_hit = node
+            .outputs
+            .iter()
+            .any(|(name, _)| OutputKind::CacheStatus.matches(name));
         // A new run needs approvals, waits, children and marks of its own.
-        let is_marked = node.outputs.iter().any(|(key, _)| OutputKind::SuccessMark.matches(key));
+        let is_marked = node
+            .outputs
+            .iter()
+            .any(|(key, _)| OutputKind::SuccessMark.matches(key));
         let has_waited = self.source.is_none() && (node.has_result_without_attempt() || is_marked);
         if node.attempts.is_empty()
             && !(is_reused && (node.status == NodeStatus::Failed || is_cache_hit || has_waited))
@@ -444,10 +532,14 @@ impl RetryPlan {
         self.reused_count += u64::from(is_reused && node.status == NodeStatus::Succeeded);
         if is_reused {
             self.stored_results.extend(StoredResult::of_step(&node));
-            let trace =
-                node.outputs.iter().find(|(key, _)| OutputKind::Trace.matches(key)).cloned();
+            let trace = node
+                .outputs
+                .iter()
+                .find(|(key, _)| OutputKind::Trace.matches(key))
+                .cloned();
             let step = node.path.clone();
-            self.traces.extend(trace.map(|(key, value)| StoredResult { step, key, value }));
+            self.traces
+                .extend(trace.map(|(key, value)| StoredResult { step, key, value }));
         } else {
             node.status = NodeStatus::Waiting;
             node.reason = Arc::default();
@@ -460,8 +552,10 @@ impl RetryPlan {
                 return Ok(());
             }
             node.attempts.clear();
-            node.outputs.retain(|(name, _)| !OutputKind::CacheStatus.matches(name));
-            node.outputs.push(artifact::cache_hit_status(source, &node.path));
+            node.outputs
+                .retain(|(name, _)| !OutputKind::CacheStatus.matches(name));
+            node.outputs
+                .push(artifact::cache_hit_status(source, &node.path));
             node.outputs.sort_by(|a, b| a.0.cmp(&b.0));
         }
         self.steps.insert(node.path.clone(), encode(node));
@@ -481,7 +575,10 @@ impl RetryPlan {
     /// All tasks of a changed graph, in order of declaration: whether they run, and why.
     pub fn tasks(&self) -> impl Iterator<Item = TaskPlan> {
         self.rerun.changes.iter().flat_map(|changes| {
-            changes.tasks.iter().map(|path| self.summary.task_plan(path, changes))
+            changes
+                .tasks
+                .iter()
+                .map(|path| self.summary.task_plan(path, changes))
         })
     }
 

@@ -80,13 +80,17 @@ impl StepOutcomes {
     /// Also looks for the given paths.
     pub fn new(graph: &Graph, paths: &BTreeSet<String>) -> Self {
         let non_idempotent =
-            (0..).map(SectionNo).zip(&graph.sections).flat_map(|(number, section)| {
-                let is_non_idempotent = move |node: &NodeNo| graph.runs_once(section.kind(*node));
-                section
-                    .nodes()
-                    .filter(is_non_idempotent)
-                    .map(move |node| wildcard_path(&graph.path(number, node, &[])))
-            });
+            (0..)
+                .map(SectionNo)
+                .zip(&graph.sections)
+                .flat_map(|(number, section)| {
+                    let is_non_idempotent =
+                        move |node: &NodeNo| graph.runs_once(section.kind(*node));
+                    section
+                        .nodes()
+                        .filter(is_non_idempotent)
+                        .map(move |node| wildcard_path(&graph.path(number, node, &[])))
+                });
         let mut outcomes = StepOutcomes {
             unmatched: paths.clone(),
             non_idempotent: NonIdempotentSteps(non_idempotent.collect()),
@@ -158,9 +162,15 @@ impl StepOutcomes {
 
     /// Whether the frame around a step is one to look into.
     fn is_marked(&self, path: &str) -> bool {
-        let Some((frame, _)) = path.rsplit_once('.') else { return true };
-        let Some((composite, key)) = frame.rsplit_once('.') else { return true };
-        self.frames.get(composite).is_some_and(|keys| keys.contains(key))
+        let Some((frame, _)) = path.rsplit_once('.') else {
+            return true;
+        };
+        let Some((composite, key)) = frame.rsplit_once('.') else {
+            return true;
+        };
+        self.frames
+            .get(composite)
+            .is_some_and(|keys| keys.contains(key))
     }
 
     /// Notes every frame that the path leads through.
@@ -191,7 +201,11 @@ impl StepOutcomes {
 
     /// The keys of the frames of a composite in which something did not succeed.
     pub fn frames(&self, composite: &str) -> impl Iterator<Item = &str> {
-        self.frames.get(composite).into_iter().flatten().map(|key| &**key)
+        self.frames
+            .get(composite)
+            .into_iter()
+            .flatten()
+            .map(|key| &**key)
     }
 
     /// A selected path that is not in the run.

@@ -39,14 +39,23 @@ pub(super) fn rerun_set(
     let (causes, mut selected) = match selection {
         RetrySelection::Failed => (Causes::Failed, BTreeSet::new()),
         RetrySelection::AllFailed => (Causes::AllFailed, BTreeSet::new()),
-        RetrySelection::Named(paths) => {
-            (Causes::Cancelled, paths.iter().map(String::as_str).collect())
-        }
+        RetrySelection::Named(paths) => (
+            Causes::Cancelled,
+            paths.iter().map(String::as_str).collect(),
+        ),
     };
     // The result of a marked step changes, as if it ran again.
     selected.extend(marks.paths().map(String::as_str));
-    let mut search = RerunSearch { graph, outcomes, selected, changes, rerun: RerunSet::default() };
-    search.search_frame(SectionNo(0), &[], causes).then_some(search.rerun)
+    let mut search = RerunSearch {
+        graph,
+        outcomes,
+        selected,
+        changes,
+        rerun: RerunSet::default(),
+    };
+    search
+        .search_frame(SectionNo(0), &[], causes)
+        .then_some(search.rerun)
 }
 
 impl RerunSearch<'_> {
@@ -57,7 +66,10 @@ impl RerunSearch<'_> {
         let path = |node: NodeNo| graph.path(number, node, indices);
         let led_to_fail = self.led_to_fail(number, indices);
         let (mut sources, mut rerun_nodes) = (Vec::new(), BTreeSet::new());
-        for node in section.nodes().filter(|node| !section.kind(*node).is_terminal()) {
+        for node in section
+            .nodes()
+            .filter(|node| !section.kind(*node).is_terminal())
+        {
             let path = path(node);
             let is_unhandled = || !section.has_on_failure(node) || led_to_fail.contains(&node);
             let is_cause = match outcomes.get(&path) {
@@ -72,7 +84,9 @@ impl RerunSearch<'_> {
                 // Only by name: the task must not be started twice automatically.
                 StepOutcome::Unknown | StepOutcome::Succeeded | StepOutcome::Skipped => false,
             };
-            let is_changed = self.changes.is_some_and(|changes| changes.is_changed(&path));
+            let is_changed = self
+                .changes
+                .is_some_and(|changes| changes.is_changed(&path));
             let is_selected = self.selected.contains(&*path)
                 || is_changed && !outcomes.is_executed_non_idempotent(&path);
             let is_source = match section.kind(node) {
@@ -110,7 +124,9 @@ impl RerunSearch<'_> {
         }
         let is_composite = |node: &NodeNo| matches!(section.kind(*node), NodeKind::Composite(_));
         self.rerun.reopens_composites |= rerun_nodes.iter().any(is_composite);
-        self.rerun.paths.extend(rerun_nodes.into_iter().map(|node| path(node).into()));
+        self.rerun
+            .paths
+            .extend(rerun_nodes.into_iter().map(|node| path(node).into()));
         has_sources
     }
 
@@ -124,7 +140,9 @@ impl RerunSearch<'_> {
         causes: Causes,
     ) -> bool {
         let composite = self.graph.composite(composite);
-        let is_changed = self.changes.is_some_and(|changes| changes.is_partly_changed(path));
+        let is_changed = self
+            .changes
+            .is_some_and(|changes| changes.is_partly_changed(path));
         // Cancelled: some frames never started. Failed without frames: its parameter was missing.
         let mut is_source = is_changed
             || is_cause
@@ -133,7 +151,10 @@ impl RerunSearch<'_> {
         self.rerun.continues_composites |= self.outcomes.get(path) == StepOutcome::Cancelled;
         let outcomes = self.outcomes;
         let frames = outcomes.frames(path).flat_map(|key| {
-            composite.frames_with_key(key).into_iter().map(move |(frame, body)| (key, frame, body))
+            composite
+                .frames_with_key(key)
+                .into_iter()
+                .map(move |(frame, body)| (key, frame, body))
         });
         for (key, frame, body) in frames {
             let indices: Vec<u32> = indices.iter().copied().chain([frame]).collect();
@@ -148,7 +169,9 @@ impl RerunSearch<'_> {
             } else if is_cause || causes == Causes::AllFailed {
                 self.search_frame(body, &indices, causes)
             } else {
-                let has_changes = self.changes.is_some_and(|changes| !changes.instances.is_empty());
+                let has_changes = self
+                    .changes
+                    .is_some_and(|changes| !changes.instances.is_empty());
                 (has_changes || !self.selected.is_empty())
                     && self.search_frame(body, &indices, Causes::Cancelled)
             };
@@ -159,7 +182,9 @@ impl RerunSearch<'_> {
             }
         }
         if let Some(reducer) = composite.reducer().filter(|_| is_source) {
-            self.rerun.paths.insert(format!("{path}.{}", composite.frame_key(0, reducer)).into());
+            self.rerun
+                .paths
+                .insert(format!("{path}.{}", composite.frame_key(0, reducer)).into());
         }
         is_source
     }

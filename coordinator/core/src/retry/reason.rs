@@ -53,11 +53,18 @@ pub enum FileChange {
 impl PlanReason {
     /// Whether the cause lies in another step.
     pub(super) fn is_inherited(&self) -> bool {
-        matches!(self, Self::DependsOn(_) | Self::DependsOnRerun | Self::FollowsAllSteps)
+        matches!(
+            self,
+            Self::DependsOn(_) | Self::DependsOnRerun | Self::FollowsAllSteps
+        )
     }
 
     pub fn join(reasons: &[PlanReason]) -> String {
-        reasons.iter().map(PlanReason::to_string).collect::<Vec<_>>().join(", ")
+        reasons
+            .iter()
+            .map(PlanReason::to_string)
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 }
 

@@ -55,7 +55,9 @@ struct Instances {
 
 impl PlanSummary {
     pub fn push(&mut self, node: &NodeRecord, rerun_set: &RerunSet, is_selected: bool) {
-        let Some(changes) = &rerun_set.changes else { return };
+        let Some(changes) = &rerun_set.changes else {
+            return;
+        };
         let instances = self.steps.entry(wildcard_path(&node.path)).or_default();
         for reason in changes.instances.get(&node.path).into_iter().flatten() {
             let listed = &mut instances.changed_inputs;
@@ -89,19 +91,26 @@ impl PlanSummary {
 
     pub fn task_plan(&self, path: &str, changes: &GraphChanges) -> TaskPlan {
         let instances = self.steps.get(path).cloned().unwrap_or_default();
-        let growth = changes.enclosing_list(path).map_or(0, |(_, edit)| edit.growth);
-        let (reused, rerun) = (instances.reused, instances.rerun.saturating_add_signed(growth));
+        let growth = changes
+            .enclosing_list(path)
+            .map_or(0, |(_, edit)| edit.growth);
+        let (reused, rerun) = (
+            instances.reused,
+            instances.rerun.saturating_add_signed(growth),
+        );
         let changed = [changes.reasons_for(path), instances.changed_inputs].concat();
         let because = |reason| vec![reason];
         let (action, mut reasons) = match (rerun > 0, reused + instances.failed > 0) {
             (false, _) if instances.marked > 0 => (TaskAction::Reuse, Vec::new()),
-            (false, true) if !changed.is_empty() => {
-                (TaskAction::Reuse, because(PlanReason::NotIdempotent(changed)))
-            }
+            (false, true) if !changed.is_empty() => (
+                TaskAction::Reuse,
+                because(PlanReason::NotIdempotent(changed)),
+            ),
             _ if !changed.is_empty() => (TaskAction::Run, changed),
-            (true, _) => {
-                (TaskAction::Run, because(instances.reason.unwrap_or(PlanReason::NewItem)))
-            }
+            (true, _) => (
+                TaskAction::Run,
+                because(instances.reason.unwrap_or(PlanReason::NewItem)),
+            ),
             (false, true) if instances.failed > 0 => {
                 (TaskAction::Reuse, because(PlanReason::FailedButNotSelected))
             }
@@ -115,13 +124,21 @@ impl PlanSummary {
             (false, false) => (TaskAction::Run, because(PlanReason::NotReached)),
         };
         reasons.extend((instances.marked > 0).then_some(PlanReason::MarkedSucceeded));
-        TaskPlan { path: path.to_owned(), action, reused, rerun, reasons }
+        TaskPlan {
+            path: path.to_owned(),
+            action,
+            reused,
+            rerun,
+            reasons,
+        }
     }
 
     /// Whether the nearest enclosing step that the earlier run reached ends as it did then, like a
     /// conditional that took another branch.
     fn is_in_settled_step(&self, path: &str) -> bool {
-        let nearest = enclosing(path).filter_map(|step| self.steps.get(step)).last();
+        let nearest = enclosing(path)
+            .filter_map(|step| self.steps.get(step))
+            .last();
         nearest.is_some_and(|step| step.rerun + step.failed == 0)
     }
 }

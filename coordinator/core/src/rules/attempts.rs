@@ -50,7 +50,10 @@ impl RunTurn<'_> {
 
     /// Whether the node's task may be retried automatically.
     pub(super) fn may_retry(&self, row: u32) -> bool {
-        !self.is_stopped(row) && self.task(row).is_some_and(|task| !task.guarantees.at_most_once)
+        !self.is_stopped(row)
+            && self
+                .task(row)
+                .is_some_and(|task| !task.guarantees.at_most_once)
     }
 
     /// The total number of attempts that the task may use.
@@ -78,7 +81,10 @@ impl RunTurn<'_> {
 
     /// Sets a timer, after which the node is ready again.
     pub(super) fn back_off(&mut self, row: u32, delay: Span) {
-        let event = TimerEvent::Backoff { run: self.run.number, node: row };
+        let event = TimerEvent::Backoff {
+            run: self.run.number,
+            node: row,
+        };
         let timer = self.timers.set(self.entry.now + delay, event);
         if let Some(wait) = self.run.waits.get_mut(&row) {
             wait.next_poll = Some(self.entry.wall.plus(delay));

@@ -65,7 +65,9 @@ impl RunTurn<'_> {
             self.run.is_abandoned = true;
             self.run.is_force_cancelled = true;
         } else {
-            self.run.stop = Some(StopReason::StateLimit { limit: self.ruleset.state_limit() });
+            self.run.stop = Some(StopReason::StateLimit {
+                limit: self.ruleset.state_limit(),
+            });
         }
         self.run.agenda.push(AgendaItem::Sweep { row: 0 });
         self.touch();
@@ -133,11 +135,17 @@ impl RunTurn<'_> {
     /// Gives the room that ended items have left to the maps that wait for it, in turn. The turn goes
     /// from newer to older ones, so that new maps cannot keep it.
     pub(super) fn resume_throttled_map(&mut self) {
-        let Some(newest) = self.run.throttled_maps.last() else { return };
+        let Some(newest) = self.run.throttled_maps.last() else {
+            return;
+        };
         if !self.has_room_for_items() {
             return;
         }
-        let older = self.run.throttled_maps.range(..self.run.last_resumed_map).next_back();
+        let older = self
+            .run
+            .throttled_maps
+            .range(..self.run.last_resumed_map)
+            .next_back();
         let group = *older.unwrap_or(newest);
 
         self.run.throttled_maps.remove(&group);

@@ -102,9 +102,9 @@ impl RunTurn<'_> {
         let (is_map, list) = (self.run.composite(row).is_map(), row.items.raw_json());
         let next_item = match row.retried.first() {
             _ if row.open >= max_open_frames => None,
-            Some(item) if is_map => {
-                row.item_span(*item).map(|(start, end)| (*item, start, end, row.cursor))
-            }
+            Some(item) if is_map => row
+                .item_span(*item)
+                .map(|(start, end)| (*item, start, end, row.cursor)),
             Some(item) => Some((*item, 0, list.len() as u32, row.cursor)),
             None if row.next >= row.count || row.is_truncated() => None,
             None if row.is_reducing => Some((row.next, 0, 0, 0)),
@@ -132,17 +132,29 @@ impl RunTurn<'_> {
         row.open += 1;
         row.cursor = next_cursor;
         let (is_halted, node) = (row.is_halted, row.node);
-        let indices: Arc<[u32]> =
-            row.indices.iter().copied().chain(std::iter::once(item)).collect();
+        let indices: Arc<[u32]> = row
+            .indices
+            .iter()
+            .copied()
+            .chain(std::iter::once(item))
+            .collect();
         let body = self.run.body(self.run.groups.get(group), item);
         self.run.agenda.push(AgendaItem::OpenFrames { group });
         let frame = self.open_frame(body, group, (item, start, end), indices);
         self.bind_item(frame);
         if is_halted {
-            self.run.frames.get_mut(frame).flags.set(FrameFlags::STOPPED);
+            self.run
+                .frames
+                .get_mut(frame)
+                .flags
+                .set(FrameFlags::STOPPED);
         }
         if self.is_in_finalizer(node) {
-            self.run.frames.get_mut(frame).flags.set(FrameFlags::IN_FINALIZER);
+            self.run
+                .frames
+                .get_mut(frame)
+                .flags
+                .set(FrameFlags::IN_FINALIZER);
         }
     }
 
@@ -188,7 +200,11 @@ impl RunTurn<'_> {
                 self.run.nodes.get_mut(node).view = ValueView::default();
             }
         }
-        self.run.free_frames.entry(section.0).or_default().push(frame);
+        self.run
+            .free_frames
+            .entry(section.0)
+            .or_default()
+            .push(frame);
         // A frame that stopped itself after a failure has failed; it was not cancelled.
         let is_failed = flags.has(FrameFlags::FAILED);
         let stopped_itself = is_failed && flags.has(FrameFlags::STOPPED) && self.run.stop.is_none();
@@ -239,7 +255,11 @@ impl RunTurn<'_> {
         let has_succeeded =
             !row.flags.has(FrameFlags::FAILED) && !row.flags.has(FrameFlags::CANCELLED);
         // The plan of a retry has an entry for each step of such a frame.
-        let plan_bytes = if has_succeeded { 0 } else { footprint::ENTRY * u64::from(length) };
+        let plan_bytes = if has_succeeded {
+            0
+        } else {
+            footprint::ENTRY * u64::from(length)
+        };
         let group = self.run.groups.get_mut(row.group);
         group.has_results |= !result.is_empty();
         let mut block = None;
@@ -264,12 +284,20 @@ impl RunTurn<'_> {
         let block = block.unwrap_or_else(|| {
             let block = self.run.ended_nodes.len() as u32;
             for node in first..first + length {
-                self.run.ended_nodes.push(NodeSummary::from_row(self.run.nodes.get(node)));
+                self.run
+                    .ended_nodes
+                    .push(NodeSummary::from_row(self.run.nodes.get(node)));
             }
             block
         });
-        let range =
-            ItemRange { first: item, count: 1, block, is_distinct, ended_at: ended, result };
+        let range = ItemRange {
+            first: item,
+            count: 1,
+            block,
+            is_distinct,
+            ended_at: ended,
+            result,
+        };
         let index = group.ranges.push(range);
         group.index_range(item, index);
         // Even if the block is shared, the run log has it once for each range.
@@ -364,7 +392,10 @@ impl RunRow {
     /// How a composite ends, once all of its frames have ended.
     pub(super) fn final_status(&self, group: &GroupRow) -> (NodeStatus, EndReason) {
         let failing = group.failing_items.len();
-        let is_allowed = self.composite(group).allowance().is_some_and(|it| it.allows(failing));
+        let is_allowed = self
+            .composite(group)
+            .allowance()
+            .is_some_and(|it| it.allows(failing));
         let tolerated = if is_allowed { failing as u32 } else { 0 };
         match (group.cancelled, group.failed - tolerated) {
             (0, 0) if tolerated > 0 => (NodeStatus::Succeeded, EndReason::FailuresAllowed),
@@ -394,14 +425,25 @@ pub(super) struct InitialFrames {
 impl InitialFrames {
     /// The footprint of their group. A map shares its list with the value that it comes from.
     fn footprint(&self, composite: &Composite) -> u64 {
-        let branch_value = if composite.is_map() { 0 } else { self.items.raw_json().len() };
+        let branch_value = if composite.is_map() {
+            0
+        } else {
+            self.items.raw_json().len()
+        };
         let indexes = footprint::ITEM * u64::from(self.end - self.first);
         footprint::GROUP + indexes + footprint::of_new_view(&self.inputs) + branch_value as u64
     }
 
     fn range(first: u32, end: u32) -> Self {
         let (items, inputs) = (Value::from_raw_json(""), ValueView::default());
-        InitialFrames { first, end, items, cursor: 0, inputs, failure: None }
+        InitialFrames {
+            first,
+            end,
+            items,
+            cursor: 0,
+            inputs,
+            failure: None,
+        }
     }
 }
 
@@ -415,26 +457,45 @@ fn initial_frames(
     let frames = match &composite.mode {
         CompositeMode::Map { .. } => {
             let request = run.items_request(row).ok_or(EndReason::NoParameter)?;
-            let items = request.inline_list().or_else(|| run.lists.get(&request.digest()));
-            let Some(items) = items.cloned() else { return Ok(None) };
+            let items = request
+                .inline_list()
+                .or_else(|| run.lists.get(&request.digest()));
+            let Some(items) = items.cloned() else {
+                return Ok(None);
+            };
             let end = json_list::count(items.raw_json()).ok_or(EndReason::NotAList)?;
             let cursor = json_list::first_cursor(items.raw_json()).ok_or(EndReason::NotAList)?;
-            InitialFrames { items, cursor, ..InitialFrames::range(0, end) }
+            InitialFrames {
+                items,
+                cursor,
+                ..InitialFrames::range(0, end)
+            }
         }
         CompositeMode::Parallel { branches, .. } => InitialFrames::range(0, branches.len() as u32),
-        CompositeMode::Nested { arguments: with, .. } => InitialFrames {
+        CompositeMode::Nested {
+            arguments: with, ..
+        } => InitialFrames {
             inputs: resolve_arguments(run, row, with)?,
             ..InitialFrames::range(0, 1)
         },
-        CompositeMode::Dynamic { arguments: with, .. } => {
+        CompositeMode::Dynamic {
+            arguments: with, ..
+        } => {
             let source = run.section_source(row).ok_or(EndReason::NoParameter)?;
             let inputs = resolve_arguments(run, row, with)?;
             match composite.dynamic_frame(Digest::of(source.raw_json().as_bytes())) {
-                Some(frame) => InitialFrames { inputs, ..InitialFrames::range(frame, frame + 1) },
+                Some(frame) => InitialFrames {
+                    inputs,
+                    ..InitialFrames::range(frame, frame + 1)
+                },
                 None => return Ok(None),
             }
         }
-        CompositeMode::Conditional { parameter, branches, has_default } => {
+        CompositeMode::Conditional {
+            parameter,
+            branches,
+            has_default,
+        } => {
             let items =
                 with_views(&scope::find(run, row, parameter).ok_or(EndReason::NoParameter)?);
             let frames = match choose_branch(&items, branches, *has_default) {
@@ -476,7 +537,9 @@ fn choose_branch(value: &Value, branches: &[Branch], has_default: bool) -> Optio
     };
     let is_match = |branch: &Branch| [json, &bare, python].contains(&branch.name.as_str());
     let index = branches[..last].iter().position(is_match);
-    index.or(has_default.then_some(last)).map(|index| index as u32)
+    index
+        .or(has_default.then_some(last))
+        .map(|index| index as u32)
 }
 
 impl RunTurn<'_> {
@@ -484,7 +547,12 @@ impl RunTurn<'_> {
     pub(super) fn has_next_iteration(&self, frame: u32) -> bool {
         let row = self.run.frames.get(frame);
         let group = self.run.groups.get(row.group);
-        let CompositeMode::Loop { max_iterations, break_on, .. } = &self.run.mode(group) else {
+        let CompositeMode::Loop {
+            max_iterations,
+            break_on,
+            ..
+        } = &self.run.mode(group)
+        else {
             return false;
         };
         let is_true = |name: &String| {
@@ -503,7 +571,9 @@ impl RunTurn<'_> {
     /// first iteration without a result ends the loop as cancelled.
     fn continues_when_halted(&self, frame: u32) -> bool {
         let row = self.run.frames.get(frame);
-        let Some(imported) = &self.run.imported else { return false };
+        let Some(imported) = &self.run.imported else {
+            return false;
+        };
         let next = || format!("{}.{}.", self.run.composite_path(row.group), row.item + 1);
         self.run.groups.get(row.group).is_halted
             && self.run.may_reuse_results()
@@ -570,7 +640,9 @@ impl RunRow {
     /// What determines the items of the map at `row`; None for any other node, and if a parameter
     /// is missing.
     pub fn items_request(&self, row: u32) -> Option<ItemsRequest> {
-        ItemsRequest::new(self.composite_at(row)?.items()?, |name| scope::find(self, row, name))
+        ItemsRequest::new(self.composite_at(row)?.items()?, |name| {
+            scope::find(self, row, name)
+        })
     }
 
     /// The frame in which the composite at `row` runs the section that was compiled from `source`.
@@ -579,7 +651,9 @@ impl RunRow {
     }
 
     pub fn composite_at(&self, row: u32) -> Option<&Composite> {
-        let NodeKind::Composite(composite) = self.kind(row) else { return None };
+        let NodeKind::Composite(composite) = self.kind(row) else {
+            return None;
+        };
         Some(self.graph.graph.composite(composite))
     }
 

@@ -30,7 +30,9 @@ impl RunRow {
 impl RunTurn<'_> {
     /// Requests the evaluation of the node's condition, or starts the node if it has none.
     pub(super) fn check_condition(&mut self, row: u32) {
-        let Some(condition) = self.run.condition(row) else { return self.start_node(row) };
+        let Some(condition) = self.run.condition(row) else {
+            return self.start_node(row);
+        };
         if condition.when.is_none() {
             return self.end_node(row, NodeStatus::Skipped, EndReason::Disabled, NONE);
         }
@@ -40,7 +42,10 @@ impl RunTurn<'_> {
     /// Makes an approval node wait for a user.
     pub(super) fn await_approval(&mut self, row: u32) {
         self.run.awaiting_approval.insert(row);
-        self.out.effects.push(Effect::AwaitsApproval { run: self.run.number, node: row });
+        self.out.effects.push(Effect::AwaitsApproval {
+            run: self.run.number,
+            node: row,
+        });
         self.request_decision(row);
         self.report_status(row, NodeStatus::Waiting, NodeStatus::Waiting);
     }
@@ -57,7 +62,10 @@ impl RunTurn<'_> {
         node.flags.set(NodeFlags::DECIDING);
         node.at = *self.ready_sequence;
         self.run.deciding.insert(row);
-        self.out.effects.push(Effect::Decide { run: self.run.number, node: row });
+        self.out.effects.push(Effect::Decide {
+            run: self.run.number,
+            node: row,
+        });
     }
 
     /// Applies the decision for a pending request.
@@ -72,8 +80,11 @@ impl RunTurn<'_> {
                 self.finish_wait(row, NodeStatus::Failed, error);
             }
             NodeDecision::Approval(approval) => {
-                let status =
-                    if approval.is_approved { NodeStatus::Succeeded } else { NodeStatus::Failed };
+                let status = if approval.is_approved {
+                    NodeStatus::Succeeded
+                } else {
+                    NodeStatus::Failed
+                };
                 let path: Arc<str> = self.run.path(row).into();
                 let text = path.len() + approval.user.len() + approval.comment.len();
                 self.charge(2 * footprint::ENTRY + text as u64);
@@ -115,7 +126,9 @@ impl RunTurn<'_> {
     /// overrides its join may not have been reached at all.
     fn is_bypassed_when_false(&self, row: u32) -> bool {
         let (section, node) = self.run.locate(row);
-        let Some(condition) = self.run.condition(row) else { return true };
+        let Some(condition) = self.run.condition(row) else {
+            return true;
+        };
         let overrides_join =
             !condition.referenced_steps.is_empty() || condition.finalizer.is_some();
         let is_head = self.run.graph.graph.section(section).is_head(node);

@@ -24,7 +24,15 @@ impl RunTurn<'_> {
         let fails_fast = group != NONE && self.run.composite(self.run.groups.get(group)).fail_fast;
         if fails_fast && !is_tolerated {
             self.halt_group(group);
-        } else if remaining > 0 && self.run.graph.graph.fail_fast.binary_search(&section).is_ok() {
+        } else if remaining > 0
+            && self
+                .run
+                .graph
+                .graph
+                .fail_fast
+                .binary_search(&section)
+                .is_ok()
+        {
             self.halt_frame(frame);
         }
     }
@@ -37,7 +45,9 @@ impl RunTurn<'_> {
             return false;
         }
         let composite = graph.graph.composite(self.run.groups.get(group).composite);
-        let Some(allowance) = composite.allowance() else { return false };
+        let Some(allowance) = composite.allowance() else {
+            return false;
+        };
         let failing = &mut self.run.groups.get_mut(group).failing_items;
         failing.insert(item);
         allowance.allows(failing.len())
@@ -52,7 +62,11 @@ impl RunTurn<'_> {
 
     /// The end reason of a node for which [`RunTurn::is_stopped`] holds.
     pub(super) fn stop_reason(&self) -> EndReason {
-        if self.run.stop.is_some() { EndReason::RunStopped } else { EndReason::FailFast }
+        if self.run.stop.is_some() {
+            EndReason::RunStopped
+        } else {
+            EndReason::FailFast
+        }
     }
 
     /// Whether the node continues after a stop: it is a failure handler or a finalizer.
@@ -75,12 +89,20 @@ impl RunTurn<'_> {
         if !self.run.may_reuse_results() {
             self.truncate_group(group);
         }
-        self.run.agenda.push(AgendaItem::HaltFrames { group, frame: 0 });
+        self.run
+            .agenda
+            .push(AgendaItem::HaltFrames { group, frame: 0 });
     }
 
     fn halt_frame(&mut self, frame: u32) {
-        self.run.frames.get_mut(frame).flags.set(FrameFlags::STOPPED);
-        self.run.agenda.push(AgendaItem::HaltNodes { frame, from: 0 });
+        self.run
+            .frames
+            .get_mut(frame)
+            .flags
+            .set(FrameFlags::STOPPED);
+        self.run
+            .agenda
+            .push(AgendaItem::HaltNodes { frame, from: 0 });
     }
 
     pub(super) fn halt_frames(&mut self, group: u32, mut frame: u32, unit_limit: u32) {
@@ -93,7 +115,9 @@ impl RunTurn<'_> {
             scanned += 1;
             self.units += u32::from(scanned % self.ruleset.edges_per_unit == 0);
             if is_in_group || self.units >= unit_limit {
-                self.run.agenda.push(AgendaItem::HaltFrames { group, frame });
+                self.run
+                    .agenda
+                    .push(AgendaItem::HaltFrames { group, frame });
                 if is_in_group {
                     self.halt_frame(frame - 1);
                 }
@@ -116,7 +140,10 @@ impl RunTurn<'_> {
         for no in from..length {
             self.units += u32::from((no + 1) % self.ruleset.edges_per_unit == 0);
             if self.units >= unit_limit {
-                return self.run.agenda.push(AgendaItem::HaltNodes { frame, from: no });
+                return self
+                    .run
+                    .agenda
+                    .push(AgendaItem::HaltNodes { frame, from: no });
             }
             let node = self.run.nodes.get(first + no);
             let is_active = match node.status {
@@ -128,7 +155,10 @@ impl RunTurn<'_> {
             };
             if is_active && !self.is_exempt_from_stop(first + no) {
                 self.units += 1;
-                self.run.agenda.push(AgendaItem::HaltNodes { frame, from: no + 1 });
+                self.run.agenda.push(AgendaItem::HaltNodes {
+                    frame,
+                    from: no + 1,
+                });
                 return self.halt_node(first + no);
             }
         }
@@ -156,7 +186,10 @@ impl RunTurn<'_> {
         node.flags.set(NodeFlags::CANCELLING);
         let fence = dagmar_common::ids::Fence(node.fence);
         if let Some(lease) = self.leases.live(fence) {
-            self.out.effects.push(Effect::Cancel { worker: lease.worker, fence });
+            self.out.effects.push(Effect::Cancel {
+                worker: lease.worker,
+                fence,
+            });
         }
     }
 }

@@ -19,7 +19,11 @@ pub(crate) fn failure_causes(
     }
     let status: Vec<NodeStatus> = section.nodes().map(status).collect();
     let causes = search(section, &status, &fail_nodes, false);
-    if causes.is_empty() { search(section, &status, &fail_nodes, true) } else { causes }
+    if causes.is_empty() {
+        search(section, &status, &fail_nodes, true)
+    } else {
+        causes
+    }
 }
 
 fn search(

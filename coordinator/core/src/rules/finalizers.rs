@@ -53,7 +53,9 @@ impl RunTurn<'_> {
 
     /// Queues the finalizers last on the agenda, because an edge to `fail` may still be pending.
     pub(super) fn schedule_finalizers(&mut self, frame: u32) {
-        self.run.agenda.insert(0, AgendaItem::StartFinalizers { frame, from: 0 });
+        self.run
+            .agenda
+            .insert(0, AgendaItem::StartFinalizers { frame, from: 0 });
     }
 
     /// Starts the finalizers one by one. All of them see the section as it was before the first:
@@ -61,7 +63,9 @@ impl RunTurn<'_> {
     pub(super) fn start_next_finalizer(&mut self, frame: u32, from: u32) {
         let section = self.run.frames.get(frame).section;
         let graph = self.run.graph.clone();
-        let Some(finalizers) = graph.finalizers.get(&section) else { return };
+        let Some(finalizers) = graph.finalizers.get(&section) else {
+            return;
+        };
         if from == 0 {
             let has_failed = self.has_failed_before_finalizers(frame);
             let row = self.run.frames.get_mut(frame);
@@ -78,7 +82,11 @@ impl RunTurn<'_> {
             }
             self.charge(footprint::of_new_view(&result));
             for node in &finalizers.nodes {
-                self.run.nodes.get_mut(first + node.0).flags.set(NodeFlags::EDGE_TAKEN);
+                self.run
+                    .nodes
+                    .get_mut(first + node.0)
+                    .flags
+                    .set(NodeFlags::EDGE_TAKEN);
                 self.extend_view(first + node.0, &result);
                 // This loop cannot yield, since the finalizers must all get the same result.
                 if self.must_yield() {
@@ -86,8 +94,13 @@ impl RunTurn<'_> {
                 }
             }
         }
-        let Some(node) = finalizers.nodes.get(from as usize) else { return };
-        self.run.agenda.push(AgendaItem::StartFinalizers { frame, from: from + 1 });
+        let Some(node) = finalizers.nodes.get(from as usize) else {
+            return;
+        };
+        self.run.agenda.push(AgendaItem::StartFinalizers {
+            frame,
+            from: from + 1,
+        });
         let row = self.run.frames.get(frame).row(*node);
         let waiting = self.run.nodes.get(row);
         // An earlier finalizer may have ended the last edge and already started it.
@@ -120,20 +133,30 @@ impl RunTurn<'_> {
             }
         };
         let is_finalizer = |no| self.run.finalizer(row.row(no)).is_some();
-        section.nodes().any(|no| !section.kind(no).is_terminal() && !is_finalizer(no) && fails(no))
+        section
+            .nodes()
+            .any(|no| !section.kind(no).is_terminal() && !is_finalizer(no) && fails(no))
     }
 
     /// Whether a node whose edges have all ended may proceed; a finalizer may also have to wait
     /// for its section.
     pub(super) fn may_proceed(&self, row: u32) -> bool {
-        let ends_section = self.run.condition(row).is_some_and(|condition| condition.ends_section);
+        let ends_section = self
+            .run
+            .condition(row)
+            .is_some_and(|condition| condition.ends_section);
         !ends_section || self.run.nodes.get(row).flags.has(NodeFlags::EDGE_TAKEN)
     }
 
     /// Whether the node is a finalizer or nested in one.
     pub(super) fn is_in_finalizer(&self, row: u32) -> bool {
         let frame = self.run.nodes.get(row).frame;
-        let is_inside = self.run.frames.get(frame).flags.has(FrameFlags::IN_FINALIZER);
+        let is_inside = self
+            .run
+            .frames
+            .get(frame)
+            .flags
+            .has(FrameFlags::IN_FINALIZER);
         is_inside || self.run.finalizer(row).is_some()
     }
 
@@ -146,7 +169,9 @@ impl RunTurn<'_> {
             let group = self.run.groups.get(frame_row.group);
             return !group.is_halted && self.runs_after_stop(group.node);
         }
-        let Some(finalizer) = self.run.finalizer(row) else { return false };
+        let Some(finalizer) = self.run.finalizer(row) else {
+            return false;
+        };
         let is_match = match self.run.stop {
             Some(StopReason::Cancelled { .. }) => finalizer == FinalizerKind::Always,
             Some(StopReason::TimeLimit | StopReason::StateLimit { .. }) | None => true,
@@ -172,10 +197,15 @@ impl RunTurn<'_> {
         if self.run.finalizer(row).is_none() || self.run.finalizer_timers.contains_key(&row) {
             return;
         }
-        let task_limit =
-            self.run.task_of(row).and_then(|task| self.run.graph.graph.task(task).time_limit);
+        let task_limit = self
+            .run
+            .task_of(row)
+            .and_then(|task| self.run.graph.graph.task(task).time_limit);
         let limit = task_limit.unwrap_or(self.ruleset.finalizer_timeout);
-        let event = TimerEvent::FinalizerTimeLimit { run: self.run.number, node: row };
+        let event = TimerEvent::FinalizerTimeLimit {
+            run: self.run.number,
+            node: row,
+        };
         let timer = self.timers.set(self.entry.now + limit, event);
         self.run.finalizer_timers.insert(row, timer);
     }

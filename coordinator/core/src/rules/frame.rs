@@ -59,7 +59,9 @@ impl RunTurn<'_> {
                 self.run.frames.push(row)
             }
         };
-        self.run.agenda.push(AgendaItem::StartFrame { frame, from: 0 });
+        self.run
+            .agenda
+            .push(AgendaItem::StartFrame { frame, from: 0 });
         if self
             .run
             .graph
@@ -96,12 +98,20 @@ impl RunTurn<'_> {
                     && self.run.condition(first + no.0).is_none()
                     && self.reusable_record(first + no.0).is_none();
                 if !only_enqueues && cursor < length {
-                    self.run.agenda.push(AgendaItem::StartFrame { frame, from: cursor });
+                    self.run.agenda.push(AgendaItem::StartFrame {
+                        frame,
+                        from: cursor,
+                    });
                 }
                 if is_head {
                     self.run_node(first + no.0);
                 } else {
-                    self.end_node(first + no.0, NodeStatus::Skipped, EndReason::NotReached, NONE);
+                    self.end_node(
+                        first + no.0,
+                        NodeStatus::Skipped,
+                        EndReason::NotReached,
+                        NONE,
+                    );
                 }
                 if !only_enqueues {
                     return;
@@ -109,7 +119,10 @@ impl RunTurn<'_> {
                 self.units += 1;
             }
             if self.units >= unit_limit && cursor < length {
-                self.run.agenda.push(AgendaItem::StartFrame { frame, from: cursor });
+                self.run.agenda.push(AgendaItem::StartFrame {
+                    frame,
+                    from: cursor,
+                });
                 return;
             }
         }
@@ -135,13 +148,16 @@ impl RunTurn<'_> {
         self.run.ended = Some(self.entry.wall);
         self.run.last_index = self.entry.index;
         if self.run.time_limit_timer != NONE {
-            self.timers.remove(std::mem::replace(&mut self.run.time_limit_timer, NONE));
+            self.timers
+                .remove(std::mem::replace(&mut self.run.time_limit_timer, NONE));
         }
         // An unfinished sweep would find nothing more to stop.
         self.run.agenda.clear();
         self.touch();
         let (run, index) = (self.run.number, self.entry.index);
-        self.out.effects.push(Effect::Event(RunEvent::RunEnded { run, status, index }));
+        self.out
+            .effects
+            .push(Effect::Event(RunEvent::RunEnded { run, status, index }));
         self.out.effects.push(Effect::Archive { run });
     }
 }

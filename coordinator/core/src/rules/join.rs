@@ -40,7 +40,9 @@ impl RunTurn<'_> {
         loop {
             let section = self.run.graph.graph.section(section);
             let edges = section.edges(source.no);
-            let Some(&target) = edges.targets.get(edge as usize) else { return };
+            let Some(&target) = edges.targets.get(edge as usize) else {
+                return;
+            };
             let kind = edges.kinds[edge as usize];
             let is_last = edge as usize + 1 == edges.targets.len();
             let incoming = section.incoming(target);
@@ -64,7 +66,9 @@ impl RunTurn<'_> {
                     && self.run.condition(first + target.0).is_none()
                     && self.reusable_record(first + target.0).is_none();
                 if !only_enqueues && !is_last {
-                    self.run.agenda.push(AgendaItem::EndEdges { node: row, edge });
+                    self.run
+                        .agenda
+                        .push(AgendaItem::EndEdges { node: row, edge });
                 }
                 self.apply_join(first + target.0, join);
                 if !only_enqueues {
@@ -77,7 +81,9 @@ impl RunTurn<'_> {
             }
             self.units += u32::from(edge.is_multiple_of(self.ruleset.edges_per_unit));
             if self.units >= unit_limit {
-                self.run.agenda.push(AgendaItem::EndEdges { node: row, edge });
+                self.run
+                    .agenda
+                    .push(AgendaItem::EndEdges { node: row, edge });
                 return;
             }
         }
@@ -118,13 +124,22 @@ impl RunTurn<'_> {
             !condition.referenced_steps.is_empty() || condition.finalizer.is_some()
         });
         let join = self.run.nodes.get_mut(row).take_join_result();
-        if overrides_join { JoinResult::Run } else { join }
+        if overrides_join {
+            JoinResult::Run
+        } else {
+            join
+        }
     }
 
     /// The kind of edge, if any, along which an ended node propagates [`NodeFlags::IN_HANDLER`].
     fn handler_edge(&self, row: u32) -> Option<EdgeKind> {
         let node = self.run.nodes.get(row);
-        let is_halted = self.run.frames.get(node.frame).flags.has(FrameFlags::STOPPED);
+        let is_halted = self
+            .run
+            .frames
+            .get(node.frame)
+            .flags
+            .has(FrameFlags::STOPPED);
         let is_in_handler = node.flags.has(NodeFlags::IN_HANDLER);
         match node.status {
             NodeStatus::Failed if !is_halted || is_in_handler => Some(EdgeKind::OnFailure),
@@ -231,7 +246,11 @@ impl NodeRow {
             (EdgeKind::Needs, NodeStatus::Failed) => {
                 // Report the source that was declared first, regardless of which ended first.
                 let is_first = !self.flags.has(NodeFlags::NEEDS_FAILED);
-                self.back_link = if is_first { no.0 } else { self.back_link.min(no.0) };
+                self.back_link = if is_first {
+                    no.0
+                } else {
+                    self.back_link.min(no.0)
+                };
                 self.flags.set(NodeFlags::NEEDS_FAILED);
             }
             (EdgeKind::Needs, _) => {

@@ -102,8 +102,12 @@ impl RunTurn<'_> {
         let task = self.task(row);
         let guarantees = task.map(|task| task.guarantees).unwrap_or_default();
         let has_checkpoints = task.is_some_and(|task| !task.keep.is_empty());
-        let limit =
-            self.ruleset.crash_limit * if has_checkpoints { CHECKPOINT_CRASH_FACTOR } else { 1 };
+        let limit = self.ruleset.crash_limit
+            * if has_checkpoints {
+                CHECKPOINT_CRASH_FACTOR
+            } else {
+                1
+            };
         if self.is_stopped(row) {
             let reason = match expiry {
                 LeaseExpiry::Returned { .. } | LeaseExpiry::NotStaged(_) => self.stop_reason(),
@@ -123,7 +127,9 @@ impl RunTurn<'_> {
             node.flags.set(NodeFlags::ISOLATED);
         }
         match expiry {
-            LeaseExpiry::Returned { backs_off: true, .. } => {
+            LeaseExpiry::Returned {
+                backs_off: true, ..
+            } => {
                 self.avoid(row, lease.worker, Span(0));
                 AfterExpiry::Backoff(self.ruleset.spawn_retry_delay)
             }
@@ -157,7 +163,10 @@ impl RunTurn<'_> {
             // The location of the output is unknown, but it can be found by its fence.
             details: Some(Arc::new(TrialDetails {
                 outputs: Vec::new(),
-                log: Some(LogRange { fence, ..LogRange::default() }),
+                log: Some(LogRange {
+                    fence,
+                    ..LogRange::default()
+                }),
                 last_lines: Arc::default(),
             })),
             usage: None,

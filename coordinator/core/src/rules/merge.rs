@@ -28,7 +28,11 @@ impl RunTurn<'_> {
         let graph = self.run.graph.clone();
         let row = self.run.groups.get(group);
         let makes_lists = self.run.makes_lists(row);
-        let declared = if makes_lists { self.declared_lists(row.composite) } else { Vec::new() };
+        let declared = if makes_lists {
+            self.declared_lists(row.composite)
+        } else {
+            Vec::new()
+        };
         let count = row.count;
         let mut merged = 0;
         while self.run.groups.get(group).merge.next < count {
@@ -61,10 +65,12 @@ impl RunTurn<'_> {
         let is_reduced = makes_lists && graph.graph.composite(composite).reducer().is_some();
         let (section, no) = self.run.locate(node);
         let rank = self.run.rank(section, no);
-        let mut outputs = names.into_iter().fold(ValueView::default(), |view, (name, merged)| {
-            let (source, value) = merged.finish(makes_lists, is_reduced);
-            view.with(&name, rank_of(rank, source), value)
-        });
+        let mut outputs = names
+            .into_iter()
+            .fold(ValueView::default(), |view, (name, merged)| {
+                let (source, value) = merged.finish(makes_lists, is_reduced);
+                view.with(&name, rank_of(rank, source), value)
+            });
         if is_reduced {
             let inputs = reducer_inputs(&graph.graph, &outputs);
             if !list_names(&inputs).is_empty() {
@@ -72,7 +78,11 @@ impl RunTurn<'_> {
             }
         }
         if let Some(name) = &failures_as {
-            let list = self.run.groups.get(group).failure_list(self.ruleset.failed_items_bytes);
+            let list = self
+                .run
+                .groups
+                .get(group)
+                .failure_list(self.ruleset.failed_items_bytes);
             self.charge(footprint::of_value(name, &list));
             outputs = outputs.with(name, rank_of(rank, OutputSource::File), list);
         }
@@ -93,7 +103,11 @@ impl RunTurn<'_> {
         let row = self.run.groups.get_mut(group);
         lists.for_each(&mut |name, rank, value| {
             let is_list = output_source_of(rank) == OutputSource::File;
-            let merged = MergedValue { values: String::new(), last: value.clone(), is_list };
+            let merged = MergedValue {
+                values: String::new(),
+                last: value.clone(),
+                is_list,
+            };
             row.merge.names.insert(name.clone(), merged);
         });
         row.inputs = inputs;
@@ -107,8 +121,13 @@ impl RunTurn<'_> {
 
 /// The merged values without the failed items of nested maps, which are not results to reduce.
 fn reducer_inputs(graph: &Graph, merged: &ValueView) -> ValueView {
-    let allowances = graph.composites.iter().filter_map(|composite| composite.allowance());
-    let excluded: Vec<&str> = allowances.map(|allowance| allowance.failures_as.as_str()).collect();
+    let allowances = graph
+        .composites
+        .iter()
+        .filter_map(|composite| composite.allowance());
+    let excluded: Vec<&str> = allowances
+        .map(|allowance| allowance.failures_as.as_str())
+        .collect();
     if excluded.is_empty() {
         return merged.clone();
     }
@@ -171,11 +190,15 @@ impl GroupRow {
             } else if OutputKind::File.matches(name) {
                 copied += value.raw_json().len();
             }
-            let merged = self.merge.names.entry(name.clone()).or_insert_with(|| MergedValue {
-                values: String::new(),
-                last: value.clone(),
-                is_list: false,
-            });
+            let merged = self
+                .merge
+                .names
+                .entry(name.clone())
+                .or_insert_with(|| MergedValue {
+                    values: String::new(),
+                    last: value.clone(),
+                    is_list: false,
+                });
             if makes_lists && !merged.values.is_empty() {
                 merged.values.push_str(", ");
             }
@@ -192,7 +215,11 @@ impl GroupRow {
 impl MergedValue {
     /// A list that no item has written to.
     fn empty_list() -> Self {
-        MergedValue { values: String::new(), last: Value::from_raw_json("null"), is_list: true }
+        MergedValue {
+            values: String::new(),
+            last: Value::from_raw_json("null"),
+            is_list: true,
+        }
     }
 
     /// The merged value. Reducing an empty list gives null.

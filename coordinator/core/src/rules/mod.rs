@@ -65,7 +65,9 @@ impl RunTurn<'_> {
     pub fn run_agenda(&mut self, units: u32) {
         let unit_limit = self.units + units;
         while self.units < unit_limit && !self.must_yield() {
-            let Some(item) = self.run.agenda.pop() else { return };
+            let Some(item) = self.run.agenda.pop() else {
+                return;
+            };
             self.units += 1;
             match item {
                 AgendaItem::StartFrame { frame, from } => self.start_frame(frame, from, unit_limit),

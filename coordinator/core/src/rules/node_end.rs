@@ -60,9 +60,13 @@ impl RunTurn<'_> {
         self.run.avoidances.remove(&row);
         let section = self.run.graph.graph.section(section);
         if remaining == 0 {
-            self.run.agenda.push(AgendaItem::FrameEnded { frame: frame_no });
+            self.run
+                .agenda
+                .push(AgendaItem::FrameEnded { frame: frame_no });
         } else if !section.edges(no).targets.is_empty() {
-            self.run.agenda.push(AgendaItem::EndEdges { node: row, edge: 0 });
+            self.run
+                .agenda
+                .push(AgendaItem::EndEdges { node: row, edge: 0 });
         }
         self.report_status(row, old_status, status);
     }
@@ -112,8 +116,17 @@ impl RunTurn<'_> {
         let usage = outcome.usage.map(Box::new);
         let is_empty = outputs.is_empty() && outcome.log.is_none() && outcome.last_lines.is_empty();
         let details = (!is_empty).then(|| {
-            let Outcome { outputs, log, last_lines, .. } = outcome;
-            self.share_details(TrialDetails { outputs, log, last_lines })
+            let Outcome {
+                outputs,
+                log,
+                last_lines,
+                ..
+            } = outcome;
+            self.share_details(TrialDetails {
+                outputs,
+                log,
+                last_lines,
+            })
         });
         let trial = TrialRow {
             previous: NONE,
@@ -150,7 +163,9 @@ impl RunTurn<'_> {
     fn share_details(&self, details: TrialDetails) -> Arc<TrialDetails> {
         let last = self.run.trials.len().checked_sub(1);
         let last = last.and_then(|row| self.run.trials.get(row as u32).details.as_ref());
-        last.filter(|last| ***last == details).cloned().unwrap_or_else(|| Arc::new(details))
+        last.filter(|last| ***last == details)
+            .cloned()
+            .unwrap_or_else(|| Arc::new(details))
     }
 
     pub(super) fn add_trial(&mut self, row: u32, mut trial: TrialRow) {
@@ -227,9 +242,15 @@ impl RunTurn<'_> {
     pub(super) fn output_view(&self, row: u32, outputs: &[OutputValue]) -> ValueView {
         let (section, no) = self.run.locate(row);
         let rank = self.run.rank(section, no);
-        let parameters = outputs.iter().filter(|output| !OutputKind::of(&output.key).is_log_only());
+        let parameters = outputs
+            .iter()
+            .filter(|output| !OutputKind::of(&output.key).is_log_only());
         parameters.fold(ValueView::default(), |view, output| {
-            view.with(&output.key, rank_of(rank, output.source), output.value.clone())
+            view.with(
+                &output.key,
+                rank_of(rank, output.source),
+                output.value.clone(),
+            )
         })
     }
 
@@ -237,7 +258,11 @@ impl RunTurn<'_> {
     pub fn publish_outputs(&mut self, row: u32, output_view: ValueView) {
         let frame = self.run.nodes.get(row).frame;
         // The result of the frame keeps no earlier version, so it grows only by these entries.
-        let copies = if self.run.frames.get(frame).result.is_empty() { 1 } else { 2 };
+        let copies = if self.run.frames.get(frame).result.is_empty() {
+            1
+        } else {
+            2
+        };
         self.charge(copies * footprint::ENTRY * output_view.count() as u64);
         self.extend_view(row, &output_view);
         let frame = self.run.frames.get_mut(frame);
@@ -247,14 +272,18 @@ impl RunTurn<'_> {
     /// Makes the files that a failed step produced visible to its handler. Its parameters are
     /// discarded.
     pub(super) fn publish_files(&mut self, row: u32, outputs: &[OutputValue]) {
-        let files = outputs.iter().filter(|output| OutputKind::File.matches(&output.key));
+        let files = outputs
+            .iter()
+            .filter(|output| OutputKind::File.matches(&output.key));
         let output_view = self.output_view(row, &files.cloned().collect::<Vec<_>>());
         self.charge(footprint::of_new_view(&output_view));
         self.extend_view(row, &output_view);
     }
 
     pub(super) fn task(&self, row: u32) -> Option<&Task> {
-        self.run.task_of(row).map(|task| self.run.graph.graph.task(task))
+        self.run
+            .task_of(row)
+            .map(|task| self.run.graph.graph.task(task))
     }
 }
 
@@ -265,5 +294,9 @@ pub(crate) fn rank_of(rank: Rank, source: OutputSource) -> Rank {
 
 /// The [`OutputSource`] encoded by [`rank_of`].
 pub(crate) fn output_source_of(rank: Rank) -> OutputSource {
-    if rank & 1 == 1 { OutputSource::File } else { OutputSource::Variable }
+    if rank & 1 == 1 {
+        OutputSource::File
+    } else {
+        OutputSource::Variable
+    }
 }

@@ -34,7 +34,12 @@ impl RunRow {
         let mut segments = path.split('.');
         loop {
             let name = segments.next().ok_or("the step has not ended")?;
-            let no = self.graph.graph.section(section).find(name).ok_or(NOT_FOUND)?;
+            let no = self
+                .graph
+                .graph
+                .section(section)
+                .find(name)
+                .ok_or(NOT_FOUND)?;
             let node = self.nodes.get(first + no.0);
             let Some(key) = segments.next().filter(|_| !node.status.has_ended()) else {
                 return Ok(RestartTarget::Step(first + no.0));
@@ -46,8 +51,9 @@ impl RunRow {
             let composite = self.composite(group);
             let frames = composite.frames_with_key(key);
             // A composite runs only one of the sections that were generated for it.
-            let frame =
-                frames.iter().find(|(_, body)| !composite.is_dynamic() || *body == group.body);
+            let frame = frames
+                .iter()
+                .find(|(_, body)| !composite.is_dynamic() || *body == group.body);
             let (item, _) = frame.ok_or(NOT_FOUND)?;
             let is_match = |frame: &&FrameRow| {
                 !frame.is_free() && frame.group == node.link && frame.item == *item
@@ -55,7 +61,12 @@ impl RunRow {
             match self.frames.iter().find(is_match) {
                 Some(frame) => (section, first) = (frame.section, frame.first_row),
                 None if group.range_starting_at(*item).is_none() => return Err(NOT_FOUND),
-                None => return Ok(RestartTarget::Item { group: node.link, item: *item }),
+                None => {
+                    return Ok(RestartTarget::Item {
+                        group: node.link,
+                        item: *item,
+                    });
+                }
             }
         }
     }
@@ -75,7 +86,7 @@ impl RunRow {
         // A cancel opens all items but not the composites in them, whose results would be lost.
         if counts.succeeded > 0 && self.has_nested_composites(target) {
             return Err(
-                "a nested map, branch or section has results that would be discarded".to_owned()
+                "a nested map, branch or section has results that would be discarded".to_owned(),
             );
         }
         let steps = counts.total();
@@ -118,7 +129,10 @@ impl RunRow {
             .into_iter()
             .find(|other| *other != row && self.has_started(*other));
         if let Some(started) = started {
-            let path = self.graph.graph.path(frame.section, frame.node(started), &frame.indices);
+            let path = self
+                .graph
+                .graph
+                .path(frame.section, frame.node(started), &frame.indices);
             let path = format_step_path(&path);
             return Err(format!("the failure has already started {path}"));
         }
@@ -134,8 +148,9 @@ impl RunRow {
 
     fn check_item(&self, group: u32, item: u32) -> Result<NodeCounts, String> {
         let row = self.groups.get(group);
-        let has_own_record =
-            row.range_starting_at(item).is_some_and(|range| range.is_distinct && range.count == 1);
+        let has_own_record = row
+            .range_starting_at(item)
+            .is_some_and(|range| range.is_distinct && range.count == 1);
         if self.composite(row).is_loop() {
             Err("a later iteration has already started".to_owned())
         } else if row.is_reducing || row.phase != Phase::Running {
@@ -174,9 +189,14 @@ impl RunRow {
     /// Counts the steps of an ended frame, including nested ones.
     fn counts_in(&self, group: u32, item: u32) -> NodeCounts {
         let (group, mut counts) = (self.groups.get(group), NodeCounts::default());
-        let Some(range) = group.range_starting_at(item) else { return counts };
+        let Some(range) = group.range_starting_at(item) else {
+            return counts;
+        };
         let section = self.graph.graph.section(self.body(group, item));
-        for no in section.nodes().filter(|no| !section.kind(*no).is_terminal()) {
+        for no in section
+            .nodes()
+            .filter(|no| !section.kind(*no).is_terminal())
+        {
             let node = self.ended_nodes.get(range.block + no.0);
             counts.add(node.status, 1);
             if matches!(section.kind(no), NodeKind::Composite(_)) && node.group != NONE {
@@ -200,11 +220,13 @@ impl RunTurn<'_> {
         downstream.iter().for_each(|row| self.reset_node(*row));
         let section = self.run.section(frame);
         let first = self.run.frames.get(frame).first_row;
-        let has_failed = section.nodes().any(|no| match self.run.nodes.get(first + no.0).status {
-            NodeStatus::Failed => !section.has_on_failure(no),
-            NodeStatus::Succeeded => section.kind(no) == NodeKind::Fail,
-            _ => false,
-        });
+        let has_failed = section
+            .nodes()
+            .any(|no| match self.run.nodes.get(first + no.0).status {
+                NodeStatus::Failed => !section.has_on_failure(no),
+                NodeStatus::Succeeded => section.kind(no) == NodeKind::Fail,
+                _ => false,
+            });
         if !has_failed {
             let frame = self.run.frames.get_mut(frame);
             frame.flags.clear(FrameFlags::FAILED);

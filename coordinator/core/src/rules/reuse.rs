@@ -22,14 +22,18 @@ impl RunTurn<'_> {
             NodeKind::Wait(_) | NodeKind::Stub => |status| status == NodeStatus::Succeeded,
             _ => return None,
         };
-        self.run.imported_at(row).filter(|record| may_reuse(record.status))
+        self.run
+            .imported_at(row)
+            .filter(|record| may_reuse(record.status))
     }
 
     /// Reuses the next items of a map as one range, if they ended identically in an earlier
     /// generation. Returns false if the next item must be opened.
     pub(super) fn reuse_item_range(&mut self, group: u32) -> bool {
         let row = self.run.groups.get(group);
-        let Some(imported) = &self.run.imported else { return false };
+        let Some(imported) = &self.run.imported else {
+            return false;
+        };
         let (next, remaining) = (row.next, row.count.saturating_sub(row.next));
         if remaining == 0
             || row.is_truncated()
@@ -75,7 +79,14 @@ impl RunTurn<'_> {
             });
         }
         let (is_distinct, result) = (false, ValueView::default());
-        let range = ItemRange { first: next, count, block, is_distinct, ended_at: ended, result };
+        let range = ItemRange {
+            first: next,
+            count,
+            block,
+            is_distinct,
+            ended_at: ended,
+            result,
+        };
         let row = self.run.groups.get_mut(group);
         let index = row.ranges.push(range);
         row.index_range(next, index);

@@ -25,7 +25,11 @@ impl RunTurn<'_> {
         self.avoid(
             row,
             worker,
-            Span(backoff.0.saturating_add(self.ruleset.other_worker_timeout.0)),
+            Span(
+                backoff
+                    .0
+                    .saturating_add(self.ruleset.other_worker_timeout.0),
+            ),
         );
     }
 
@@ -43,7 +47,10 @@ impl RunTurn<'_> {
         let max_wait = Span(self.ruleset.other_worker_timeout.0.saturating_mul(growth));
         self.avoid(lease.node, lease.worker, max_wait);
         AfterExpiry::Backoff(Span(
-            self.ruleset.spawn_retry_delay.0.saturating_mul(u64::from(failures)),
+            self.ruleset
+                .spawn_retry_delay
+                .0
+                .saturating_mul(u64::from(failures)),
         ))
     }
 
@@ -57,8 +64,11 @@ impl RunTurn<'_> {
 
     fn add_staging_failure(&mut self, lease: &LeaseRow, last_lines: &str) {
         let node = self.run.nodes.get(lease.node);
-        let details =
-            TrialDetails { outputs: Vec::new(), log: None, last_lines: last_lines.into() };
+        let details = TrialDetails {
+            outputs: Vec::new(),
+            log: None,
+            last_lines: last_lines.into(),
+        };
         let trial = TrialRow {
             previous: NONE,
             worker: lease.worker,

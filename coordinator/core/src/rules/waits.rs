@@ -39,14 +39,18 @@ impl RunRow {
 
     /// Whether the node at `row` waits for its child run to be submitted.
     pub fn needs_child(&self, row: u32) -> bool {
-        self.waits.get(&row).is_some_and(|wait| wait.child.is_none())
+        self.waits
+            .get(&row)
+            .is_some_and(|wait| wait.child.is_none())
             && matches!(self.wait_at(row), Some(Wait::Run { .. }))
     }
 
     /// The number of runs above this one.
     pub fn depth(&self) -> u32 {
         let deployment = self.context.fields.deployment.as_ref();
-        deployment.and_then(|it| it.parent.as_ref()).map_or(0, |parent| parent.depth)
+        deployment
+            .and_then(|it| it.parent.as_ref())
+            .map_or(0, |parent| parent.depth)
     }
 }
 
@@ -56,7 +60,11 @@ impl RunTurn<'_> {
         let (wait, context) = (graph.graph.wait(number), &self.run.context.fields);
         // These runs neither follow the clock nor have effects on other pipelines.
         if !wait.is_approval() && (context.is_mocked() || context.reproduction.is_some()) {
-            let kind = if context.is_mocked() { "a mocked run" } else { "a reproduction" };
+            let kind = if context.is_mocked() {
+                "a mocked run"
+            } else {
+                "a reproduction"
+            };
             return self.finish_wait(row, NodeStatus::Succeeded, format!("left out of {kind}"));
         }
         if matches!(wait, Wait::Run { .. }) && self.run.depth() >= CHILD_DEPTH_MAX {
@@ -64,7 +72,12 @@ impl RunTurn<'_> {
             return self.finish_wait(row, NodeStatus::Failed, reason);
         }
         self.run.waits.insert(row, ActiveWait::default());
-        if let Wait::Approval { timeout: Some(span), .. } | Wait::Duration(span) = wait {
+        if let Wait::Approval {
+            timeout: Some(span),
+            ..
+        }
+        | Wait::Duration(span) = wait
+        {
             self.set_wait_timer(row, *span);
         }
         if wait.is_approval() {
@@ -96,7 +109,11 @@ impl RunTurn<'_> {
             let reason = format!("waited until {}", time.rfc3339_seconds());
             return self.end_wait(row, NodeStatus::Succeeded, reason);
         }
-        let is_new = self.run.waits.get(&row).is_some_and(|wait| wait.ends_at.is_none());
+        let is_new = self
+            .run
+            .waits
+            .get(&row)
+            .is_some_and(|wait| wait.ends_at.is_none());
         self.set_wait_timer(row, time.since(self.entry.wall));
         if is_new {
             self.report_status(row, NodeStatus::Waiting, NodeStatus::Waiting);
@@ -104,29 +121,40 @@ impl RunTurn<'_> {
     }
 
     fn set_wait_timer(&mut self, row: u32, span: Span) {
-        let Some(wait) = self.run.waits.get_mut(&row) else { return };
+        let Some(wait) = self.run.waits.get_mut(&row) else {
+            return;
+        };
         if let Some(timer) = wait.timer {
             self.timers.remove(timer);
         }
-        let event = TimerEvent::Wait { run: self.run.number, node: row };
+        let event = TimerEvent::Wait {
+            run: self.run.number,
+            node: row,
+        };
         wait.timer = Some(self.timers.set(self.entry.now + span, event));
         wait.ends_at = Some(self.entry.wall.plus(span));
     }
 
     /// Handles the timer of a wait, which has fired and is gone.
     pub fn on_wait_timer(&mut self, row: u32) {
-        let Some(wait) = self.run.waits.get_mut(&row) else { return };
+        let Some(wait) = self.run.waits.get_mut(&row) else {
+            return;
+        };
         wait.timer = None;
         let time = wait.ends_at.unwrap_or_default();
         let (status, reason) = match self.run.wait_at(row) {
             // The leader's wall clock may be behind the log's.
             Some(Wait::Time(_)) => return self.wait_until(row, time),
-            Some(Wait::Duration(span)) => {
-                (NodeStatus::Succeeded, format!("waited {}", span.to_exact_text()))
-            }
+            Some(Wait::Duration(span)) => (
+                NodeStatus::Succeeded,
+                format!("waited {}", span.to_exact_text()),
+            ),
             Some(Wait::Approval { timeout, .. }) => {
                 let timeout = timeout.unwrap_or_default().to_exact_text();
-                (NodeStatus::Failed, format!("timed out: not approved within {timeout}"))
+                (
+                    NodeStatus::Failed,
+                    format!("timed out: not approved within {timeout}"),
+                )
             }
             Some(Wait::Run { .. }) => return,
             // The poll may still succeed before its worker stops it.
@@ -188,7 +216,9 @@ impl RunTurn<'_> {
     /// Links the node to the child that was submitted for it. The new ticket makes any other answer
     /// to its request obsolete.
     pub fn on_child_started(&mut self, row: u32, child: (RunNo, RunId)) {
-        let Some(wait) = self.run.waits.get_mut(&row) else { return };
+        let Some(wait) = self.run.waits.get_mut(&row) else {
+            return;
+        };
         wait.child = Some(child);
         *self.ready_sequence += 1;
         self.run.nodes.get_mut(row).at = *self.ready_sequence;
@@ -196,7 +226,11 @@ impl RunTurn<'_> {
     }
 
     pub fn on_child_ended(&mut self, row: u32, status: RunStatus) {
-        let child = self.run.waits.get_mut(&row).and_then(|wait| wait.child.take());
+        let child = self
+            .run
+            .waits
+            .get_mut(&row)
+            .and_then(|wait| wait.child.take());
         let Some((_, child)) = child else { return };
         let (status, child_status) = match status {
             RunStatus::Succeeded => (NodeStatus::Succeeded, status),
@@ -209,7 +243,11 @@ impl RunTurn<'_> {
     /// Corrects the times that are shown to users, after log time has stood still.
     pub fn refresh_wait_times(&mut self) {
         let (now, wall, timers) = (self.entry.now, self.entry.wall, &*self.timers);
-        let due = |timer| wall.plus(Span(timers.rows.get(timer).deadline.0.saturating_sub(now.0)));
+        let due = |timer| {
+            wall.plus(Span(
+                timers.rows.get(timer).deadline.0.saturating_sub(now.0),
+            ))
+        };
         for row in self.run.waits.keys().copied().collect::<Vec<_>>() {
             let node = self.run.nodes.get(row);
             let backoff = node.flags.has(NodeFlags::BACKOFF).then_some(node.link);
@@ -241,7 +279,9 @@ impl RunTurn<'_> {
 
     /// Frees the timer of a node that ends, and has its child cancelled.
     pub(super) fn release_wait(&mut self, row: u32) {
-        let Some(wait) = self.run.waits.remove(&row) else { return };
+        let Some(wait) = self.run.waits.remove(&row) else {
+            return;
+        };
         if let Some(timer) = wait.timer {
             self.timers.remove(timer);
         }

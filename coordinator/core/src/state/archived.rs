@@ -52,6 +52,9 @@ impl RecentArchives {
     }
 
     pub fn freeze(&mut self) -> Self {
-        RecentArchives { summaries: self.summaries.freeze(), ..*self }
+        RecentArchives {
+            summaries: self.summaries.freeze(),
+            ..*self
+        }
     }
 }

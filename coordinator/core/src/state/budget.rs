@@ -74,6 +74,8 @@ impl RunTable {
 
     /// The runs that wait for the run quota.
     pub fn queued_for_quota(&self, namespace: &Namespace) -> usize {
-        self.quotas.get(namespace).map_or(0, |runs| runs.queued.len())
+        self.quotas
+            .get(namespace)
+            .map_or(0, |runs| runs.queued.len())
     }
 }

@@ -144,19 +144,28 @@ impl GroupRow {
         if self.is_reducing {
             self.frame_count() - self.failed_frame_count()
         } else {
-            self.ended.saturating_sub(self.failed + self.cancelled).min(self.frame_count())
+            self.ended
+                .saturating_sub(self.failed + self.cancelled)
+                .min(self.frame_count())
         }
     }
 
     /// The number of frames that have failed, excluding a reducer's frame.
     pub fn failed_frame_count(&self) -> u32 {
-        if self.is_reducing { self.failing_items.len() as u32 } else { self.failed }
+        if self.is_reducing {
+            self.failing_items.len() as u32
+        } else {
+            self.failed
+        }
     }
 
     /// Start and end of an item in the list of a map.
     pub fn item_span(&self, item: u32) -> Option<(u32, u32)> {
         let list = self.items.raw_json();
-        let cursors = self.item_cursors.0.get_or_init(|| json_list::cursors(list).collect());
+        let cursors = self
+            .item_cursors
+            .0
+            .get_or_init(|| json_list::cursors(list).collect());
         json_list::next(list, *cursors.get(item as usize)?).map(|(start, end, _)| (start, end))
     }
 

@@ -27,7 +27,10 @@ pub(crate) trait Freeze {
 
 impl<T, const ROWS: usize> Default for Column<T, ROWS> {
     fn default() -> Self {
-        Column { pages: Vec::new(), len: 0 }
+        Column {
+            pages: Vec::new(),
+            len: 0,
+        }
     }
 }
 
@@ -44,7 +47,8 @@ impl<T, const ROWS: usize> Column<T, ROWS> {
 
     /// Drops the last pages, which can hold `rows`; false once the table is empty.
     pub fn drop_rows(&mut self, rows: usize) -> bool {
-        self.pages.truncate(self.pages.len().saturating_sub(rows.div_ceil(ROWS)));
+        self.pages
+            .truncate(self.pages.len().saturating_sub(rows.div_ceil(ROWS)));
         self.len = self.len.min(self.pages.len() * ROWS);
         self.len > 0
     }
@@ -91,7 +95,9 @@ impl<T: Clone, const ROWS: usize> Column<T, ROWS> {
                 self.pages.push(Page::Owned(Vec::new()));
             }
             let in_page = remaining.min(ROWS - filled);
-            self.pages[self.len / ROWS].make_mut(ROWS).resize(filled + in_page, value.clone());
+            self.pages[self.len / ROWS]
+                .make_mut(ROWS)
+                .resize(filled + in_page, value.clone());
             self.len += in_page;
             remaining -= in_page;
         }
@@ -206,8 +212,13 @@ mod tests {
         column.push(10);
         column.extend(9, &7);
         *column.get_mut(13) = 70;
-        assert_eq!(frozen.iter().copied().collect::<Vec<_>>(), (0..10).collect::<Vec<_>>());
-        let expected = [0, 1, 2, 3, 4, 50, 6, 7, 8, 9, 10, 7, 7, 70, 7, 7, 7, 7, 7, 7];
+        assert_eq!(
+            frozen.iter().copied().collect::<Vec<_>>(),
+            (0..10).collect::<Vec<_>>()
+        );
+        let expected = [
+            0, 1, 2, 3, 4, 50, 6, 7, 8, 9, 10, 7, 7, 70, 7, 7, 7, 7, 7, 7,
+        ];
         assert_eq!(column.iter().copied().collect::<Vec<_>>(), expected);
     }
 }

@@ -16,7 +16,11 @@ pub(crate) struct Fifo<T, const ROWS: usize> {
 
 impl<T, const ROWS: usize> Default for Fifo<T, ROWS> {
     fn default() -> Self {
-        Fifo { pages: VecDeque::new(), first: 0, next: 0 }
+        Fifo {
+            pages: VecDeque::new(),
+            first: 0,
+            next: 0,
+        }
     }
 }
 
@@ -96,7 +100,11 @@ mod tests {
                 first = next.min(first + 1);
             }
             assert_eq!(rows(&frozen), before, "round {round}");
-            assert_eq!(rows(&fifo), (first..next).collect::<Vec<_>>(), "round {round}");
+            assert_eq!(
+                rows(&fifo),
+                (first..next).collect::<Vec<_>>(),
+                "round {round}"
+            );
             assert_eq!(fifo.first().copied(), (first < next).then_some(first));
             assert_eq!((fifo.len(), fifo.get(next)), (next - first, None));
         }

@@ -62,7 +62,10 @@ pub(crate) fn add_frame_costs(graph: &Graph, costs: &mut Vec<FrameCosts>) {
     let mut branch_names = BTreeMap::new();
     for number in (costs.len() as u32..graph.sections.len() as u32).map(SectionNo) {
         let section = graph.section(number);
-        let mut frame = FrameCosts { rows: FRAME, ..FrameCosts::default() };
+        let mut frame = FrameCosts {
+            rows: FRAME,
+            ..FrameCosts::default()
+        };
         if let Some((parent, node)) = section.parent() {
             let name = graph.section(parent).name(node).len() as u64;
             let key = FRAME_KEY + branch_names.remove(&number).unwrap_or(0);
@@ -119,8 +122,9 @@ fn static_ancestry(graph: &Graph, section: SectionNo) -> impl Iterator<Item = Se
 pub(crate) fn of_derived_tables(graph: &Graph, depth: usize) -> u64 {
     let mut footprint = graph.tasks.iter().map(of_secret_labels).sum();
     for section in &graph.sections {
-        let parents =
-            std::iter::successors(section.parent(), |(parent, _)| graph.section(*parent).parent());
+        let parents = std::iter::successors(section.parent(), |(parent, _)| {
+            graph.section(*parent).parent()
+        });
         // Each map around a task lists the names that the task returns.
         let maps = (depth + parents.count()) as u64;
         if maps == 0 {
@@ -143,7 +147,11 @@ fn of_secret_labels(task: &Task) -> u64 {
         SecretSource::Environment { prefix, suffix } => prefix.len() + suffix.len(),
         _ => 0,
     };
-    task.secrets.names.iter().map(|name| 2 * (ENTRY + (affixes + name.len()) as u64)).sum()
+    task.secrets
+        .names
+        .iter()
+        .map(|name| 2 * (ENTRY + (affixes + name.len()) as u64))
+        .sum()
 }
 
 pub(crate) fn of_value(name: &str, value: &Value) -> u64 {
@@ -151,7 +159,10 @@ pub(crate) fn of_value(name: &str, value: &Value) -> u64 {
 }
 
 pub(crate) fn of_outputs(outputs: &[OutputValue]) -> u64 {
-    outputs.iter().map(|output| of_value(&output.key, &output.value)).sum()
+    outputs
+        .iter()
+        .map(|output| of_value(&output.key, &output.value))
+        .sum()
 }
 
 /// Without its view. Details count even if they are shared, because a snapshot does not share them.
@@ -198,6 +209,9 @@ mod tests {
             (size_of::<ResourceUsage>(), TRIAL_USAGE),
             (size_of::<TrialDetails>(), TRIAL_DETAILS),
         ];
-        assert!(rows.iter().all(|(size, price)| *size as u64 <= *price), "{rows:?}");
+        assert!(
+            rows.iter().all(|(size, price)| *size as u64 <= *price),
+            "{rows:?}"
+        );
     }
 }

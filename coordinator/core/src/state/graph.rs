@@ -71,12 +71,24 @@ impl DecodedGraph {
         let decoded = assembler.footprint();
         let (graph, digest) = assembler.finish()?;
         let footprint = decoded + footprint::of_derived_tables(&graph, 0);
-        Ok(DecodedGraph { graph, digest, bytes, footprint })
+        Ok(DecodedGraph {
+            graph,
+            digest,
+            bytes,
+            footprint,
+        })
     }
 }
 
 impl SharedGraph {
-    pub fn new(DecodedGraph { graph, digest, footprint, .. }: DecodedGraph) -> Self {
+    pub fn new(
+        DecodedGraph {
+            graph,
+            digest,
+            footprint,
+            ..
+        }: DecodedGraph,
+    ) -> Self {
         let mut secrets = DeclaredSecrets::default();
         secrets.add(&graph.tasks);
         let mut shared = SharedGraph {
@@ -115,7 +127,12 @@ impl SharedGraph {
         section: DecodedGraph,
         ruleset: &Ruleset,
     ) -> Result<(), String> {
-        let DecodedGraph { graph: section, digest, bytes, .. } = section;
+        let DecodedGraph {
+            graph: section,
+            digest,
+            bytes,
+            ..
+        } = section;
         let steps = self.step_counts.iter().sum::<u64>() + section.step_count() as u64;
         if steps > u64::from(ruleset.generated_steps) {
             return Err(format!(
@@ -125,7 +142,11 @@ impl SharedGraph {
         }
         // All tasks mask all secrets, so a new one makes each of them larger.
         let mut secrets = self.secrets.clone();
-        let first_changed = if secrets.add(&section.tasks) { 0 } else { self.tasks.len() };
+        let first_changed = if secrets.add(&section.tasks) {
+            0
+        } else {
+            self.tasks.len()
+        };
         let changed = self.tasks.len() + section.tasks.len() - first_changed;
         let generated_bytes =
             self.generated_bytes + bytes + changed as u64 * secrets.bytes() as u64;
@@ -142,7 +163,8 @@ impl SharedGraph {
         graph.add_dynamic_section(node, source, section)?;
         secrets.propagate(&mut graph.tasks[first_changed..]);
         self.tasks.truncate(first_changed);
-        self.tasks.extend(graph.tasks[first_changed..].iter().cloned().map(Arc::new));
+        self.tasks
+            .extend(graph.tasks[first_changed..].iter().cloned().map(Arc::new));
         if kinds.iter().next().is_some() {
             Arc::make_mut(&mut self.parameter_kinds).append(kinds);
         }
@@ -162,20 +184,34 @@ impl SharedGraph {
     fn derive_new_sections(&mut self) {
         footprint::add_frame_costs(&self.graph, &mut self.frame_costs);
         let (graph, first) = (&*self.graph, self.step_counts.len());
-        for (number, section) in (first as u32..).map(SectionNo).zip(&graph.sections[first..]) {
+        for (number, section) in (first as u32..)
+            .map(SectionNo)
+            .zip(&graph.sections[first..])
+        {
             self.step_counts.push(section.step_count() as u64);
             let names = returned_names(graph, number);
             if !names.is_empty() {
                 for map in enclosing_maps(graph, number) {
-                    self.list_outputs.entry(map).or_default().extend(names.iter().cloned());
+                    self.list_outputs
+                        .entry(map)
+                        .or_default()
+                        .extend(names.iter().cloned());
                 }
             }
         }
-        let known = graph.conditions.partition_point(|it| (it.section.0 as usize) < first);
-        for condition in graph.conditions[known..].iter().filter(|it| it.finalizer.is_some()) {
+        let known = graph
+            .conditions
+            .partition_point(|it| (it.section.0 as usize) < first);
+        for condition in graph.conditions[known..]
+            .iter()
+            .filter(|it| it.finalizer.is_some())
+        {
             let regular_steps = self.step_counts[condition.section.0 as usize] as u32;
             let section = self.finalizers.entry(condition.section);
-            let section = section.or_insert(SectionFinalizers { regular_steps, nodes: Vec::new() });
+            let section = section.or_insert(SectionFinalizers {
+                regular_steps,
+                nodes: Vec::new(),
+            });
             section.regular_steps -= 1;
             if condition.ends_section {
                 section.nodes.push(condition.node);
@@ -198,7 +234,10 @@ fn returned_names(graph: &Graph, number: SectionNo) -> BTreeSet<Arc<str>> {
         NodeKind::Task(task) => Some(graph.task(task)),
         _ => None,
     });
-    tasks.flat_map(|task| &task.returns).map(|output| output.name.as_str().into()).collect()
+    tasks
+        .flat_map(|task| &task.returns)
+        .map(|output| output.name.as_str().into())
+        .collect()
 }
 
 fn enclosing_maps(graph: &Graph, section: SectionNo) -> impl Iterator<Item = CompositeNo> {

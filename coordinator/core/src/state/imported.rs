@@ -19,13 +19,18 @@ pub(crate) struct ImportedSteps {
 
 impl ImportedSteps {
     pub fn footprint(&self) -> u64 {
-        let bytes: usize =
-            self.records.iter().map(|(path, record)| path.len() + record.len()).sum();
+        let bytes: usize = self
+            .records
+            .iter()
+            .map(|(path, record)| path.len() + record.len())
+            .sum();
         bytes as u64 + footprint::ENTRY * self.records.len() as u64
     }
 
     pub fn get(&self, path: &str) -> Option<NodeRecord> {
-        let Some(record) = self.records.get(path) else { return self.get_from_range(path) };
+        let Some(record) = self.records.get(path) else {
+            return self.get_from_range(path);
+        };
         match decode_entry(record) {
             Ok((RunLogEntry::Node(record), _)) => Some(record),
             _ => None,
@@ -34,17 +39,28 @@ impl ImportedSteps {
 
     /// Whether any step whose path starts with `prefix` has a reusable result.
     pub fn has_result_in(&self, prefix: &str) -> bool {
-        let following = self.records.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        let following = self
+            .records
+            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         let mut inside = following.take_while(|(path, _)| path.starts_with(prefix));
-        inside.any(|(path, _)| self.get(path).is_some_and(|record| record.status.has_ended()))
+        inside.any(|(path, _)| {
+            self.get(path)
+                .is_some_and(|record| record.status.has_ended())
+        })
     }
 
     fn get_from_range(&self, path: &str) -> Option<NodeRecord> {
         let (frame, name) = path.rsplit_once('.')?;
         let (composite, item) = frame.rsplit_once('.')?;
         let repeated = self.range_containing(composite, item.parse().ok()?)?;
-        let node = repeated.nodes.into_iter().find(|node| *node.path == *name)?;
-        Some(NodeRecord { path: path.into(), ..node })
+        let node = repeated
+            .nodes
+            .into_iter()
+            .find(|node| *node.path == *name)?;
+        Some(NodeRecord {
+            path: path.into(),
+            ..node
+        })
     }
 
     /// The range of identically ended items with reusable results that contains `item`.

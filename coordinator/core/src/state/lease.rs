@@ -68,7 +68,11 @@ struct LeaseBlock {
 /// Page, block in the page, and row in the block of a fence.
 fn address_of(fence: Fence) -> (u64, usize, usize) {
     let (block, row) = (fence.0 / BLOCK_FENCES, fence.0 % BLOCK_FENCES);
-    (block / PAGE_BLOCKS, (block % PAGE_BLOCKS) as usize, row as usize)
+    (
+        block / PAGE_BLOCKS,
+        (block % PAGE_BLOCKS) as usize,
+        row as usize,
+    )
 }
 
 impl Leases {
@@ -87,7 +91,12 @@ impl Leases {
 
     pub fn get_mut(&mut self, fence: Fence) -> Option<&mut LeaseRow> {
         let (page, block, row) = address_of(fence);
-        self.pages.get_mut(&page)?.blocks.make_mut(PAGE_BLOCKS as usize)[block].as_mut()?.rows[row]
+        self.pages
+            .get_mut(&page)?
+            .blocks
+            .make_mut(PAGE_BLOCKS as usize)[block]
+            .as_mut()?
+            .rows[row]
             .as_mut()
     }
 
@@ -121,8 +130,12 @@ impl Leases {
     pub fn record(&mut self, fence: Fence, digest: u64) {
         let row = (fence.0 % RECORDED_OUTCOMES_MAX) as u32;
         let missing = (row as usize + 1).saturating_sub(self.recorded.len());
-        self.recorded.extend(missing as u32, &RecordedOutcome::default());
-        *self.recorded.get_mut(row) = RecordedOutcome { fence: fence.0, digest };
+        self.recorded
+            .extend(missing as u32, &RecordedOutcome::default());
+        *self.recorded.get_mut(row) = RecordedOutcome {
+            fence: fence.0,
+            digest,
+        };
     }
 
     /// Whether exactly this outcome was recorded.
@@ -130,7 +143,11 @@ impl Leases {
         let row = (fence.0 % RECORDED_OUTCOMES_MAX) as u32;
         fence.0 != 0
             && (row as usize) < self.recorded.len()
-            && *self.recorded.get(row) == RecordedOutcome { fence: fence.0, digest }
+            && *self.recorded.get(row)
+                == RecordedOutcome {
+                    fence: fence.0,
+                    digest,
+                }
     }
 
     /// Raises fences above all that any earlier cluster can have granted.
@@ -151,7 +168,9 @@ impl Leases {
         blocks.flat_map(|(number, block)| {
             let rows = block.iter().flat_map(|block| &block.rows);
             let first = number * BLOCK_FENCES;
-            (first..).zip(rows).filter_map(|(fence, row)| Some((Fence(fence), row.as_ref()?)))
+            (first..)
+                .zip(rows)
+                .filter_map(|(fence, row)| Some((Fence(fence), row.as_ref()?)))
         })
     }
 
@@ -165,13 +184,19 @@ impl Leases {
 
 impl LeasePage {
     fn new() -> Self {
-        LeasePage { blocks: Page::Owned(vec![None; PAGE_BLOCKS as usize]), used: 0 }
+        LeasePage {
+            blocks: Page::Owned(vec![None; PAGE_BLOCKS as usize]),
+            used: 0,
+        }
     }
 }
 
 impl LeaseBlock {
     fn new() -> Self {
-        LeaseBlock { rows: vec![None; BLOCK_FENCES as usize].into(), used: 0 }
+        LeaseBlock {
+            rows: vec![None; BLOCK_FENCES as usize].into(),
+            used: 0,
+        }
     }
 }
 

@@ -29,7 +29,11 @@ pub(crate) struct LostProcesses {
 
 impl StepKey {
     fn new(run: &RunRow, row: u32) -> Self {
-        StepKey { namespace: run.namespace.clone(), run: run.id.clone(), path: run.path(row) }
+        StepKey {
+            namespace: run.namespace.clone(),
+            run: run.id.clone(),
+            path: run.path(row),
+        }
     }
 }
 

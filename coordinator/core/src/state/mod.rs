@@ -171,7 +171,9 @@ impl State {
 
     /// Mixes the counters of this state into a hash that replicas compare.
     pub fn hash_into(&self, hash: u64) -> u64 {
-        [self.time.0, self.last_run.0, self.ready_sequence].into_iter().fold(hash, mix_hash)
+        [self.time.0, self.last_run.0, self.ready_sequence]
+            .into_iter()
+            .fold(hash, mix_hash)
     }
 
     /// The index of the last applied entry.
@@ -183,13 +185,21 @@ impl State {
     /// declared lost, although the leader decides that, not a timer.
     pub fn next_deadline(&self) -> Option<LogTime> {
         let workers = (0..self.workers.rows.len() as u32).map(WorkerNo);
-        let lease_deadlines =
-            workers.filter_map(|worker| self.lost_at(worker)).filter(|at| *at > self.time);
+        let lease_deadlines = workers
+            .filter_map(|worker| self.lost_at(worker))
+            .filter(|at| *at > self.time);
         let lease_deadlines = lease_deadlines
             .chain(self.scheduler.pools.next_release())
             .chain(self.lost_processes.unknown_until);
-        let timers = self.timers.earliest().into_iter().chain(self.alerts.next_deadline(self.time));
-        lease_deadlines.chain(timers).chain(self.scheduler.recheck_at).min()
+        let timers = self
+            .timers
+            .earliest()
+            .into_iter()
+            .chain(self.alerts.next_deadline(self.time));
+        lease_deadlines
+            .chain(timers)
+            .chain(self.scheduler.recheck_at)
+            .min()
     }
 
     /// Whether work is left that needs no further command: `Continue` gives it a turn.
@@ -284,7 +294,9 @@ impl RunTable {
 
     /// Removes the run from the state and keeps its summary.
     pub fn archive(&mut self, slot: u32) {
-        let Some(run) = self.slots.get_mut(slot).take() else { return };
+        let Some(run) = self.slots.get_mut(slot).take() else {
+            return;
+        };
         self.free.push(slot);
         self.by_number.remove(&run.number);
         self.usage[&run.namespace].remove(&run);
@@ -315,7 +327,9 @@ impl RunTable {
     /// Frees the next part of the archived runs.
     pub fn drop_archived(&mut self) {
         for _ in 0..RUNS_DROPPED_PER_ENTRY {
-            let Some(run) = self.pending_drop.last_mut() else { return };
+            let Some(run) = self.pending_drop.last_mut() else {
+                return;
+            };
             if run.drop_rows(ROWS_DROPPED_PER_ENTRY) {
                 return;
             }
@@ -326,7 +340,11 @@ impl RunTable {
     }
 
     fn remove_graph_if_unused(&mut self, graph: Digest) {
-        if self.graphs.get(&graph).is_some_and(|graph| graph.strong_count() == 0) {
+        if self
+            .graphs
+            .get(&graph)
+            .is_some_and(|graph| graph.strong_count() == 0)
+        {
             self.graphs.remove(&graph);
         }
     }
@@ -349,7 +367,8 @@ impl RunTable {
             if let Some(run) = run {
                 self.by_number.insert(run.number, slot);
                 self.by_id[&run.namespace].insert(run.id.clone(), RunLocation::Live(slot));
-                self.graphs.insert(run.graph.digest, Arc::downgrade(&run.graph));
+                self.graphs
+                    .insert(run.graph.digest, Arc::downgrade(&run.graph));
             }
         }
         self.usage = self.count_usage();

@@ -38,13 +38,19 @@ impl<T> PerNamespace<T> {
 impl<T: Default> PerNamespace<T> {
     /// Copies each part for a snapshot.
     pub fn freeze(&mut self, freeze: impl Fn(&mut T) -> T) -> Self {
-        self.parts.iter_mut().map(|(namespace, part)| (namespace.clone(), freeze(part))).collect()
+        self.parts
+            .iter_mut()
+            .map(|(namespace, part)| (namespace.clone(), freeze(part)))
+            .collect()
     }
 }
 
 impl<T: Default> FromIterator<(Namespace, T)> for PerNamespace<T> {
     fn from_iter<I: IntoIterator<Item = (Namespace, T)>>(parts: I) -> Self {
-        PerNamespace { parts: parts.into_iter().collect(), empty: T::default() }
+        PerNamespace {
+            parts: parts.into_iter().collect(),
+            empty: T::default(),
+        }
     }
 }
 

@@ -33,7 +33,12 @@ pub(crate) struct CompletedRequest {
 
 impl Requests {
     pub fn insert(&mut self, now: LogTime, request: RequestId, content: Digest, reply: Reply) {
-        self.log.push(CompletedRequest { at: now, request, content, reply });
+        self.log.push(CompletedRequest {
+            at: now,
+            request,
+            content,
+            reply,
+        });
     }
 
     pub fn expire(&mut self, now: LogTime, ttl: Span, kept: u32) {
@@ -48,13 +53,21 @@ impl Requests {
 
     /// Returns a copy that later writes do not change. Lookups need [`Requests::rebuild_indexes`] first.
     pub fn freeze(&mut self) -> Self {
-        Requests { log: RequestLog { rows: self.log.rows.freeze(), index_by_id: BTreeMap::new() } }
+        Requests {
+            log: RequestLog {
+                rows: self.log.rows.freeze(),
+                index_by_id: BTreeMap::new(),
+            },
+        }
     }
 
     /// Rebuilds what is derived from the rows.
     pub fn rebuild_indexes(&mut self) {
         let RequestLog { rows, index_by_id } = &mut self.log;
-        *index_by_id = rows.iter().map(|(index, row)| (row.request, index)).collect();
+        *index_by_id = rows
+            .iter()
+            .map(|(index, row)| (row.request, index))
+            .collect();
     }
 
     /// Whether the index by id matches the rows.

@@ -249,7 +249,14 @@ impl fmt::Display for StopReason {
 
 impl ReadyQueue {
     pub fn new(class: u32) -> Self {
-        ReadyQueue { class, head: NONE, tail: NONE, len: 0, key: None, isolated: None }
+        ReadyQueue {
+            class,
+            head: NONE,
+            tail: NONE,
+            len: 0,
+            key: None,
+            isolated: None,
+        }
     }
 }
 
@@ -267,7 +274,9 @@ impl RunRow {
     /// The dot path of a row.
     pub fn path(&self, row: u32) -> String {
         let frame = self.frames.get(self.nodes.get(row).frame);
-        self.graph.graph.path(frame.section, frame.node(row), &frame.indices)
+        self.graph
+            .graph
+            .path(frame.section, frame.node(row), &frame.indices)
     }
 
     /// The dot path of a group's composite.
@@ -284,8 +293,9 @@ impl RunRow {
     pub fn rank(&self, section: SectionNo, node: NodeNo) -> Rank {
         let graph = &self.graph.graph;
         let rows = graph.section(section);
-        let ends_section =
-            graph.condition(section, node).is_some_and(|condition| condition.ends_section);
+        let ends_section = graph
+            .condition(section, node)
+            .is_some_and(|condition| condition.ends_section);
         rows.rank(node) + if ends_section { rows.len() } else { 0 }
     }
 
@@ -312,7 +322,8 @@ impl RunRow {
 
     /// The number of the node's last attempt in an earlier generation; 0 if there was none.
     pub fn earlier_attempts(&self, row: u32) -> u32 {
-        self.imported_at(row).map_or(0, |record| record.last_attempt())
+        self.imported_at(row)
+            .map_or(0, |record| record.last_attempt())
     }
 
     pub fn kind(&self, row: u32) -> NodeKind {
@@ -342,7 +353,11 @@ impl RunRow {
     /// The ready nodes of a class, in the order of their queue.
     pub fn ready_rows(&self, class: u32) -> impl Iterator<Item = u32> {
         let is_row = |row: &u32| *row != NONE;
-        let first = self.queues.iter().find(|queue| queue.class == class).map(|queue| queue.head);
+        let first = self
+            .queues
+            .iter()
+            .find(|queue| queue.class == class)
+            .map(|queue| queue.head);
         let next = move |row: &u32| Some(self.nodes.get(*row).link).filter(is_row);
         std::iter::successors(first.filter(is_row), next)
     }

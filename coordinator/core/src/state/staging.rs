@@ -69,10 +69,14 @@ impl Staging {
                 return Err(ChunkError::Gap);
             }
             let needed = encoded_footprint(total);
-            room = room.checked_sub(needed).ok_or(ChunkError::Full { needed })?;
+            room = room
+                .checked_sub(needed)
+                .ok_or(ChunkError::Full { needed })?;
         }
-        let blob =
-            self.payloads.entry(digest).or_insert_with(|| StagedPayload::new(part, total, now));
+        let blob = self
+            .payloads
+            .entry(digest)
+            .or_insert_with(|| StagedPayload::new(part, total, now));
         blob.touched_at = now;
         let end = offset.saturating_add(bytes.len() as u64);
         if end <= blob.received {
@@ -106,14 +110,21 @@ impl Staging {
     pub fn is_ready(&self, digest: Digest, part: StagedPart) -> bool {
         let blob = self.payloads.get(&digest).filter(|blob| blob.part == part);
         blob.is_some_and(|blob| {
-            matches!(blob.phase, StagingPhase::Complete | StagingPhase::Invalid { .. })
+            matches!(
+                blob.phase,
+                StagingPhase::Complete | StagingPhase::Invalid { .. }
+            )
         })
     }
 
     /// Whether the payload is staged and still being checked.
     pub fn is_validating(&self, payload: &Payload) -> bool {
-        let Payload::Staged(digest) = payload else { return false };
-        self.payloads.get(digest).is_some_and(StagedPayload::is_validating)
+        let Payload::Staged(digest) = payload else {
+            return false;
+        };
+        self.payloads
+            .get(digest)
+            .is_some_and(StagedPayload::is_validating)
     }
 
     /// Whether any staged graph is still being checked.
@@ -145,8 +156,9 @@ impl Staging {
         if let StagingPhase::Invalid { reason } = blob.phase {
             return Some(Err(reason));
         }
-        let graph =
-            blob.assembler().and_then(|assembler| DecodedGraph::finish(*assembler, blob.total));
+        let graph = blob
+            .assembler()
+            .and_then(|assembler| DecodedGraph::finish(*assembler, blob.total));
         match graph {
             Ok(graph) => (graph.digest == digest).then_some(Ok(graph)),
             Err(error) => Some(Err(error.to_string())),
@@ -159,8 +171,13 @@ impl Staging {
     }
 
     pub fn freeze(&self) -> Self {
-        let blobs = self.payloads.iter().map(|(digest, blob)| (*digest, blob.freeze()));
-        Staging { payloads: blobs.collect() }
+        let blobs = self
+            .payloads
+            .iter()
+            .map(|(digest, blob)| (*digest, blob.freeze()));
+        Staging {
+            payloads: blobs.collect(),
+        }
     }
 }
 
@@ -172,7 +189,15 @@ fn encoded_footprint(total: u64) -> u64 {
 impl StagedPayload {
     pub fn new(part: StagedPart, total: u64, touched: LogTime) -> Self {
         let (have, chunks, phase, assembler) = (0, Vec::new(), StagingPhase::Receiving, None);
-        StagedPayload { part, total, received: have, chunks, touched_at: touched, phase, assembler }
+        StagedPayload {
+            part,
+            total,
+            received: have,
+            chunks,
+            touched_at: touched,
+            phase,
+            assembler,
+        }
     }
 
     fn freeze(&self) -> Self {
@@ -190,7 +215,10 @@ impl StagedPayload {
     }
 
     fn footprint(&self) -> u64 {
-        let decoded = self.assembler.as_ref().map_or(0, |assembler| assembler.footprint());
+        let decoded = self
+            .assembler
+            .as_ref()
+            .map_or(0, |assembler| assembler.footprint());
         encoded_footprint(self.total) + decoded
     }
 
@@ -198,7 +226,9 @@ impl StagedPayload {
         let result = match (self.part, &self.phase) {
             (StagedPart::Graph, StagingPhase::Receiving) => self.with_assembler(|assembler| {
                 assembler.limit_footprint(assembler.footprint() + room);
-                assembler.push(&bytes).and_then(|()| assembler.check_runnable(level))
+                assembler
+                    .push(&bytes)
+                    .and_then(|()| assembler.check_runnable(level))
             }),
             _ => Ok(()),
         };
@@ -228,7 +258,9 @@ impl StagedPayload {
 
     /// Checks for one turn; returns the units left.
     fn validate(&mut self, units: u64) -> u64 {
-        let StagingPhase::Validating { done } = self.phase else { return units };
+        let StagingPhase::Validating { done } = self.phase else {
+            return units;
+        };
         match self.with_assembler(|assembler| assembler.advance(units)) {
             Ok(0) => self.phase = StagingPhase::Validating { done: done + units },
             Ok(remaining) => {
@@ -241,7 +273,9 @@ impl StagedPayload {
     }
 
     fn reject(&mut self, error: &DecodeError) {
-        self.phase = StagingPhase::Invalid { reason: error.to_string() };
+        self.phase = StagingPhase::Invalid {
+            reason: error.to_string(),
+        };
         (self.assembler, self.chunks) = (None, Vec::new());
     }
 

@@ -52,12 +52,19 @@ impl Freeze for TimerRow {}
 
 impl Timers {
     pub fn new() -> Self {
-        Timers { first_free: NONE, ..Timers::default() }
+        Timers {
+            first_free: NONE,
+            ..Timers::default()
+        }
     }
 
     pub fn set(&mut self, deadline: LogTime, event: TimerEvent) -> u32 {
         self.sequence += 1;
-        let row = TimerRow { deadline, sequence: self.sequence, event: Some(event) };
+        let row = TimerRow {
+            deadline,
+            sequence: self.sequence,
+            event: Some(event),
+        };
         let index = match self.first_free {
             NONE => self.rows.push(row),
             index => {
@@ -99,7 +106,12 @@ impl Timers {
 
     pub fn freeze(&mut self) -> Self {
         let (free, sequence) = (self.first_free, self.sequence);
-        Timers { rows: self.rows.freeze(), first_free: free, sequence, order: BTreeSet::new() }
+        Timers {
+            rows: self.rows.freeze(),
+            first_free: free,
+            sequence,
+            order: BTreeSet::new(),
+        }
     }
 
     /// Rebuilds what is derived from the rows.

@@ -104,7 +104,11 @@ impl Workers {
     }
 
     pub fn rebuild_indexes(&mut self) {
-        self.numbers = (0..).map(WorkerNo).zip(&self.rows).map(|(no, row)| (row.id, no)).collect();
+        self.numbers = (0..)
+            .map(WorkerNo)
+            .zip(&self.rows)
+            .map(|(no, row)| (row.id, no))
+            .collect();
         self.capacity = self.rows.iter().map(|row| u64::from(row.cpu_millis)).sum();
         self.leases = self.rows.iter().map(|row| u64::from(row.leases)).sum();
     }
@@ -148,7 +152,9 @@ impl WorkerRow {
 
     /// Whether the namespace of this class has reserved the worker for another class.
     pub fn is_reserved_against(&self, number: u32, class: &SchedulingClass) -> bool {
-        self.reserved_for.get(&class.namespace).is_some_and(|reserved| *reserved != number)
+        self.reserved_for
+            .get(&class.namespace)
+            .is_some_and(|reserved| *reserved != number)
     }
 
     /// Appends `fence` to the worker's list; its row must be in `leases`.
@@ -221,7 +227,9 @@ impl WorkerRow {
     /// Gives free CPUs to the oldest prefetched leases.
     pub fn charge_prefetched(&mut self, leases: &mut Leases, classes: &[SchedulingClass]) {
         while self.first_prefetched != 0 {
-            let Some(row) = leases.get_mut(Fence(self.first_prefetched)) else { return };
+            let Some(row) = leases.get_mut(Fence(self.first_prefetched)) else {
+                return;
+            };
             let class = &classes[row.class as usize];
             if class.free_slots(self) == 0 {
                 return;

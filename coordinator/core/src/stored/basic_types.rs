@@ -183,7 +183,9 @@ impl Pack for Digest {
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let bytes = reader.bytes()?.try_into();
-        bytes.map(Digest).map_err(|_| RestoreError::Malformed("a digest of the wrong length"))
+        bytes
+            .map(Digest)
+            .map_err(|_| RestoreError::Malformed("a digest of the wrong length"))
     }
 }
 
@@ -207,7 +209,11 @@ impl<T: Pack> Pack for Option<T> {
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Ok(if bool::unpack(reader)? { Some(T::unpack(reader)?) } else { None })
+        Ok(if bool::unpack(reader)? {
+            Some(T::unpack(reader)?)
+        } else {
+            None
+        })
     }
 }
 

@@ -194,7 +194,10 @@ impl<'a> Reader<'a> {
         };
         let found = u32::from_le_bytes([a, b, c, d]);
         if found != self.chunks {
-            return Err(RestoreError::OutOfOrder { expected: self.chunks, found });
+            return Err(RestoreError::OutOfOrder {
+                expected: self.chunks,
+                found,
+            });
         }
         self.chunks += 1;
         self.is_last = is_last != 0;
@@ -257,7 +260,9 @@ impl<'a> Reader<'a> {
         let Some(length) = self.varint()?.checked_sub(1) else {
             let id = self.varint()?;
             let text = self.texts.get(id as usize).cloned();
-            return text.ok_or(RestoreError::Malformed("a reference to an undefined string"));
+            return text.ok_or(RestoreError::Malformed(
+                "a reference to an undefined string",
+            ));
         };
         let text: Arc<str> = String::from_utf8(self.read_exact(length)?)
             .map_err(|_| RestoreError::Malformed("a string that is not valid UTF-8"))?

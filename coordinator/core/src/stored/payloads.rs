@@ -15,7 +15,9 @@ const LENGTH_BYTES_MAX: usize = 9;
 
 /// Encodes the initial values of a submission, sorted by name.
 pub fn encode_parameters(parameters: &[(Arc<str>, Value)]) -> Vec<u8> {
-    let pairs = parameters.iter().map(|(name, value)| (&**name, value.raw_json()));
+    let pairs = parameters
+        .iter()
+        .map(|(name, value)| (&**name, value.raw_json()));
     let lengths = pairs.map(|(name, value)| name.len() + value.len() + 2 * LENGTH_BYTES_MAX);
     let mut out = Vec::with_capacity(LENGTH_BYTES_MAX + lengths.sum::<usize>());
     encoding::encode_into(&parameters, &mut out);
@@ -34,6 +36,10 @@ pub(crate) fn encode_steps(steps: &BTreeMap<Arc<str>, Vec<u8>>) -> Vec<u8> {
 
 pub(crate) fn decode_steps(bytes: &[u8]) -> Result<ImportedSteps, StoredError> {
     let steps: Vec<(&str, &[u8])> = encoding::decode(bytes)?;
-    let records = steps.into_iter().map(|(path, record)| (path.into(), record.into()));
-    Ok(ImportedSteps { records: records.collect() })
+    let records = steps
+        .into_iter()
+        .map(|(path, record)| (path.into(), record.into()));
+    Ok(ImportedSteps {
+        records: records.collect(),
+    })
 }

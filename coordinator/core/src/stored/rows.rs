@@ -103,10 +103,28 @@ encoded!(MemberName, MemberTable, MemberRefusal);
 encoded!(Alerts, LimitExceeded);
 encoded!(DeploymentRows, PipelineRefusal);
 
-fields!(ApprovalDecision { is_approved, user, comment, decided_at });
+fields!(ApprovalDecision {
+    is_approved,
+    user,
+    comment,
+    decided_at
+});
 fields!(LeaderEpoch { number, since });
-fields!(NodeCounts { waiting, active, succeeded, failed, skipped, cancelled });
-fields!(ArchivedRunSummary { number, run_id, status, submitted, position });
+fields!(NodeCounts {
+    waiting,
+    active,
+    succeeded,
+    failed,
+    skipped,
+    cancelled
+});
+fields!(ArchivedRunSummary {
+    number,
+    run_id,
+    status,
+    submitted,
+    position
+});
 fields!(NodeRow {
     status,
     failed_attempts,
@@ -122,7 +140,14 @@ fields!(NodeRow {
     at,
     view,
 });
-fields!(NodeSummary { status, end_reason, cause, last_trial, group, ended_at });
+fields!(NodeSummary {
+    status,
+    end_reason,
+    cause,
+    last_trial,
+    group,
+    ended_at
+});
 fields!(FrameRow {
     section,
     group,
@@ -151,7 +176,12 @@ fields!(TrialRow {
     details,
     usage,
 });
-fields!(ResourceUsage { cpu_time, peak_memory, requested_cpu_millis, requested_memory });
+fields!(ResourceUsage {
+    cpu_time,
+    peak_memory,
+    requested_cpu_millis,
+    requested_memory
+});
 fields!(OutputValue { key, value, source });
 fields!(LogRange { fence, segment, offset, length, dropped_bytes; derived: worker });
 fields!(GroupRow {
@@ -204,9 +234,20 @@ impl Pack for ItemsScope {
 }
 
 encoded!(AuditBacklog);
-fields!(ItemRange { first, count, block, is_distinct, ended_at, result });
+fields!(ItemRange {
+    first,
+    count,
+    block,
+    is_distinct,
+    ended_at,
+    result
+});
 fields!(MergeState { next, names });
-fields!(MergedValue { values, last, is_list });
+fields!(MergedValue {
+    values,
+    last,
+    is_list
+});
 fields!(RunRow {
     number,
     namespace,
@@ -272,10 +313,31 @@ impl Pack for StoredContext {
     }
 }
 
-fields!(ActiveWait { timer, ends_at, next_poll, child });
-fields!(Avoidance { workers, until, staging_failures, last_staging_failure });
-fields!(MemoryIncrease { queue, memory, extra_attempts });
-fields!(ReadyQueue { class, head, tail, len, key, isolated });
+fields!(ActiveWait {
+    timer,
+    ends_at,
+    next_poll,
+    child
+});
+fields!(Avoidance {
+    workers,
+    until,
+    staging_failures,
+    last_staging_failure
+});
+fields!(MemoryIncrease {
+    queue,
+    memory,
+    extra_attempts
+});
+fields!(ReadyQueue {
+    class,
+    head,
+    tail,
+    len,
+    key,
+    isolated
+});
 fields!(WorkerRow {
     id,
     incarnation,
@@ -318,8 +380,15 @@ fields!(LeaseRow {
 });
 fields!(RecordedOutcome { fence, digest });
 fields!(Resources { cpu_millis });
-fields!(Placement { amounts, requires, priority });
-fields!(ExecutionGuarantees { exclusive, at_most_once });
+fields!(Placement {
+    amounts,
+    requires,
+    priority
+});
+fields!(ExecutionGuarantees {
+    exclusive,
+    at_most_once
+});
 fields!(Scheduler {
     classes,
     candidates,
@@ -340,13 +409,32 @@ fields!(Account {
     last_fence,
     quota_reserved_for
 });
-fields!(Allocation { cpu_millis, gpus, memory });
+fields!(Allocation {
+    cpu_millis,
+    gpus,
+    memory
+});
 fields!(Claim { class, worker });
 numbered!(RunQuotaStatus { Uncounted = 0, Queued = 1, Counted = 2 });
-fields!(Pools { sizes, usage, are_external });
-fields!(PoolUsage { leases, lost_until, was_resized });
-fields!(LostProcesses { deadlines, unknown_until });
-fields!(StepKey { namespace, run, path });
+fields!(Pools {
+    sizes,
+    usage,
+    are_external
+});
+fields!(PoolUsage {
+    leases,
+    lost_until,
+    was_resized
+});
+fields!(LostProcesses {
+    deadlines,
+    unknown_until
+});
+fields!(StepKey {
+    namespace,
+    run,
+    path
+});
 fields!(PoolId { name, is_mutex });
 
 impl<T: Pack + Default> Pack for PerNamespace<T> {
@@ -408,9 +496,13 @@ impl Pack for StagingPhase {
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         match reader.varint()? {
             0 => Ok(StagingPhase::Receiving),
-            1 => Ok(StagingPhase::Validating { done: Pack::unpack(reader)? }),
+            1 => Ok(StagingPhase::Validating {
+                done: Pack::unpack(reader)?,
+            }),
             2 => Ok(StagingPhase::Complete),
-            3 => Ok(StagingPhase::Invalid { reason: Pack::unpack(reader)? }),
+            3 => Ok(StagingPhase::Invalid {
+                reason: Pack::unpack(reader)?,
+            }),
             _ => Err(RestoreError::Malformed("an unknown staging phase")),
         }
     }
@@ -445,7 +537,11 @@ impl Pack for Arc<TrialDetails> {
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let (outputs, log) = (Pack::unpack(reader)?, Pack::unpack(reader)?);
-        Ok(Arc::new(TrialDetails { outputs, log, last_lines: Pack::unpack(reader)? }))
+        Ok(Arc::new(TrialDetails {
+            outputs,
+            log,
+            last_lines: Pack::unpack(reader)?,
+        }))
     }
 }
 
@@ -475,7 +571,10 @@ impl Pack for Arc<Scope> {
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Ok(Arc::new(Scope { overlay: Pack::unpack(reader)?, base: Pack::unpack(reader)? }))
+        Ok(Arc::new(Scope {
+            overlay: Pack::unpack(reader)?,
+            base: Pack::unpack(reader)?,
+        }))
     }
 }
 
@@ -525,8 +624,12 @@ impl Pack for StopReason {
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         match reader.varint()? {
             0 => Ok(StopReason::TimeLimit),
-            1 => Ok(StopReason::Cancelled { reason: Pack::unpack(reader)? }),
-            2 => Ok(StopReason::StateLimit { limit: Pack::unpack(reader)? }),
+            1 => Ok(StopReason::Cancelled {
+                reason: Pack::unpack(reader)?,
+            }),
+            2 => Ok(StopReason::StateLimit {
+                limit: Pack::unpack(reader)?,
+            }),
             _ => Err(RestoreError::Malformed("an unknown stop reason")),
         }
     }
@@ -549,7 +652,9 @@ impl Pack for Readiness {
         match reader.varint()? {
             0 => Ok(Readiness::Ready),
             1 => Ok(Readiness::Lost),
-            2 => Ok(Readiness::Suspended { since: Pack::unpack(reader)? }),
+            2 => Ok(Readiness::Suspended {
+                since: Pack::unpack(reader)?,
+            }),
             3 => Ok(Readiness::Removed),
             _ => Err(RestoreError::Malformed("an unknown worker state")),
         }
@@ -610,7 +715,11 @@ impl Pack for SchedulingClass {
     }
 }
 
-fields!(TimerRow { deadline, sequence, event });
+fields!(TimerRow {
+    deadline,
+    sequence,
+    event
+});
 
 impl Pack for AgendaItem {
     fn pack(&self, writer: &mut Writer<'_>) {
@@ -632,16 +741,31 @@ impl Pack for AgendaItem {
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let (kind, (first, second)) = <(u8, (u32, u32))>::unpack(reader)?;
         Ok(match kind {
-            0 => AgendaItem::StartFrame { frame: first, from: second },
-            1 => AgendaItem::EndEdges { node: first, edge: second },
+            0 => AgendaItem::StartFrame {
+                frame: first,
+                from: second,
+            },
+            1 => AgendaItem::EndEdges {
+                node: first,
+                edge: second,
+            },
             2 => AgendaItem::FrameEnded { frame: first },
             3 => AgendaItem::OpenFrames { group: first },
             4 => AgendaItem::GroupEnded { group: first },
             5 => AgendaItem::Merge { group: first },
             6 => AgendaItem::Sweep { row: first },
-            7 => AgendaItem::HaltFrames { group: first, frame: second },
-            8 => AgendaItem::HaltNodes { frame: first, from: second },
-            9 => AgendaItem::StartFinalizers { frame: first, from: second },
+            7 => AgendaItem::HaltFrames {
+                group: first,
+                frame: second,
+            },
+            8 => AgendaItem::HaltNodes {
+                frame: first,
+                from: second,
+            },
+            9 => AgendaItem::StartFinalizers {
+                frame: first,
+                from: second,
+            },
             _ => return Err(RestoreError::Malformed("an unknown agenda item")),
         })
     }
@@ -689,12 +813,18 @@ impl Pack for RecentArchives {
     fn pack(&self, writer: &mut Writer<'_>) {
         (self.position, self.forgotten).pack(writer);
         writer.varint(self.summaries.len());
-        self.summaries.iter().for_each(|(_, summary)| summary.pack(writer));
+        self.summaries
+            .iter()
+            .for_each(|(_, summary)| summary.pack(writer));
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let (position, forgotten) = Pack::unpack(reader)?;
-        let mut archives = RecentArchives { position, forgotten, ..RecentArchives::default() };
+        let mut archives = RecentArchives {
+            position,
+            forgotten,
+            ..RecentArchives::default()
+        };
         for _ in 0..reader.varint()? {
             archives.summaries.push(Pack::unpack(reader)?);
         }
@@ -702,7 +832,12 @@ impl Pack for RecentArchives {
     }
 }
 
-fields!(CompletedRequest { at, request, content, reply });
+fields!(CompletedRequest {
+    at,
+    request,
+    content,
+    reply
+});
 
 impl Pack for Requests {
     fn pack(&self, writer: &mut Writer<'_>) {
@@ -744,7 +879,10 @@ impl Pack for Reply {
             1 => Reply::Dropped,
             4 => Reply::RetryLater,
             5 => Reply::Created(Pack::unpack(reader)?),
-            2 => Reply::Submitted { run: Pack::unpack(reader)?, number: Pack::unpack(reader)? },
+            2 => Reply::Submitted {
+                run: Pack::unpack(reader)?,
+                number: Pack::unpack(reader)?,
+            },
             3 => Reply::Refused(Pack::unpack(reader)?),
             _ => return Err(RestoreError::Malformed("an unknown reply")),
         })
@@ -780,16 +918,26 @@ impl Pack for Refusal {
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         Ok(match reader.varint()? {
-            0 => Refusal::RunIdTaken { run: Pack::unpack(reader)? },
-            1 => Refusal::NoSuchRun { run: Pack::unpack(reader)? },
+            0 => Refusal::RunIdTaken {
+                run: Pack::unpack(reader)?,
+            },
+            1 => Refusal::NoSuchRun {
+                run: Pack::unpack(reader)?,
+            },
             2 => {
                 let (run, status) = Pack::unpack(reader)?;
                 Refusal::RunEnded { run, status }
             }
-            3 => Refusal::InvalidGraph { reason: Pack::unpack(reader)? },
-            4 => Refusal::InvalidParameters { reason: Pack::unpack(reader)? },
+            3 => Refusal::InvalidGraph {
+                reason: Pack::unpack(reader)?,
+            },
+            4 => Refusal::InvalidParameters {
+                reason: Pack::unpack(reader)?,
+            },
             14 => Refusal::NotAwaitingApproval,
-            13 => Refusal::NoSuchPool { name: Pack::unpack(reader)? },
+            13 => Refusal::NoSuchPool {
+                name: Pack::unpack(reader)?,
+            },
             5 => Refusal::NotStaged,
             20 => {
                 let (namespace, reason) = Pack::unpack(reader)?;
@@ -798,7 +946,9 @@ impl Pack for Refusal {
             21 => Refusal::Member(Pack::unpack(reader)?),
             30 => Refusal::Limit(Pack::unpack(reader)?),
             7 => Refusal::RequestReused,
-            8 => Refusal::InvalidSteps { reason: Pack::unpack(reader)? },
+            8 => Refusal::InvalidSteps {
+                reason: Pack::unpack(reader)?,
+            },
             9 => Refusal::UnsupportedByReplicas,
             12 => Refusal::StaleHistory,
             11 => Refusal::Pipeline(Pack::unpack(reader)?),

@@ -77,12 +77,20 @@ impl State {
             };
             let row = self.runs.get_mut(slot);
             row.freeze();
-            let leases =
-                self.leases.iter().filter(|(_, lease)| lease.slot == slot && lease.is_live);
+            let leases = self
+                .leases
+                .iter()
+                .filter(|(_, lease)| lease.slot == slot && lease.is_live);
             let leases = leases.take(row.leases as usize);
             let slot = copy.runs.add(row.clone());
             for (fence, lease) in leases {
-                copy.leases.insert(fence, LeaseRow { slot, ..lease.clone() });
+                copy.leases.insert(
+                    fence,
+                    LeaseRow {
+                        slot,
+                        ..lease.clone()
+                    },
+                );
             }
         }
         copy
@@ -98,7 +106,9 @@ impl State {
         let mut state = State::unpack(&mut reader)?;
         reader.finish()?;
         if !state.has_valid_classes() {
-            return Err(RestoreError::Malformed("a reference to an undefined scheduling class"));
+            return Err(RestoreError::Malformed(
+                "a reference to an undefined scheduling class",
+            ));
         }
         state.rebuild_indexes();
         Ok(state)
@@ -108,9 +118,16 @@ impl State {
         let queues = self.runs.slots.iter().flatten().flat_map(|run| &run.queues);
         let leases = self.leases.iter().map(|(_, lease)| lease.class);
         let claims = self.scheduler.claims.iter().map(|claim| claim.class);
-        let reserved = self.scheduler.accounts.values().filter_map(|it| it.quota_reserved_for);
-        let mut classes =
-            queues.map(|queue| queue.class).chain(leases).chain(claims).chain(reserved);
+        let reserved = self
+            .scheduler
+            .accounts
+            .values()
+            .filter_map(|it| it.quota_reserved_for);
+        let mut classes = queues
+            .map(|queue| queue.class)
+            .chain(leases)
+            .chain(claims)
+            .chain(reserved);
         classes.all(|class| (class as usize) < self.scheduler.classes.len())
     }
 
@@ -126,12 +143,18 @@ impl State {
         for staging in self.staging.values_mut() {
             staging.rebuild_assemblers();
         }
-        self.requests.values_mut().for_each(Requests::rebuild_indexes);
+        self.requests
+            .values_mut()
+            .for_each(Requests::rebuild_indexes);
         for (slot, run) in self.runs.live() {
             for queue in &run.queues {
                 if let Some(leases) = queue.key {
                     let class = &mut self.scheduler.classes[queue.class as usize];
-                    class.waiting.insert(WaitingRun { leases, run: run.number, slot });
+                    class.waiting.insert(WaitingRun {
+                        leases,
+                        run: run.number,
+                        slot,
+                    });
                 }
             }
         }
@@ -253,7 +276,9 @@ fn unpack_graphs(reader: &mut Reader<'_>) -> Result<(), RestoreError> {
         let mut graph = SharedGraph::new(DecodedGraph { digest, ..decoded });
         graph.generated_bytes = generated_bytes;
         if !graph.is_extended() && actual != digest {
-            return Err(RestoreError::Malformed("a graph that does not match its hash"));
+            return Err(RestoreError::Malformed(
+                "a graph that does not match its hash",
+            ));
         }
         reader.graphs.insert(digest, Arc::new(graph));
     }

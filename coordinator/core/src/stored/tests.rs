@@ -63,7 +63,11 @@ fn outcome(fence: u64, ending: TrialStatus) -> Outcome {
 
 /// A batch with one command of every kind.
 fn batch_with_all_commands() -> CommandBatch {
-    let ruleset = Ruleset { prefetch_window: Span(7), crash_limit: 9, ..Ruleset::baseline() };
+    let ruleset = Ruleset {
+        prefetch_window: Span(7),
+        crash_limit: 9,
+        ..Ruleset::baseline()
+    };
     let mut commands = worker_commands();
     commands.extend(run_commands());
     commands.extend(team_commands());
@@ -75,16 +79,30 @@ fn batch_with_all_commands() -> CommandBatch {
     commands.extend([
         Command::LeaderUp(Box::new(ruleset)),
         Command::Continue,
-        Command::Restored { cluster: ClusterId(8) },
+        Command::Restored {
+            cluster: ClusterId(8),
+        },
         Command::AlertDone { number: 300 },
-        Command::SetPool { namespace: Namespace::DEFAULT, name: "warehouse".into(), size: Some(4) },
+        Command::SetPool {
+            namespace: Namespace::DEFAULT,
+            name: "warehouse".into(),
+            size: Some(4),
+        },
         Command::TestOnly,
     ]);
-    for principal in [Principal::ApiToken(TokenId(12)), Principal::Certificate(certificate())] {
+    for principal in [
+        Principal::ApiToken(TokenId(12)),
+        Principal::Certificate(certificate()),
+    ] {
         let grants = Grants::new(Role::Operator, &NamespaceSet::single(named("ml")));
         commands.push(Command::Continue.on_behalf_of(&Authorization { principal, grants }));
     }
-    CommandBatch { term: Term(3), at: LogTime(1_000_000), wall: WALL, commands }
+    CommandBatch {
+        term: Term(3),
+        at: LogTime(1_000_000),
+        wall: WALL,
+        commands,
+    }
 }
 
 /// Commands about namespaces, members and the audit log, all of which succeed in this order.
@@ -96,7 +114,10 @@ fn team_commands() -> Vec<Command> {
         ("old", NamespaceChange::Remove),
     ];
     let record = |outcome| AuditRecord {
-        key: AuditKey { time: WALL, nonce: 5 },
+        key: AuditKey {
+            time: WALL,
+            nonce: 5,
+        },
         caller: "anna".into(),
         address: "192.0.2.7".into(),
         namespace: Some(named("ml")),
@@ -108,11 +129,21 @@ fn team_commands() -> Vec<Command> {
     };
     namespaces
         .into_iter()
-        .map(|(name, change)| Command::Namespace { namespace: named(name), change })
-        .chain(member_changes().into_iter().map(|change| Command::Member(Box::new(change))))
+        .map(|(name, change)| Command::Namespace {
+            namespace: named(name),
+            change,
+        })
+        .chain(
+            member_changes()
+                .into_iter()
+                .map(|change| Command::Member(Box::new(change))),
+        )
         .chain([
             Command::AuditChange(Box::new(record(AuditOutcome::Succeeded))),
-            Command::Audit(vec![record(AuditOutcome::Denied), record(AuditOutcome::Failed)]),
+            Command::Audit(vec![
+                record(AuditOutcome::Denied),
+                record(AuditOutcome::Failed),
+            ]),
             Command::AuditStored { position: 1 },
         ])
         .collect()
@@ -132,8 +163,15 @@ fn namespace_settings() -> Vec<NamespaceSetting> {
 fn member_changes() -> Vec<MemberChange> {
     let ml = || NamespaceSet::Only([named("ml")].into());
     let grants = Grants::new(Role::Admin, &NamespaceSet::All);
-    let by = || Administrator { id: None, name: "root".into(), grants: grants.clone() };
-    let token = |id| NewToken { id: TokenId(id), expires_at: WALL.plus(Span::from_secs(3_600)) };
+    let by = || Administrator {
+        id: None,
+        name: "root".into(),
+        grants: grants.clone(),
+    };
+    let token = |id| NewToken {
+        id: TokenId(id),
+        expires_at: WALL.plus(Span::from_secs(3_600)),
+    };
     let invite = |id: u64, name: &str, role: Role, max_uses| {
         MemberChange::Invite(Invitation {
             by: by(),
@@ -150,7 +188,10 @@ fn member_changes() -> Vec<MemberChange> {
     let sign_in = |id| MemberChange::SignIn {
         new_id: MemberId(5),
         name: "eva".into(),
-        subject: SsoSubject { issuer: "https://idp".into(), subject: "e1".into() },
+        subject: SsoSubject {
+            issuer: "https://idp".into(),
+            subject: "e1".into(),
+        },
         grants: Grants::new(Role::Viewer, &ml()),
         token: token(id),
     };
@@ -159,8 +200,13 @@ fn member_changes() -> Vec<MemberChange> {
         invite(2, "ci", Role::Operator, None),
         invite(3, "fleet", Role::Worker, Some(9)),
         invite(4, "bob", Role::Viewer, Some(1)),
-        MemberChange::Redeem { token: TokenId(11), key: KeyId(8) },
-        MemberChange::Renew { member: MemberId(1) },
+        MemberChange::Redeem {
+            token: TokenId(11),
+            key: KeyId(8),
+        },
+        MemberChange::Renew {
+            member: MemberId(1),
+        },
         sign_in(15),
         sign_in(16),
         MemberChange::SignOut { token: TokenId(15) },
@@ -175,9 +221,18 @@ fn member_changes() -> Vec<MemberChange> {
             role: Some(Role::Admin),
             scope: ml(),
         },
-        MemberChange::Revoke { by: by(), target: "bob".into() },
-        MemberChange::Remove { by: by(), member: "bob".into() },
-        MemberChange::RevokeWorker { by: by(), worker: WorkerId(99) },
+        MemberChange::Revoke {
+            by: by(),
+            target: "bob".into(),
+        },
+        MemberChange::Remove {
+            by: by(),
+            member: "bob".into(),
+        },
+        MemberChange::RevokeWorker {
+            by: by(),
+            worker: WorkerId(99),
+        },
     ]
 }
 
@@ -200,7 +255,11 @@ fn run_commands() -> Vec<Command> {
     let (request, steps) = (RequestId(4), Payload::Inline(vec![4, 5]));
     let mut commands = vec![
         Command::Submit(submit.clone()),
-        Command::Import(Box::new(ImportRun { submit, generation: 3, steps })),
+        Command::Import(Box::new(ImportRun {
+            submit,
+            generation: 3,
+            steps,
+        })),
         Command::Cancel {
             namespace: Namespace::DEFAULT,
             request,
@@ -220,9 +279,17 @@ fn run_commands() -> Vec<Command> {
             path: "map.3".to_owned(),
             by: None,
         }),
-        Command::Archived { namespace: Namespace::DEFAULT, runs: vec![RunNo(5)] },
+        Command::Archived {
+            namespace: Namespace::DEFAULT,
+            runs: vec![RunNo(5)],
+        },
     ];
-    for part in [StagedPart::Graph, StagedPart::Parameters, StagedPart::Steps, StagedPart::List] {
+    for part in [
+        StagedPart::Graph,
+        StagedPart::Parameters,
+        StagedPart::Steps,
+        StagedPart::List,
+    ] {
         commands.push(Command::Stage {
             namespace: Namespace::DEFAULT,
             part,
@@ -246,7 +313,12 @@ fn run_commands() -> Vec<Command> {
         NodeDecision::Section(Payload::Inline(vec![6, 7])),
         NodeDecision::Items(Payload::Staged(digest)),
     ] {
-        commands.push(Command::Decided { run: RunNo(4), node: 5, ticket: 600, decision });
+        commands.push(Command::Decided {
+            run: RunNo(4),
+            node: 5,
+            ticket: 600,
+            decision,
+        });
     }
     commands
 }
@@ -259,15 +331,26 @@ fn all_pipeline_settings() -> PipelineSettings {
         catch_up: Some(Span(7)),
     };
     PipelineSettings {
-        partition: Some(Partitioning { name: "day".into(), period: Period::Day, first, time_zone }),
+        partition: Some(Partitioning {
+            name: "day".into(),
+            period: Period::Day,
+            first,
+            time_zone,
+        }),
         triggers: Triggers {
             schedule: Some(schedule),
             success: vec!["ingest".into()],
-            objects: Some(ObjectTrigger { url: "s3://in/".into(), poll_interval: Span(8) }),
+            objects: Some(ObjectTrigger {
+                url: "s3://in/".into(),
+                poll_interval: Span(8),
+            }),
         },
         max_runs: Some(3),
         deadline: Some(Span(9)),
-        notify: vec![AlertRule { events: AlertEvent::ALL.into(), notifier: "team".into() }],
+        notify: vec![AlertRule {
+            events: AlertEvent::ALL.into(),
+            notifier: "team".into(),
+        }],
     }
 }
 
@@ -282,7 +365,10 @@ fn pipeline_changes() -> Vec<PipelineChange> {
             settings: all_pipeline_settings(),
             children: vec!["report".into()],
             next_time: Some(WALL),
-            objects: Some(ObjectWatch { since: WALL, seen: Default::default() }),
+            objects: Some(ObjectWatch {
+                since: WALL,
+                seen: Default::default(),
+            }),
         })
     };
     let mut changes = vec![
@@ -299,17 +385,25 @@ fn pipeline_changes() -> Vec<PipelineChange> {
             file: "nightly.yaml".into(),
         })),
         activate(NewVersion::RolledBack(1)),
-        PipelineChange::Pause { by: Some("anna".into()) },
+        PipelineChange::Pause {
+            by: Some("anna".into()),
+        },
         PipelineChange::Remove,
         PipelineChange::Tick(ScheduleTick {
             version: 2,
             previous_next_time: Some(WallTime(1)),
             times: vec![(WallTime(2), Some(partition))],
-            missed: Some(MissedTimes { first: WallTime(1), count: 4 }),
+            missed: Some(MissedTimes {
+                first: WallTime(1),
+                count: 4,
+            }),
             until: WallTime(3),
             next_time: Some(WallTime(4)),
         }),
-        PipelineChange::Assign { success: 7, partition },
+        PipelineChange::Assign {
+            success: 7,
+            partition,
+        },
         PipelineChange::Abandon { ticket: 8 },
         PipelineChange::Objects(ObjectBatch {
             url: "s3://b/".into(),
@@ -318,7 +412,11 @@ fn pipeline_changes() -> Vec<PipelineChange> {
             since: WALL,
         }),
     ];
-    for filter in [BackfillFilter::All, BackfillFilter::Missing, BackfillFilter::Failed] {
+    for filter in [
+        BackfillFilter::All,
+        BackfillFilter::Missing,
+        BackfillFilter::Failed,
+    ] {
         let plan = BackfillPlan {
             version: 2,
             first: partition,
@@ -342,16 +440,32 @@ fn pipeline_changes() -> Vec<PipelineChange> {
 }
 
 fn certificate() -> MemberName {
-    MemberName { cluster: "c".into(), role: Role::Worker, name: "ab".into(), id: Some(MemberId(3)) }
+    MemberName {
+        cluster: "c".into(),
+        role: Role::Worker,
+        name: "ab".into(),
+        id: Some(MemberId(3)),
+    }
 }
 
 fn worker_commands() -> Vec<Command> {
     let worker = WorkerId(0x0123_4567_89ab_cdef);
-    let states = [LeaseState::Queued, LeaseState::Running, LeaseState::Finished, LeaseState::Gone];
-    let held = (5..).map(Fence).zip(states).map(|(fence, state)| HeldFence { fence, state });
+    let states = [
+        LeaseState::Queued,
+        LeaseState::Running,
+        LeaseState::Finished,
+        LeaseState::Gone,
+    ];
+    let held = (5..)
+        .map(Fence)
+        .zip(states)
+        .map(|(fence, state)| HeldFence { fence, state });
     let hello = WorkerHello {
         worker,
-        incarnation: Incarnation { number: 2, nonce: 9 },
+        incarnation: Incarnation {
+            number: 2,
+            nonce: 9,
+        },
         name: "w".into(),
         cpu_millis: 4_000,
         labels: vec![("zone".into(), "a".into())],
@@ -370,17 +484,38 @@ fn worker_commands() -> Vec<Command> {
     let (incarnation, session) = (hello.incarnation, Session(1 << 32));
     let (started, unsent) = (vec![Fence(5)], vec![Fence(6), Fence(4)]);
     let reacquire = vec![Fence(5), Fence(8)];
-    let returned =
-        vec![ReturnedLease::new(Fence(9), true), ReturnedLease::not_staged(Fence(5), "no space")];
+    let returned = vec![
+        ReturnedLease::new(Fence(9), true),
+        ReturnedLease::not_staged(Fence(5), "no space"),
+    ];
     vec![
         Command::Hello(hello),
         Command::WorkerSuspended { worker, session },
-        Command::WorkerLost { worker, started, unsent },
-        Command::Outcomes { worker, outcomes: outcomes() },
-        Command::Returned { worker, incarnation, returned },
-        Command::Drain { worker, enabled: true },
+        Command::WorkerLost {
+            worker,
+            started,
+            unsent,
+        },
+        Command::Outcomes {
+            worker,
+            outcomes: outcomes(),
+        },
+        Command::Returned {
+            worker,
+            incarnation,
+            returned,
+        },
+        Command::Drain {
+            worker,
+            enabled: true,
+        },
         Command::RemoveWorker { worker },
-        Command::WorkerReady { worker, incarnation, session, reacquire },
+        Command::WorkerReady {
+            worker,
+            incarnation,
+            session,
+            reacquire,
+        },
     ]
 }
 
@@ -388,7 +523,11 @@ fn worker_commands() -> Vec<Command> {
 fn outcomes() -> Vec<Outcome> {
     let mut full = outcome(7, TrialStatus::Failed(ExitReason::NotStarted(-2)));
     let value = Value::infer("[1, 2]");
-    full.outputs.push(OutputValue { key: "x".into(), value, source: OutputSource::Variable });
+    full.outputs.push(OutputValue {
+        key: "x".into(),
+        value,
+        source: OutputSource::Variable,
+    });
     full.log = Some(LogRange {
         fence: Fence(7),
         segment: 1,
@@ -415,7 +554,11 @@ fn outcomes() -> Vec<Outcome> {
         TrialStatus::Failed(ExitReason::ProcessLimit),
         TrialStatus::Failed(ExitReason::OutOfDisk),
     ];
-    (100..).zip(results).map(|(f, e)| outcome(f, e)).chain([full]).collect()
+    (100..)
+        .zip(results)
+        .map(|(f, e)| outcome(f, e))
+        .chain([full])
+        .collect()
 }
 
 /// Fails unless there is a sample of each variant of the enum `T`.
@@ -427,7 +570,11 @@ fn assert_every_variant<T: bincode::Encode + bincode::Decode<()>>(samples: &[T])
     let unused = (0..u8::MAX).find(|tag| !tags.contains(tag)).unwrap();
     let decoded = bincode::decode_from_slice::<T, _>(&[unused], config);
     let is_unknown = matches!(decoded, Err(DecodeError::UnexpectedVariant { .. }));
-    assert!(is_unknown, "no golden batch has variant {unused} of {}", std::any::type_name::<T>());
+    assert!(
+        is_unknown,
+        "no golden batch has variant {unused} of {}",
+        std::any::type_name::<T>()
+    );
 }
 
 #[test]
@@ -451,11 +598,22 @@ fn busy_harness() -> Harness {
     let mut harness = Harness::empty();
     let leader = Command::LeaderUp(Box::new(Ruleset::baseline()));
     harness.apply(vec![leader, Command::Hello(hello(WORKER, 1, 3))]);
-    let items = map("m", "xs", &[task("s").attempts(2).backoff(Span::from_secs(9)), stub("t")]);
-    let steps =
-        [items.on_failure("h"), task("h"), task("big").cpus(9_000), task("z").next("success")];
+    let items = map(
+        "m",
+        "xs",
+        &[task("s").attempts(2).backoff(Span::from_secs(9)), stub("t")],
+    );
+    let steps = [
+        items.on_failure("h"),
+        task("h"),
+        task("big").cpus(9_000),
+        task("z").next("success"),
+    ];
     harness.submit(&graph(&steps), &[("xs", "[1, \"two\", {\"k\": [3]}]")]);
-    harness.succeed("m.0.s", &[("y", "\"a value that is written once\""), ("~z", "1")]);
+    harness.succeed(
+        "m.0.s",
+        &[("y", "\"a value that is written once\""), ("~z", "1")],
+    );
     harness.fail("m.1.s");
     harness.succeed("z", &[]);
     let ended = harness.submit(&graph(&[stub("a")]), &[]);
@@ -468,13 +626,21 @@ fn busy_harness() -> Harness {
         total: 9,
         bytes: vec![1, 2],
     };
-    harness
-        .apply(vec![Command::Archived { namespace: Namespace::DEFAULT, runs: vec![ended] }, stage]);
+    harness.apply(vec![
+        Command::Archived {
+            namespace: Namespace::DEFAULT,
+            runs: vec![ended],
+        },
+        stage,
+    ]);
     let stopped = harness.submit(&graph(&[task("a").next("b"), task("b")]), &[]);
     harness.cancel(stopped);
 
     let replies = harness.apply(team_commands());
-    assert!(replies.iter().all(|reply| *reply == Reply::Done), "{replies:?}");
+    assert!(
+        replies.iter().all(|reply| *reply == Reply::Done),
+        "{replies:?}"
+    );
     // The teams compete for slots by weight. The second run of `ml` waits for its run quota, and
     // the steps of `etl` for its CPU quota.
     harness.configure("etl", &[NamespaceSetting::CpuMillis(Some(1_000))]);
@@ -500,7 +666,10 @@ fn a_snapshot_matches_the_golden_file() {
     let golden = dagmar_golden::frozen("snapshot-v2.bin", &bytes);
     let restored = State::restore([golden]).unwrap();
     assert_eq!(restored.check(), Ok(()));
-    assert_eq!(restored.run(RunNo(1)).map(|run| run.counts().succeeded), Some(5));
+    assert_eq!(
+        restored.run(RunNo(1)).map(|run| run.counts().succeeded),
+        Some(5)
+    );
 }
 
 #[test]
@@ -509,7 +678,10 @@ fn entries_and_runs_of_the_retired_level_are_refused() {
     assert_eq!(decode_batch(&entry), Err(EnvelopeError::Retired.into()));
 
     let snapshot = dagmar_golden::released("snapshot-v1.bin");
-    assert_eq!(State::restore([snapshot]).err(), Some(RestoreError::RetiredRuns));
+    assert_eq!(
+        State::restore([snapshot]).err(),
+        Some(RestoreError::RetiredRuns)
+    );
 }
 
 #[test]
@@ -571,15 +743,23 @@ fn the_outcome_of_a_small_trial_is_small() {
     let size = |count: u64| {
         let first = 3_000_000_000;
         let outcomes = (first..first + count).map(|fence| outcome(fence, TrialStatus::Succeeded));
-        let command =
-            Command::Outcomes { worker: WorkerId(u128::MAX), outcomes: outcomes.collect() };
-        let batch = CommandBatch { commands: vec![command], ..batch_with_all_commands() };
+        let command = Command::Outcomes {
+            worker: WorkerId(u128::MAX),
+            outcomes: outcomes.collect(),
+        };
+        let batch = CommandBatch {
+            commands: vec![command],
+            ..batch_with_all_commands()
+        };
         let mut bytes = Vec::new();
         encode_batch(&batch, &mut bytes);
         bytes.len() as u64
     };
     let bytes_per_outcome = (size(200) - size(100)) / 100;
-    assert!(bytes_per_outcome <= 24, "{bytes_per_outcome} bytes an outcome");
+    assert!(
+        bytes_per_outcome <= 24,
+        "{bytes_per_outcome} bytes an outcome"
+    );
 }
 
 #[test]
@@ -587,7 +767,10 @@ fn corrupt_or_incomplete_data_is_refused() {
     let mut bytes = Vec::new();
     encode_batch(&batch_with_all_commands(), &mut bytes);
     bytes[40] ^= 4;
-    assert!(matches!(decode_batch(&bytes), Err(StoredError::Envelope(_))));
+    assert!(matches!(
+        decode_batch(&bytes),
+        Err(StoredError::Envelope(_))
+    ));
 
     let mut chunks: Vec<Vec<u8>> = Vec::new();
     let mut state = State::new();
@@ -604,9 +787,16 @@ fn corrupt_or_incomplete_data_is_refused() {
             bytes,
         };
         let index = LogIndex(state.last_applied().0 + 1);
-        let position = LogPosition { index, term: Term(1) };
-        let batch =
-            CommandBatch { term: Term(1), at: LogTime(0), wall: WALL, commands: vec![stage] };
+        let position = LogPosition {
+            index,
+            term: Term(1),
+        };
+        let batch = CommandBatch {
+            term: Term(1),
+            at: LogTime(0),
+            wall: WALL,
+            commands: vec![stage],
+        };
         state.apply(position, batch, &mut Default::default());
     }
     let write = |chunk: &[u8]| {
@@ -614,16 +804,28 @@ fn corrupt_or_incomplete_data_is_refused() {
         Ok(())
     };
     let mut write = write;
-    state.freeze().write(&mut write).expect("writing to memory cannot fail");
+    state
+        .freeze()
+        .write(&mut write)
+        .expect("writing to memory cannot fail");
     assert!(chunks.len() > 3 && chunks.iter().all(|chunk| chunk.len() <= 1 << 20));
     assert!(State::restore(&chunks).is_ok());
     let short = chunks.len() - 1;
-    assert_eq!(State::restore(&chunks[..short]).err(), Some(RestoreError::Truncated));
-    let order = Some(RestoreError::OutOfOrder { expected: 1, found: 2 });
+    assert_eq!(
+        State::restore(&chunks[..short]).err(),
+        Some(RestoreError::Truncated)
+    );
+    let order = Some(RestoreError::OutOfOrder {
+        expected: 1,
+        found: 2,
+    });
     chunks.remove(1);
     assert_eq!(State::restore(&chunks).err(), order);
     chunks[0][30] ^= 1;
-    assert!(matches!(State::restore(&chunks).err(), Some(RestoreError::Envelope(_))));
+    assert!(matches!(
+        State::restore(&chunks).err(),
+        Some(RestoreError::Envelope(_))
+    ));
 }
 
 /// The body has a valid checksum and a length that no memory could hold.
@@ -633,8 +835,14 @@ fn an_excessive_length_is_refused_before_allocation() {
     body.push(253);
     body.extend(u64::MAX.to_le_bytes());
     let sealed = seal(EnvelopeKind::Batch, LEVEL as u16, &body);
-    assert!(matches!(decode_batch(&sealed), Err(StoredError::Malformed(_))));
-    assert!(matches!(decode_parameters(&body[3..]), Err(StoredError::Malformed(_))));
+    assert!(matches!(
+        decode_batch(&sealed),
+        Err(StoredError::Malformed(_))
+    ));
+    assert!(matches!(
+        decode_parameters(&body[3..]),
+        Err(StoredError::Malformed(_))
+    ));
 }
 
 /// Without a limit, a chain of views this deep would overflow the stack.
@@ -652,5 +860,8 @@ fn an_excessively_deep_view_is_refused() {
         <ValueView as pack::Pack>::unpack(&mut pack::Reader::new(&mut next)).map(|_| ())
     };
     assert_eq!(read(100), Ok(()));
-    assert_eq!(read(100_000), Err(RestoreError::Malformed("a view that is nested too deeply")));
+    assert_eq!(
+        read(100_000),
+        Err(RestoreError::Malformed("a view that is nested too deeply"))
+    );
 }

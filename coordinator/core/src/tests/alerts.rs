@@ -20,7 +20,10 @@ const START: WallTime = WallTime(1_700_000_000_000_000);
 const HOUR: Span = Span::from_secs(3_600);
 
 fn alerting(mut graph: Graph) -> Graph {
-    let rule = AlertRule { events: AlertEvent::ALL.to_vec(), notifier: "team".into() };
+    let rule = AlertRule {
+        events: AlertEvent::ALL.to_vec(),
+        notifier: "team".into(),
+    };
     (graph.settings.notify, graph.settings.deadline) = (vec![rule], Some(HOUR));
     graph
 }
@@ -28,12 +31,23 @@ fn alerting(mut graph: Graph) -> Graph {
 /// Empties the outbox, and returns the alerts for the named notifier.
 fn deliver(harness: &mut Harness) -> Vec<(AlertEvent, Alert)> {
     let pending = harness.state.alerts().pending_after(0);
-    harness.apply(pending.iter().map(|it| Command::AlertDone { number: it.number }).collect());
-    pending.into_iter().filter_map(|it| Some((it.event?, (*it.alert).clone()))).collect()
+    harness.apply(
+        pending
+            .iter()
+            .map(|it| Command::AlertDone { number: it.number })
+            .collect(),
+    );
+    pending
+        .into_iter()
+        .filter_map(|it| Some((it.event?, (*it.alert).clone())))
+        .collect()
 }
 
 fn events(harness: &mut Harness) -> Vec<AlertEvent> {
-    deliver(harness).into_iter().map(|(event, _)| event).collect()
+    deliver(harness)
+        .into_iter()
+        .map(|(event, _)| event)
+        .collect()
 }
 
 fn advance(harness: &mut Harness, span: Span) {
@@ -70,10 +84,18 @@ fn deploy_and_tick(harness: &mut Harness, settings: PipelineSettings, missed: Op
 }
 
 fn submit_deployed(harness: &mut Harness, id: &str, graph: &Graph, ticket: Option<u64>) {
-    let deployment =
-        RunDeployment { pipeline: "nightly".into(), version: 1, ticket, ..Default::default() };
+    let deployment = RunDeployment {
+        pipeline: "nightly".into(),
+        version: 1,
+        ticket,
+        ..Default::default()
+    };
     let scheduled_time = ticket.map(|_| START);
-    let context = RunContext { deployment: Some(deployment), scheduled_time, ..Default::default() };
+    let context = RunContext {
+        deployment: Some(deployment),
+        scheduled_time,
+        ..Default::default()
+    };
     let mut submit = harness.submission(id, graph, &[]);
     submit.context = context.to_bytes().to_vec();
     harness.apply(vec![Command::Submit(submit)]);
@@ -99,8 +121,12 @@ fn a_failure_keeps_its_details_after_the_archive_and_under_a_new_leader() {
         runs: vec![dagmar_common::ids::RunNo(1)],
     };
     harness.apply(vec![archived, Command::leader_up()]);
-    let [(event, alert)] = &deliver(&mut harness)[..] else { panic!("not one alert") };
-    let AlertSubject::Ended { failures, .. } = &alert.subject else { panic!("{alert:?}") };
+    let [(event, alert)] = &deliver(&mut harness)[..] else {
+        panic!("not one alert")
+    };
+    let AlertSubject::Ended { failures, .. } = &alert.subject else {
+        panic!("{alert:?}")
+    };
     assert_eq!((*event, &*failures.error), (AlertEvent::Failure, "exit 1"));
     assert_eq!(failures.steps, ["each.1.load"]);
     assert_eq!(events(&mut harness), []);
@@ -124,16 +150,29 @@ fn a_late_run_alerts_once_and_continues() {
     advance(&mut harness, HOUR);
     advance(&mut harness, HOUR);
     harness.succeed("a", &[]);
-    assert_eq!(events(&mut harness), [AlertEvent::Late, AlertEvent::Success]);
+    assert_eq!(
+        events(&mut harness),
+        [AlertEvent::Late, AlertEvent::Success]
+    );
 }
 
 #[test]
 fn a_scheduled_time_is_late_once_whether_or_not_its_run_has_started() {
     for starts_in_time in [true, false] {
         let (mut harness, pipeline) = (Harness::new(1), alerting(graph(&[task("a")])));
-        let missed = MissedTimes { first: START.minus(HOUR), count: 1 };
+        let missed = MissedTimes {
+            first: START.minus(HOUR),
+            count: 1,
+        };
         deploy_and_tick(&mut harness, pipeline.settings.clone(), Some(missed));
-        advance(&mut harness, if starts_in_time { Span(HOUR.0 - 1) } else { HOUR });
+        advance(
+            &mut harness,
+            if starts_in_time {
+                Span(HOUR.0 - 1)
+            } else {
+                HOUR
+            },
+        );
         submit_deployed(&mut harness, "r", &pipeline, Some(1));
         advance(&mut harness, Span(1));
         let alerts = deliver(&mut harness);
@@ -150,15 +189,31 @@ fn a_late_partition_says_what_it_waits_for_unless_the_pipeline_is_paused() {
     for is_paused in [false, true] {
         let (mut harness, mut settings) = (Harness::new(1), alerting(graph(&[task("a")])).settings);
         let (name, time_zone) = ("day".into(), "UTC".into());
-        settings.partition =
-            Some(Partitioning { name, period: Period::Day, first: PartitionNo(0), time_zone });
+        settings.partition = Some(Partitioning {
+            name,
+            period: Period::Day,
+            first: PartitionNo(0),
+            time_zone,
+        });
         settings.triggers.success = vec!["ingest".into()];
         deploy_and_tick(&mut harness, settings, None);
-        change(&mut harness, PipelineChange::Pause { by: is_paused.then(|| "anna".into()) });
+        change(
+            &mut harness,
+            PipelineChange::Pause {
+                by: is_paused.then(|| "anna".into()),
+            },
+        );
         advance(&mut harness, HOUR);
-        let subjects: Vec<_> = deliver(&mut harness).into_iter().map(|it| it.1.subject).collect();
+        let subjects: Vec<_> = deliver(&mut harness)
+            .into_iter()
+            .map(|it| it.1.subject)
+            .collect();
         let waits_for = "the success of ingest".into();
-        let late = AlertSubject::NotStarted { scheduled: START, deadline: HOUR, waits_for };
+        let late = AlertSubject::NotStarted {
+            scheduled: START,
+            deadline: HOUR,
+            waits_for,
+        };
         assert_eq!(subjects, Vec::from_iter((!is_paused).then_some(late)));
     }
 }
@@ -171,7 +226,11 @@ fn a_success_after_a_failure_is_one_recovery() {
         submit_deployed(&mut harness, id, &pipeline, None);
         harness.run_to_end(failing, &[]);
     }
-    let expected = [AlertEvent::Failure, AlertEvent::Recovery, AlertEvent::Success];
+    let expected = [
+        AlertEvent::Failure,
+        AlertEvent::Recovery,
+        AlertEvent::Success,
+    ];
     assert_eq!(events(&mut harness), expected);
 }
 
@@ -190,13 +249,20 @@ fn a_backfill_recovers_only_its_own_partitions() {
 #[test]
 fn a_full_outbox_drops_the_oldest_alert_of_the_longest_queue() {
     let mut harness = Harness::empty();
-    let ruleset = Ruleset { pending_alerts: 4, alerts_operator: true, ..Ruleset::current() };
+    let ruleset = Ruleset {
+        pending_alerts: 4,
+        alerts_operator: true,
+        ..Ruleset::current()
+    };
     harness.apply(vec![Command::LeaderUp(Box::new(ruleset))]);
     harness.submit(&alerting(graph(&[approval("ok")])), &[]);
     for _ in 0..5 {
         harness.submit(&graph(&[approval("ok")]), &[]);
     }
     let pending = harness.state.alerts().pending_after(0);
-    assert_eq!(pending.iter().map(|it| it.number).collect::<Vec<_>>(), [2, 5, 6, 7]);
+    assert_eq!(
+        pending.iter().map(|it| it.number).collect::<Vec<_>>(),
+        [2, 5, 6, 7]
+    );
     assert_eq!(pending[0].recipient, Recipient::Named("team".into()));
 }

@@ -24,7 +24,11 @@ fn only(namespace: &str) -> NamespaceSet {
 
 fn root() -> Administrator {
     let grants = Grants::new(Role::Admin, &NamespaceSet::All);
-    Administrator { id: None, name: "root".into(), grants }
+    Administrator {
+        id: None,
+        name: "root".into(),
+        grants,
+    }
 }
 
 /// The member and its token both get the id `id`.
@@ -37,7 +41,10 @@ fn invitation(id: u64, name: &str, role: Role, scope: NamespaceSet) -> Invitatio
         scope,
         labels: None,
         reuse: false,
-        token: NewToken { id: TokenId(id), expires_at: WallTime(1_800_000_000_000_000) },
+        token: NewToken {
+            id: TokenId(id),
+            expires_at: WallTime(1_800_000_000_000_000),
+        },
         max_uses: (role == Role::Worker).then_some(9),
     }
 }
@@ -47,11 +54,17 @@ fn member_command(change: MemberChange) -> Command {
 }
 
 fn revocation(target: &str) -> Command {
-    member_command(MemberChange::Revoke { by: root(), target: target.into() })
+    member_command(MemberChange::Revoke {
+        by: root(),
+        target: target.into(),
+    })
 }
 
 fn success(worker: WorkerId, fence: Fence) -> Command {
-    Command::Outcomes { worker, outcomes: vec![outcome(fence, TrialStatus::Succeeded, &[])] }
+    Command::Outcomes {
+        worker,
+        outcomes: vec![outcome(fence, TrialStatus::Succeeded, &[])],
+    }
 }
 
 /// A cluster whose only fleet may serve `red`, with the label `zone=a`.
@@ -62,7 +75,10 @@ fn with_fleet() -> Harness {
 
     let mut fleet = invitation(FLEET.0, "fleet", Role::Worker, only("red"));
     fleet.labels = Some([("zone".to_owned(), "a".to_owned())].into());
-    assert_eq!(harness.apply(vec![member_command(MemberChange::Invite(fleet))]), [Reply::Done]);
+    assert_eq!(
+        harness.apply(vec![member_command(MemberChange::Invite(fleet))]),
+        [Reply::Done]
+    );
     harness
 }
 
@@ -73,7 +89,11 @@ fn certified_hello(worker: WorkerId) -> WorkerHello {
         name: format!("{:032x}", worker.0),
         id: Some(FLEET),
     };
-    WorkerHello { certificate: Some(certificate), namespaces: only("red"), ..hello(worker, 1, 1) }
+    WorkerHello {
+        certificate: Some(certificate),
+        namespaces: only("red"),
+        ..hello(worker, 1, 1)
+    }
 }
 
 #[test]
@@ -82,8 +102,10 @@ fn an_outcome_counts_only_from_the_worker_of_its_lease() {
         let mut harness = Harness::new(1);
         let run = harness.submit_to("blue", &[task("a")]);
         let fence = harness.fence("a");
-        harness
-            .apply(vec![Command::Hello(WorkerHello { namespaces, ..hello(OTHER_WORKER, 1, 0) })]);
+        harness.apply(vec![Command::Hello(WorkerHello {
+            namespaces,
+            ..hello(OTHER_WORKER, 1, 0)
+        })]);
 
         harness.apply(vec![success(OTHER_WORKER, fence)]);
         assert_eq!(harness.acks, [(fence, false)]);
@@ -112,10 +134,15 @@ fn a_restored_worker_reports_only_for_namespaces_that_it_serves() {
         let mut harness = Harness::new(1);
         harness.submit_to("blue", &[task("a")]);
         let fence = harness.fence("a");
-        harness.apply(vec![Command::Restored { cluster: ClusterId(5 << 64) }]);
+        harness.apply(vec![Command::Restored {
+            cluster: ClusterId(5 << 64),
+        }]);
 
         let worker = harness.state.scoped_worker_id(WORKER);
-        let hello = WorkerHello { namespaces: only(namespace), ..hello(worker, 1, 0) };
+        let hello = WorkerHello {
+            namespaces: only(namespace),
+            ..hello(worker, 1, 0)
+        };
         harness.apply(vec![Command::Hello(hello), success(worker, fence)]);
         assert_eq!(harness.acks, [(fence, is_recorded)]);
     }
@@ -126,10 +153,22 @@ fn a_hello_claims_no_more_than_its_certificate_allows() {
     let mut harness = with_fleet();
     let honest = certified_hello(WORKER);
     let forged = [
-        WorkerHello { namespaces: NamespaceSet::All, ..honest.clone() },
-        WorkerHello { namespaces: only("default"), ..honest.clone() },
-        WorkerHello { labels: vec![("zone".into(), "b".into())], ..honest.clone() },
-        WorkerHello { worker: OTHER_WORKER, ..honest.clone() },
+        WorkerHello {
+            namespaces: NamespaceSet::All,
+            ..honest.clone()
+        },
+        WorkerHello {
+            namespaces: only("default"),
+            ..honest.clone()
+        },
+        WorkerHello {
+            labels: vec![("zone".into(), "b".into())],
+            ..honest.clone()
+        },
+        WorkerHello {
+            worker: OTHER_WORKER,
+            ..honest.clone()
+        },
     ];
     for hello in forged {
         assert_eq!(harness.apply(vec![Command::Hello(hello)]), [Reply::Dropped]);
@@ -142,7 +181,10 @@ fn a_hello_claims_no_more_than_its_certificate_allows() {
 fn a_revoked_or_removed_worker_records_nothing_and_gets_no_lease() {
     let dismissals = [
         revocation("fleet"),
-        member_command(MemberChange::RevokeWorker { by: root(), worker: WORKER }),
+        member_command(MemberChange::RevokeWorker {
+            by: root(),
+            worker: WORKER,
+        }),
         Command::RemoveWorker { worker: WORKER },
     ];
     for dismissal in dismissals {
@@ -166,7 +208,10 @@ fn a_revoked_or_removed_worker_records_nothing_and_gets_no_lease() {
 #[test]
 fn a_worker_of_a_revoked_fleet_cannot_register() {
     let mut harness = with_fleet();
-    let replies = harness.apply(vec![revocation("fleet"), Command::Hello(certified_hello(WORKER))]);
+    let replies = harness.apply(vec![
+        revocation("fleet"),
+        Command::Hello(certified_hello(WORKER)),
+    ]);
     assert_eq!(replies, [Reply::Done, Reply::Dropped]);
 }
 
@@ -181,7 +226,10 @@ fn a_change_is_refused_if_its_caller_has_lost_access_since_the_call_began() {
     let cases = [
         (Command::Continue, None),
         (revocation("eve"), Some(MemberRefusal::CallerRevoked)),
-        (revocation(&TokenId(2).to_string()), Some(MemberRefusal::TokenRevoked)),
+        (
+            revocation(&TokenId(2).to_string()),
+            Some(MemberRefusal::TokenRevoked),
+        ),
         (member_command(demotion), Some(MemberRefusal::RolesChanged)),
     ];
     for (earlier, refusal) in cases {
@@ -190,8 +238,10 @@ fn a_change_is_refused_if_its_caller_has_lost_access_since_the_call_began() {
         let eve = invitation(2, "eve", Role::Admin, NamespaceSet::All);
         harness.apply(vec![member_command(MemberChange::Invite(eve))]);
 
-        let eve =
-            Authorization { principal: Principal::ApiToken(TokenId(2)), grants: root().grants };
+        let eve = Authorization {
+            principal: Principal::ApiToken(TokenId(2)),
+            grants: root().grants,
+        };
         let backdoor = invitation(3, "backdoor", Role::Admin, NamespaceSet::All);
         let backdoor = member_command(MemberChange::Invite(backdoor));
         let cancel = Command::Cancel {
@@ -200,14 +250,20 @@ fn a_change_is_refused_if_its_caller_has_lost_access_since_the_call_began() {
             run: RunId::new("run-1"),
             reason: String::new(),
         };
-        let replies =
-            harness.apply(vec![earlier, backdoor.on_behalf_of(&eve), cancel.on_behalf_of(&eve)]);
+        let replies = harness.apply(vec![
+            earlier,
+            backdoor.on_behalf_of(&eve),
+            cancel.on_behalf_of(&eve),
+        ]);
         harness.settle();
 
         let is_allowed = refusal.is_none();
         let expected = refusal.map_or(Reply::Done, |why| Reply::Refused(Refusal::Member(why)));
         assert_eq!(replies[1..], [expected.clone(), expected]);
-        assert_eq!(harness.state.members().named("backdoor").is_some(), is_allowed);
+        assert_eq!(
+            harness.state.members().named("backdoor").is_some(),
+            is_allowed
+        );
         assert_eq!(!harness.cancels.is_empty(), is_allowed);
     }
 }

@@ -21,15 +21,25 @@ const FAILED: TrialStatus = TrialStatus::Failed(ExitReason::Code(1));
 /// Workers with one CPU each, and a run of these steps.
 fn setup(workers: &[WorkerId], steps: &[Step]) -> (Harness, RunNo) {
     let mut harness = Harness::empty();
-    let hellos = workers.iter().map(|worker| Command::Hello(hello(*worker, 1, 1)));
+    let hellos = workers
+        .iter()
+        .map(|worker| Command::Hello(hello(*worker, 1, 1)));
     harness.apply([Command::leader_up()].into_iter().chain(hellos).collect());
     let run = harness.submit(&graph(steps), &[]);
     (harness, run)
 }
 
 fn worker_of(harness: &Harness, path: &str) -> Option<WorkerId> {
-    let (fence, _) = harness.running.iter().find(|(_, start)| &*start.name.path == path)?;
-    Some(harness.state.worker(harness.state.lease(*fence)?.worker)?.id)
+    let (fence, _) = harness
+        .running
+        .iter()
+        .find(|(_, start)| &*start.name.path == path)?;
+    Some(
+        harness
+            .state
+            .worker(harness.state.lease(*fence)?.worker)?
+            .id,
+    )
 }
 
 fn finish(harness: &mut Harness, path: &str, ending: TrialStatus) {
@@ -40,7 +50,10 @@ fn finish(harness: &mut Harness, path: &str, ending: TrialStatus) {
         duration: Span::from_secs(60),
         ..outcome(fence, ending, &[])
     };
-    harness.apply(vec![Command::Outcomes { worker, outcomes: vec![outcome] }]);
+    harness.apply(vec![Command::Outcomes {
+        worker,
+        outcomes: vec![outcome],
+    }]);
     harness.settle();
 }
 
@@ -49,7 +62,11 @@ fn fail_staging(harness: &mut Harness, path: &str) {
     let (fence, worker) = (harness.fence(path), worker_of(harness, path).unwrap());
     harness.running.remove(&fence);
     let returned = vec![ReturnedLease::not_staged(fence, "no space left")];
-    harness.apply(vec![Command::Returned { worker, incarnation: nth_incarnation(1), returned }]);
+    harness.apply(vec![Command::Returned {
+        worker,
+        incarnation: nth_incarnation(1),
+        returned,
+    }]);
     advance(harness, Span::from_secs(5));
 }
 
@@ -79,7 +96,9 @@ fn an_unhealthy_worker_finishes_its_steps_and_gets_none_until_it_recovers() {
     assert!(harness.running_paths().is_empty());
     assert_eq!(
         unschedulable_reasons(&harness, run, "b"),
-        [UnschedulableReason::Unhealthy { reason: "disk full".into() }]
+        [UnschedulableReason::Unhealthy {
+            reason: "disk full".into()
+        }]
     );
     assert_eq!(harness.state.demand()[0].workers.unhealthy, 1);
     set_health(&mut harness, WORKER, None);
@@ -98,26 +117,41 @@ fn five_staging_failures_cost_no_attempt() {
 
 #[test]
 fn the_sixth_staging_failure_fails_the_step_with_its_reason() {
-    let (mut harness, run) = setup(&[WORKER], &[task("a").attempts(3).on_failure("h"), task("h")]);
+    let (mut harness, run) = setup(
+        &[WORKER],
+        &[task("a").attempts(3).on_failure("h"), task("h")],
+    );
     (0..=STAGING_FAILURES_MAX).for_each(|_| fail_staging(&mut harness, "a"));
     assert_eq!(harness.running_paths(), ["h"]);
-    let failed = harness.state.node_records(run).unwrap().find_map(|entry| match entry {
-        RunLogEntry::Node(node) if &*node.path == "a" => Some(node.attempts),
-        _ => None,
-    });
+    let failed = harness
+        .state
+        .node_records(run)
+        .unwrap()
+        .find_map(|entry| match entry {
+            RunLogEntry::Node(node) if &*node.path == "a" => Some(node.attempts),
+            _ => None,
+        });
     let failed = failed.unwrap();
     assert_eq!((failed.len(), failed[0].status), (1, AttemptStatus::Failed));
-    assert_eq!(&*failed[0].last_lines, "staging failed 6 times: no space left");
+    assert_eq!(
+        &*failed[0].last_lines,
+        "staging failed 6 times: no space left"
+    );
 }
 
 #[test]
 fn a_step_that_waits_for_another_worker_reports_its_staging_failure() {
     let (mut harness, run) = setup(&[WORKER, OTHER_WORKER], &[task("a"), task("b")]);
     let (first, other) = (worker_of(&harness, "a").unwrap(), worker_of(&harness, "b"));
-    let worker = harness.state.worker(harness.state.lease(harness.fence("a")).unwrap().worker);
+    let worker = harness
+        .state
+        .worker(harness.state.lease(harness.fence("a")).unwrap().worker);
     let worker = worker.unwrap().name.clone();
     fail_staging(&mut harness, "a");
-    let failure = WaitReason::StagingFailed { worker, reason: "no space left".into() };
+    let failure = WaitReason::StagingFailed {
+        worker,
+        reason: "no space left".into(),
+    };
     assert_eq!(harness.wait_reasons(run, Some("a")).last(), Some(&failure));
     finish(&mut harness, "b", TrialStatus::Succeeded);
     assert_ne!(other, Some(first));
@@ -137,10 +171,20 @@ fn each_attempt_has_its_own_staging_failures() {
 
 #[test]
 fn retries_try_every_worker_before_they_repeat_one() {
-    let (mut harness, _) = setup(&[WORKER, OTHER_WORKER, THIRD_WORKER], &[task("a").attempts(9)]);
-    for (turn, expected) in [WORKER, OTHER_WORKER, THIRD_WORKER, WORKER, OTHER_WORKER, THIRD_WORKER]
-        .into_iter()
-        .enumerate()
+    let (mut harness, _) = setup(
+        &[WORKER, OTHER_WORKER, THIRD_WORKER],
+        &[task("a").attempts(9)],
+    );
+    for (turn, expected) in [
+        WORKER,
+        OTHER_WORKER,
+        THIRD_WORKER,
+        WORKER,
+        OTHER_WORKER,
+        THIRD_WORKER,
+    ]
+    .into_iter()
+    .enumerate()
     {
         assert_eq!(worker_of(&harness, "a"), Some(expected), "turn {turn}");
         if turn % 2 == 0 {
@@ -154,14 +198,21 @@ fn retries_try_every_worker_before_they_repeat_one() {
 #[test]
 fn a_retry_uses_the_same_worker_if_no_other_fits() {
     let (mut harness, _) = setup(&[], &[task("a").attempts(2).cpus(2_000)]);
-    harness.apply([hello(WORKER, 1, 2), hello(OTHER_WORKER, 1, 1)].map(Command::Hello).into());
+    harness.apply(
+        [hello(WORKER, 1, 2), hello(OTHER_WORKER, 1, 1)]
+            .map(Command::Hello)
+            .into(),
+    );
     finish(&mut harness, "a", FAILED);
     assert_eq!(worker_of(&harness, "a"), Some(WORKER));
 }
 
 /// `a` has failed on the first worker, and the other one is busy.
 fn waiting_retry() -> (Harness, RunNo) {
-    let (mut harness, run) = setup(&[WORKER, OTHER_WORKER], &[task("a").attempts(2), task("busy")]);
+    let (mut harness, run) = setup(
+        &[WORKER, OTHER_WORKER],
+        &[task("a").attempts(2), task("busy")],
+    );
     finish(&mut harness, "a", FAILED);
     assert_eq!(harness.running_paths(), ["busy"]);
     (harness, run)
@@ -172,7 +223,10 @@ fn a_retry_waits_for_a_busy_worker_without_blocking_other_steps() {
     let (mut harness, run) = waiting_retry();
     assert!(matches!(
         unschedulable_reasons(&harness, run, "a")[..],
-        [UnschedulableReason::Avoided { .. }, UnschedulableReason::Busy { .. }]
+        [
+            UnschedulableReason::Avoided { .. },
+            UnschedulableReason::Busy { .. }
+        ]
     ));
     harness.submit(&graph(&[task("later"), task("last")]), &[]);
     finish(&mut harness, "later", TrialStatus::Succeeded);
@@ -213,12 +267,22 @@ fn a_broken_idle_worker_does_not_exhaust_staging_retries() {
 
 #[test]
 fn a_prefetched_retry_is_recalled_only_after_its_wait() {
-    let (mut harness, _) = setup(&[WORKER, OTHER_WORKER], &[task("a").attempts(2), task("busy")]);
+    let (mut harness, _) = setup(
+        &[WORKER, OTHER_WORKER],
+        &[task("a").attempts(2), task("busy")],
+    );
     let is_recalled = |harness: &Harness| {
-        harness.applied.effects.iter().any(|effect| matches!(effect, Effect::Recall { .. }))
+        harness
+            .applied
+            .effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::Recall { .. }))
     };
     harness.fail("a");
-    assert_eq!((worker_of(&harness, "a"), is_recalled(&harness)), (Some(OTHER_WORKER), false));
+    assert_eq!(
+        (worker_of(&harness, "a"), is_recalled(&harness)),
+        (Some(OTHER_WORKER), false)
+    );
     assert_eq!(
         harness.state.next_deadline(),
         Some(harness.state.log_time() + OTHER_WORKER_TIMEOUT)

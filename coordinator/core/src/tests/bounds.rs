@@ -14,7 +14,10 @@ use crate::effect::{Refusal, Reply};
 #[test]
 fn full_entries_do_not_starve_timers() {
     let mut harness = Harness::new(1);
-    harness.submit(&graph(&[task("a").attempts(2).backoff(Span::from_secs(1))]), &[]);
+    harness.submit(
+        &graph(&[task("a").attempts(2).backoff(Span::from_secs(1))]),
+        &[],
+    );
     harness.fail("a");
     harness.time += 1_000_000;
     harness.apply(vec![Command::Continue; ENTRY_UNITS_MAX as usize]);
@@ -72,6 +75,12 @@ fn the_search_for_a_free_run_id_is_bounded() {
     assert_eq!(names[199], "dawn-201", "derived from the run's number");
     let long = "n".repeat(RUN_ID_BYTES_MAX);
     submit(&mut harness, &graph, &long, true);
-    let refused = Reply::Refused(Refusal::RunIdTaken { run: RunId::new(&long) });
-    assert_eq!(submit(&mut harness, &graph, &long, true), refused, "a suffix makes it too long");
+    let refused = Reply::Refused(Refusal::RunIdTaken {
+        run: RunId::new(&long),
+    });
+    assert_eq!(
+        submit(&mut harness, &graph, &long, true),
+        refused,
+        "a suffix makes it too long"
+    );
 }

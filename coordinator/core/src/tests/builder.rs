@@ -133,12 +133,28 @@ pub fn map(name: &str, on: &str, body: &[Step]) -> Step {
 
 /// A composite with named branches; where the mode has none, their names do not matter.
 pub fn composite(name: &str, mode: Mode, branches: &[(&str, &[Step])]) -> Step {
-    let branches = branches.iter().map(|(name, steps)| ((*name).to_owned(), steps.to_vec()));
-    step(name, StepKind::Composite { mode, branches: branches.collect(), fail_fast: false })
+    let branches = branches
+        .iter()
+        .map(|(name, steps)| ((*name).to_owned(), steps.to_vec()));
+    step(
+        name,
+        StepKind::Composite {
+            mode,
+            branches: branches.collect(),
+            fail_fast: false,
+        },
+    )
 }
 
 fn step(name: &str, kind: StepKind) -> Step {
-    Step { name: name.into(), kind, next: None, on_failure: None, needs: None, when: None }
+    Step {
+        name: name.into(),
+        kind,
+        next: None,
+        on_failure: None,
+        needs: None,
+        when: None,
+    }
 }
 
 impl Step {
@@ -172,7 +188,10 @@ impl Step {
 
     /// The step whose state the condition names.
     fn referenced_step(&self) -> Option<&str> {
-        self.when.as_deref()?.split_once(" is ").map(|(step, _)| step)
+        self.when
+            .as_deref()?
+            .split_once(" is ")
+            .map(|(step, _)| step)
     }
 
     pub fn attempts(mut self, count: u32) -> Self {
@@ -184,7 +203,10 @@ impl Step {
 
     pub fn backoff(mut self, first: Span) -> Self {
         if let StepKind::Task { backoff, .. } = &mut self.kind {
-            *backoff = Some(Backoff { initial: first, max: Span::from_secs(3_600) });
+            *backoff = Some(Backoff {
+                initial: first,
+                max: Span::from_secs(3_600),
+            });
         }
         self
     }
@@ -226,8 +248,14 @@ impl Step {
     /// Sets `with`. The names must be sorted, and `$name` refers to a parameter.
     pub fn with(mut self, entries: &[(&str, &str)]) -> Self {
         let argument = |&(name, text): &(&str, &str)| match text.strip_prefix('$') {
-            Some(from) => StepArgument::Parameter { name: name.into(), from: from.into() },
-            None => StepArgument::Value { name: name.into(), value: Value::infer(text) },
+            Some(from) => StepArgument::Parameter {
+                name: name.into(),
+                from: from.into(),
+            },
+            None => StepArgument::Value {
+                name: name.into(),
+                value: Value::infer(text),
+            },
         };
         if let StepKind::Task { arguments, .. } = &mut self.kind {
             *arguments = Some(entries.iter().map(argument).collect());
@@ -250,7 +278,10 @@ impl Step {
     }
 
     pub fn mutex(mut self, name: &str) -> Self {
-        if let StepKind::Task { guarantees, mutex, .. } = &mut self.kind {
+        if let StepKind::Task {
+            guarantees, mutex, ..
+        } = &mut self.kind
+        {
             guarantees.exclusive = true;
             *mutex = Some(name.to_owned());
         }
@@ -289,7 +320,10 @@ impl Step {
             && let ItemSource::Parameter(list) = items.source.clone()
         {
             items.source = ItemSource::Matrix(vec![
-                Dimension { key: "a".into(), values: DimensionValues::Parameter(list) },
+                Dimension {
+                    key: "a".into(),
+                    values: DimensionValues::Parameter(list),
+                },
                 Dimension {
                     key: "b".into(),
                     values: DimensionValues::List(Value::infer("[5, 6]")),
@@ -309,13 +343,20 @@ impl Step {
     /// The failed items of the map become the parameter `failed`. None allows all.
     pub fn allow_failures(mut self, max: Option<u32>) -> Self {
         if let StepKind::Map { allowance, .. } = &mut self.kind {
-            *allowance = Some(FailureAllowance { max, failures_as: "failed".into() });
+            *allowance = Some(FailureAllowance {
+                max,
+                failures_as: "failed".into(),
+            });
         }
         self
     }
 
     pub fn max_parallel(mut self, count: u32) -> Self {
-        if let StepKind::Map { max_parallel: parallel, .. } = &mut self.kind {
+        if let StepKind::Map {
+            max_parallel: parallel,
+            ..
+        } = &mut self.kind
+        {
             *parallel = Some(count);
         }
         self
@@ -327,7 +368,10 @@ pub fn graph(steps: &[Step]) -> Graph {
 }
 
 pub fn try_graph(steps: &[Step]) -> Result<Graph, VerifyError> {
-    let mut graph = Graph { name: "test".into(), ..Graph::default() };
+    let mut graph = Graph {
+        name: "test".into(),
+        ..Graph::default()
+    };
     graph.sections.push(Default::default());
     let root = section(&mut graph, SectionNo(0), steps);
     graph.sections[0] = root;
@@ -338,7 +382,9 @@ pub fn try_graph(steps: &[Step]) -> Result<Graph, VerifyError> {
 fn section(graph: &mut Graph, section: SectionNo, steps: &[Step]) -> dagmar_common::graph::Section {
     let mut steps = steps.to_vec();
     let is_target = |steps: &[Step], name: &str| {
-        steps.iter().any(|step| [&step.next, &step.on_failure].contains(&&Some(name.to_owned())))
+        steps
+            .iter()
+            .any(|step| [&step.next, &step.on_failure].contains(&&Some(name.to_owned())))
     };
     for (name, kind) in [("success", StepKind::Success), ("fail", StepKind::Fail)] {
         if is_target(&steps, name) {
@@ -364,7 +410,11 @@ fn section(graph: &mut Graph, section: SectionNo, steps: &[Step]) -> dagmar_comm
         if let Some(handler) = &step.on_failure {
             builder.edge(node, EdgeKind::OnFailure, number(handler));
         }
-        let edge_kind = if step.finalizer().is_some() { EdgeKind::State } else { EdgeKind::Needs };
+        let edge_kind = if step.finalizer().is_some() {
+            EdgeKind::State
+        } else {
+            EdgeKind::Needs
+        };
         for source in step.needs.iter().flatten() {
             builder.edge(number(source), edge_kind, node);
         }
@@ -412,7 +462,9 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
                 max_attempts: *attempts,
                 backoff: *backoff,
                 time_limit: None,
-                resources: Resources { cpu_millis: *cpu_millis },
+                resources: Resources {
+                    cpu_millis: *cpu_millis,
+                },
                 guarantees: *guarantees,
                 mutex: mutex.clone(),
                 pool: pool.clone(),
@@ -423,7 +475,14 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
             graph.tasks.push(task);
             NodeKind::Task(TaskNo(graph.tasks.len() as u32 - 1))
         }
-        StepKind::Map { items, allowance, max_parallel: parallel, body, fail_fast, is_reduced } => {
+        StepKind::Map {
+            items,
+            allowance,
+            max_parallel: parallel,
+            body,
+            fail_fast,
+            is_reduced,
+        } => {
             let body = add_section(graph, body);
             let reducer = is_reduced.then(|| add_section(graph, &[task("reducer")]));
             let mode = CompositeMode::Map {
@@ -436,7 +495,11 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
             };
             add_composite(graph, mode, *fail_fast)
         }
-        StepKind::Composite { mode, branches, fail_fast } => {
+        StepKind::Composite {
+            mode,
+            branches,
+            fail_fast,
+        } => {
             let has_default = branches.last().is_some_and(|(name, _)| name == "default");
             let branches = branches.iter().map(|(name, steps)| Branch {
                 name: name.clone(),
@@ -445,8 +508,14 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
             let branches: Vec<Branch> = branches.collect();
             let body = branches.first().map_or(SectionNo(0), |branch| branch.body);
             let mode = match mode.clone() {
-                Mode::Parallel => CompositeMode::Parallel { branches, max_parallel: None },
-                Mode::Nested { with } => CompositeMode::Nested { body, arguments: with },
+                Mode::Parallel => CompositeMode::Parallel {
+                    branches,
+                    max_parallel: None,
+                },
+                Mode::Nested { with } => CompositeMode::Nested {
+                    body,
+                    arguments: with,
+                },
                 Mode::Dynamic { parameter } => CompositeMode::Dynamic {
                     parameter,
                     arguments: Vec::new(),
@@ -457,10 +526,15 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
                     secrets: SecretSource::default(),
                     sections: Vec::new(),
                 },
-                Mode::Conditional { parameter } => {
-                    CompositeMode::Conditional { parameter, branches, has_default }
-                }
-                Mode::Loop { max_iterations, break_on } => CompositeMode::Loop {
+                Mode::Conditional { parameter } => CompositeMode::Conditional {
+                    parameter,
+                    branches,
+                    has_default,
+                },
+                Mode::Loop {
+                    max_iterations,
+                    break_on,
+                } => CompositeMode::Loop {
                     body,
                     max_iterations,
                     break_on: Some(break_on),
@@ -491,8 +565,14 @@ pub fn with_residents(mut graph: Graph) -> Graph {
         if let Function::Process(command) = &mut task.function
             && matches!(command, TaskCommand::Argv(argv) if argv[0].starts_with('f'))
         {
-            let function = PythonFunction { path: "m:f".into(), ..PythonFunction::default() };
-            *command = TaskCommand::Python(PythonFunction { is_resident: true, ..function });
+            let function = PythonFunction {
+                path: "m:f".into(),
+                ..PythonFunction::default()
+            };
+            *command = TaskCommand::Python(PythonFunction {
+                is_resident: true,
+                ..function
+            });
         }
     }
     graph

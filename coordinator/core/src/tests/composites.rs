@@ -31,7 +31,11 @@ fn parallel(name: &str, left: &[Step], right: &[Step]) -> Step {
 #[test]
 fn a_failed_branch_fails_its_parallel_step() {
     let step = parallel("p", &[task("a")], &[task("b")]);
-    check(std::slice::from_ref(&step), &["p.x.a"], "p✗ p.x.a✗ p.y.b✓, run ✗");
+    check(
+        std::slice::from_ref(&step),
+        &["p.x.a"],
+        "p✗ p.x.a✗ p.y.b✓, run ✗",
+    );
     let steps = [step.on_failure("h"), task("h").next("success")];
     check(&steps, &["p.x.a"], "h✓ p✗ p.x.a✗ p.y.b✓, run ✓");
 }
@@ -40,7 +44,10 @@ fn a_failed_branch_fails_its_parallel_step() {
 #[track_caller]
 fn with_fail_fast(left: &[Step]) -> (Harness, dagmar_common::ids::RunNo) {
     let right = [task("b").next("c"), task("c")];
-    let steps = [parallel("p", left, &right).with_fail_fast().next("after"), task("after")];
+    let steps = [
+        parallel("p", left, &right).with_fail_fast().next("after"),
+        task("after"),
+    ];
     let mut harness = Harness::new(4);
     let run = harness.submit(&graph(&steps), PARAMETERS);
     harness.fail("p.x.a");
@@ -53,7 +60,10 @@ fn a_handled_failure_stops_nothing() {
         with_fail_fast(&[task("a").on_failure("h"), task("h").next("success")]);
     assert!(harness.cancels.is_empty());
     harness.run_to_end(&[], &[]);
-    assert_eq!(harness.status_line(run), "after✓ p✓ p.x.a✗ p.x.h✓ p.y.b✓ p.y.c✓");
+    assert_eq!(
+        harness.status_line(run),
+        "after✓ p✓ p.x.a✗ p.x.h✓ p.y.b✓ p.y.c✓"
+    );
 }
 
 #[test]
@@ -61,7 +71,10 @@ fn an_unhandled_failure_cancels_running_steps() {
     let (mut harness, run) = with_fail_fast(&[task("a")]);
     let running = harness.fence("p.y.b");
     assert_eq!(harness.cancels, [running]);
-    assert!(!harness.status_line(run).contains("p✗"), "its process still runs");
+    assert!(
+        !harness.status_line(run).contains("p✗"),
+        "its process still runs"
+    );
     harness.finish(running, TrialStatus::Cancelled, &[]);
     assert_eq!(harness.status_line(run), "after– p✗ p.x.a✗ p.y.b⊘ p.y.c–");
     assert_eq!(harness.ended.get(&run), Some(&RunStatus::Failed));
@@ -74,10 +87,21 @@ fn fail_fast_cancels_a_step_whose_prefetched_lease_was_lost() {
     let mut harness = Harness::new(1);
     let run = harness.submit(&graph(&[task("first").next("p"), branches]), PARAMETERS);
     harness.succeed("first", &[]);
-    assert_eq!(harness.running_paths(), ["p.x.a", "p.y.b"], "the second is prefetched");
-    harness.apply(vec![Command::WorkerSuspended { worker: WORKER, session: Session(1) }]);
+    assert_eq!(
+        harness.running_paths(),
+        ["p.x.a", "p.y.b"],
+        "the second is prefetched"
+    );
+    harness.apply(vec![Command::WorkerSuspended {
+        worker: WORKER,
+        session: Session(1),
+    }]);
     harness.time += LOST_AFTER.0;
-    harness.apply(vec![Command::WorkerLost { worker: WORKER, started: vec![], unsent: vec![] }]);
+    harness.apply(vec![Command::WorkerLost {
+        worker: WORKER,
+        started: vec![],
+        unsent: vec![],
+    }]);
     harness.fail("p.x.a");
     assert_eq!(harness.status_line(run), "first✓ p✗ p.x.a✗ p.y.b⊘");
 }
@@ -98,7 +122,9 @@ fn fail_fast_does_not_stop_a_started_handler() {
 #[test]
 fn fail_fast_of_a_map_opens_no_more_items() {
     let mut harness = Harness::new(1);
-    let steps = [map("m", "xs", &[task("s")]).max_parallel(1).with_fail_fast()];
+    let steps = [map("m", "xs", &[task("s")])
+        .max_parallel(1)
+        .with_fail_fast()];
     let run = harness.submit(&graph(&steps), PARAMETERS);
     harness.fail("m.0.s");
     assert_eq!(harness.status_line(run), "m✗ m.0.s✗");
@@ -109,30 +135,67 @@ fn fail_fast_of_a_map_opens_no_more_items() {
 fn conditional(parameter: &str, names: &[&str]) -> Step {
     let steps = [stub("s")];
     let branches: Vec<(&str, &[Step])> = names.iter().map(|name| (*name, &steps[..])).collect();
-    composite("c", Mode::Conditional { parameter: parameter.into() }, &branches)
+    composite(
+        "c",
+        Mode::Conditional {
+            parameter: parameter.into(),
+        },
+        &branches,
+    )
 }
 
 #[test]
 fn a_conditional_runs_the_branch_that_matches_the_value() {
-    check(&[conditional("yes", &["False", "True"])], &[], "c✓ c.True.s✓, run ✓");
-    check(&[conditional("yes", &["false", "true"])], &[], "c✓ c.true.s✓, run ✓");
-    check(&[conditional("text", &["True", "true"])], &[], "c✓ c.true.s✓, run ✓");
+    check(
+        &[conditional("yes", &["False", "True"])],
+        &[],
+        "c✓ c.True.s✓, run ✓",
+    );
+    check(
+        &[conditional("yes", &["false", "true"])],
+        &[],
+        "c✓ c.true.s✓, run ✓",
+    );
+    check(
+        &[conditional("text", &["True", "true"])],
+        &[],
+        "c✓ c.true.s✓, run ✓",
+    );
     check(&[conditional("one", &["1", "2"])], &[], "c✓ c.1.s✓, run ✓");
-    check(&[conditional("word", &["one", "default"])], &[], "c✓ c.default.s✓, run ✓");
+    check(
+        &[conditional("word", &["one", "default"])],
+        &[],
+        "c✓ c.default.s✓, run ✓",
+    );
     let harness = check(&[conditional("word", &["one"])], &[], "c✗, run ✗");
     assert_eq!(
         &*records(&harness, dagmar_common::ids::RunNo(1))[0].reason,
         "no branch for \"two\""
     );
-    let harness = check(&[conditional("nope", &["one", "default"])], &[], "c✗, run ✗");
+    let harness = check(
+        &[conditional("nope", &["one", "default"])],
+        &[],
+        "c✗, run ✗",
+    );
     let reason = &records(&harness, dagmar_common::ids::RunNo(1))[0].reason;
-    assert_eq!(&**reason, "parameter `nope` not found (needed to choose a branch)");
+    assert_eq!(
+        &**reason,
+        "parameter `nope` not found (needed to choose a branch)"
+    );
 }
 
 fn loop_steps(max_iterations: u32) -> [Step; 2] {
     let body = [task("a")];
-    let mode = Mode::Loop { max_iterations, break_on: "done".into() };
-    [composite("l", mode, &[("", &body)]).next("after").on_failure("after"), task("after")]
+    let mode = Mode::Loop {
+        max_iterations,
+        break_on: "done".into(),
+    };
+    [
+        composite("l", mode, &[("", &body)])
+            .next("after")
+            .on_failure("after"),
+        task("after"),
+    ]
 }
 
 #[test]
@@ -172,11 +235,16 @@ fn a_failed_loop_keeps_its_outputs() {
 
 #[test]
 fn the_branch_declared_later_wins() {
-    let steps = [parallel("p", &[task("a")], &[task("b")]).next("after"), task("after")];
+    let steps = [
+        parallel("p", &[task("a")], &[task("b")]).next("after"),
+        task("after"),
+    ];
     for order in [["p.x.a", "p.y.b"], ["p.y.b", "p.x.a"]] {
         let mut harness = Harness::new(4);
         harness.submit(&graph(&steps), PARAMETERS);
-        order.iter().for_each(|path| harness.succeed(path, &[("k", &format!("\"{path}\""))]));
+        order
+            .iter()
+            .for_each(|path| harness.succeed(path, &[("k", &format!("\"{path}\""))]));
         assert_eq!(harness.input("after", "k").as_deref(), Some("\"p.y.b\""));
     }
 }
@@ -184,7 +252,9 @@ fn the_branch_declared_later_wins() {
 #[test]
 fn an_item_of_a_cancelled_map_may_fail_at_the_same_time() {
     let mut harness = Harness::new(1);
-    let items = map("m", "xs", &[task("s")]).with_fail_fast().max_parallel(1);
+    let items = map("m", "xs", &[task("s")])
+        .with_fail_fast()
+        .max_parallel(1);
     let run = harness.submit(&graph(&[items]), &[("xs", "[1, 2, 3]")]);
     harness.apply(vec![Command::Cancel {
         namespace: Namespace::DEFAULT,
@@ -194,8 +264,16 @@ fn an_item_of_a_cancelled_map_may_fail_at_the_same_time() {
     }]);
     harness.fail("m.0.s");
     assert_eq!(harness.ended[&run], RunStatus::Cancelled);
-    let counts = harness.state.run(run).expect("the run is not archived").counts();
-    assert_eq!((counts.failed, counts.cancelled, counts.skipped), (1, 3, 0), "with the map");
+    let counts = harness
+        .state
+        .run(run)
+        .expect("the run is not archived")
+        .counts();
+    assert_eq!(
+        (counts.failed, counts.cancelled, counts.skipped),
+        (1, 3, 0),
+        "with the map"
+    );
 }
 
 /// `fail_fast` changes what runs, and never how the run ends.
@@ -207,14 +285,22 @@ fn fail_fast_does_not_change_the_result_of_random_pipelines() {
     fn add_fail_fast(steps: &mut [Step], rng: &mut Rng) {
         for step in steps {
             match &mut step.kind {
-                StepKind::Map { body, fail_fast, .. } => {
+                StepKind::Map {
+                    body, fail_fast, ..
+                } => {
                     *fail_fast = rng.chance(50);
                     add_fail_fast(body, rng);
                 }
-                StepKind::Composite { mode, branches, fail_fast } => {
+                StepKind::Composite {
+                    mode,
+                    branches,
+                    fail_fast,
+                } => {
                     // A failed loop keeps what its iterations have written so far.
                     *fail_fast = rng.chance(50) && !matches!(mode, Mode::Loop { .. });
-                    branches.iter_mut().for_each(|(_, body)| add_fail_fast(body, rng));
+                    branches
+                        .iter_mut()
+                        .for_each(|(_, body)| add_fail_fast(body, rng));
                 }
                 _ => {}
             }
@@ -232,9 +318,15 @@ fn fail_fast_does_not_change_the_result_of_random_pipelines() {
             random_event(&mut harness, &mut rng, seed);
         }
         with_model_result(&graph, seed, false, |succeeds, _, model| {
-            let status = if succeeds { RunStatus::Succeeded } else { RunStatus::Failed };
+            let status = if succeeds {
+                RunStatus::Succeeded
+            } else {
+                RunStatus::Failed
+            };
             assert_eq!(harness.ended[&run], status, "seed {seed}");
-            for record in records(&harness, run).iter().filter(|record| !record.path.contains('.'))
+            for record in records(&harness, run)
+                .iter()
+                .filter(|record| !record.path.contains('.'))
             {
                 let (end, _) = &model.results[&*record.path];
                 assert_eq!(record.status, *end, "seed {seed}: {}", record.path);

@@ -41,21 +41,41 @@ fn a_condition_on_a_step_state_overrides_the_join() {
 
 #[test]
 fn a_false_condition_skips_its_step() {
-    let chain = |when| [task("a").next("b"), task("b").next("c").when(when), task("c")];
+    let chain = |when| {
+        [
+            task("a").next("b"),
+            task("b").next("c").when(when),
+            task("c"),
+        ]
+    };
     check(&chain("off"), &[], "a✓ b– c✓, run ✓");
     check(&chain("no"), &[], "a✓ b– c✓, run ✓");
-    let needs = |when| [task("a"), task("b").needs(&["a"]).when(when), task("c").needs(&["b"])];
+    let needs = |when| {
+        [
+            task("a"),
+            task("b").needs(&["a"]).when(when),
+            task("c").needs(&["b"]),
+        ]
+    };
     check(&needs("off"), &[], "a✓ b– c–, run ✓");
     check(&needs("no"), &[], "a✓ b– c–, run ✓");
     let harness = check(&[task("b").when("nope")], &[], "b✗, run ✗");
     let reason = &records(&harness, RunNo(1))[0].reason;
-    assert_eq!(&**reason, "cannot evaluate condition: there is no such parameter");
+    assert_eq!(
+        &**reason,
+        "cannot evaluate condition: there is no such parameter"
+    );
 }
 
 #[test]
 fn a_skipped_step_continues_its_chain_only_if_it_was_reached() {
-    let joins =
-        |when| [task("a").next("c").on_failure("h"), task("c"), task("h").next("c").when(when)];
+    let joins = |when| {
+        [
+            task("a").next("c").on_failure("h"),
+            task("c"),
+            task("h").next("c").when(when),
+        ]
+    };
     let mut harness = Harness::new(4);
     let run = harness.submit(&graph(&joins("a is Succeeded")), PARAMETERS);
     harness.succeed("a", &[]);
@@ -64,9 +84,17 @@ fn a_skipped_step_continues_its_chain_only_if_it_was_reached() {
     assert_eq!(harness.input("c", "x").as_deref(), Some("1"));
     harness.run_to_end(&[], &[]);
     assert_eq!(harness.status_line(run), "a✓ c✓ h✓");
-    let disabled = [task("a"), task("b").needs(&["a"]).next("x").when("off"), task("x")];
+    let disabled = [
+        task("a"),
+        task("b").needs(&["a"]).next("x").when("off"),
+        task("x"),
+    ];
     check(&disabled, &[], "a✓ b– x✓, run ✓");
-    let declined = [task("a"), task("b").next("x").when("a is Failed"), task("x")];
+    let declined = [
+        task("a"),
+        task("b").next("x").when("a is Failed"),
+        task("x"),
+    ];
     check(&declined, &[], "a✓ b– x–, run ✓");
 }
 
@@ -76,29 +104,57 @@ fn only_listed_exit_codes_are_retried() {
     graph.tasks[0].retry_on = vec![75];
     let mut harness = Harness::new(1);
     let run = harness.submit(&graph, PARAMETERS);
-    harness.finish(harness.fence("a"), TrialStatus::Failed(ExitReason::Code(75)), &[]);
+    harness.finish(
+        harness.fence("a"),
+        TrialStatus::Failed(ExitReason::Code(75)),
+        &[],
+    );
     assert_eq!(harness.running_paths(), ["a"]);
-    harness.finish(harness.fence("a"), TrialStatus::Failed(ExitReason::Code(1)), &[]);
+    harness.finish(
+        harness.fence("a"),
+        TrialStatus::Failed(ExitReason::Code(1)),
+        &[],
+    );
     assert_eq!(harness.run_result(run), "run ✗");
 }
 
 #[test]
 fn a_failure_triggers_failure_steps() {
-    check(&[task("a").next("b"), task("b"), notify()], &["a"], "a✗ b– tell✓, run ✗");
-    check(&[task("a").next("b"), task("b"), notify()], &[], "a✓ b✓ tell–, run ✓");
+    check(
+        &[task("a").next("b"), task("b"), notify()],
+        &["a"],
+        "a✗ b– tell✓, run ✗",
+    );
+    check(
+        &[task("a").next("b"), task("b"), notify()],
+        &[],
+        "a✓ b✓ tell–, run ✓",
+    );
     let needs = [task("a"), task("b").needs(&["a"]), notify().needs(&["b"])];
     check(&needs, &["a"], "a✗ b– tell✓, run ✗");
     check(&needs, &[], "a✓ b✓ tell–, run ✓");
     let handled = [task("a").on_failure("h"), task("h").next("fail"), notify()];
     check(&handled, &["a"], "a✗ h✓ tell✓, run ✗");
-    let handled = [task("a").on_failure("h"), task("h").next("success"), notify()];
+    let handled = [
+        task("a").on_failure("h"),
+        task("h").next("success"),
+        notify(),
+    ];
     check(&handled, &["a"], "a✗ h✓ tell–, run ✓");
 }
 
 #[test]
 fn a_failure_is_seen_after_a_cleanup_and_after_a_handler_that_led_to_fail() {
-    check(&[task("a"), cleanup(), notify().needs(&["clean"])], &["a"], "a✗ clean✓ tell✓, run ✗");
-    check(&[task("a"), cleanup(), notify().needs(&["clean"])], &[], "a✓ clean✓ tell–, run ✓");
+    check(
+        &[task("a"), cleanup(), notify().needs(&["clean"])],
+        &["a"],
+        "a✗ clean✓ tell✓, run ✗",
+    );
+    check(
+        &[task("a"), cleanup(), notify().needs(&["clean"])],
+        &[],
+        "a✓ clean✓ tell–, run ✓",
+    );
     let handled = [
         task("a").on_failure("b"),
         task("b").next("c"),
@@ -167,8 +223,13 @@ fn only_started_items_are_cleaned_up() {
     assert_eq!(harness.running.len(), 4);
     harness.cancel(run);
     let running: Vec<Fence> = harness.running.keys().copied().collect();
-    running.into_iter().for_each(|fence| harness.finish(fence, TrialStatus::Cancelled, &[]));
-    assert_eq!(harness.running_paths(), ["m.0.clean", "m.1.clean", "m.2.clean", "m.3.clean"]);
+    running
+        .into_iter()
+        .for_each(|fence| harness.finish(fence, TrialStatus::Cancelled, &[]));
+    assert_eq!(
+        harness.running_paths(),
+        ["m.0.clean", "m.1.clean", "m.2.clean", "m.3.clean"]
+    );
     harness.run_to_end(&[], &[]);
     assert_eq!(harness.run_result(run), "run ⊘");
 }
@@ -177,7 +238,11 @@ fn only_started_items_are_cleaned_up() {
 fn a_failed_finalizer_triggers_only_finalizers_that_need_it() {
     let steps = [map("m", "xs", &[task("x")]), notify()];
     check(&steps, &["m.2.x"], "m✗ m.0.x✓ m.1.x✓ m.2.x✗ tell✓, run ✗");
-    check(&[task("a"), cleanup(), notify()], &["clean"], "a✓ clean✗ tell–, run ✗");
+    check(
+        &[task("a"), cleanup(), notify()],
+        &["clean"],
+        "a✓ clean✗ tell–, run ✗",
+    );
     let after = [task("a"), cleanup(), notify().needs(&["clean"])];
     check(&after, &["clean"], "a✓ clean✗ tell✓, run ✗");
     check(&after, &[], "a✓ clean✓ tell–, run ✓");
@@ -185,7 +250,11 @@ fn a_failed_finalizer_triggers_only_finalizers_that_need_it() {
 
 #[test]
 fn finalizers_and_handlers_receive_the_failures() {
-    let steps = [map("m", "xs", &[task("x")]).on_failure("h"), task("h").next("fail"), notify()];
+    let steps = [
+        map("m", "xs", &[task("x")]).on_failure("h"),
+        task("h").next("fail"),
+        notify(),
+    ];
     let mut harness = Harness::new(4);
     harness.submit(&graph(&steps), PARAMETERS);
     harness.succeed("m.0.x", &[]);
@@ -196,9 +265,15 @@ fn finalizers_and_handlers_receive_the_failures() {
         "\n"
     );
     for name in ["h", "tell"] {
-        let preceding =
-            harness.running[&harness.fence(name)].preceding_steps.clone().expect("preceding steps");
-        assert_eq!((&*preceding.state, &*preceding.failures), ("failed", expected), "{name}");
+        let preceding = harness.running[&harness.fence(name)]
+            .preceding_steps
+            .clone()
+            .expect("preceding steps");
+        assert_eq!(
+            (&*preceding.state, &*preceding.failures),
+            ("failed", expected),
+            "{name}"
+        );
         harness.succeed(name, &[]);
     }
 }
@@ -207,7 +282,11 @@ fn finalizers_and_handlers_receive_the_failures() {
 fn nested_finalizer_steps_receive_failures_in_declaration_order() {
     let branches: [(&str, &[Step]); 2] = [("y", &[task("a")]), ("x", &[task("a")])];
     let channels = [map("each", "xs", &[task("send")])];
-    let nested = composite("tell", Mode::Nested { with: Vec::new() }, &[("", &channels)]);
+    let nested = composite(
+        "tell",
+        Mode::Nested { with: Vec::new() },
+        &[("", &channels)],
+    );
     let steps = [
         composite("p", Mode::Parallel, &branches).on_failure("h"),
         map("h", "xs", &[task("send")]).next("fail"),
@@ -221,11 +300,15 @@ fn nested_finalizer_steps_receive_failures_in_declaration_order() {
     }
     harness.succeed("m.1.a", &[]);
     let reported = |harness: &Harness, path: &str| {
-        let preceding =
-            harness.running[&harness.fence(path)].preceding_steps.clone().expect("preceding steps");
+        let preceding = harness.running[&harness.fence(path)]
+            .preceding_steps
+            .clone()
+            .expect("preceding steps");
         assert_eq!(&*preceding.state, "failed", "{path}");
-        let steps =
-            preceding.failures.lines().map(|line| line.split('"').nth(3).unwrap().to_owned());
+        let steps = preceding
+            .failures
+            .lines()
+            .map(|line| line.split('"').nth(3).unwrap().to_owned());
         steps.collect::<Vec<_>>()
     };
     for item in 0..3 {
@@ -233,7 +316,10 @@ fn nested_finalizer_steps_receive_failures_in_declaration_order() {
         assert_eq!(reported(&harness, &path), ["p.y.a", "p.x.a"]);
         harness.succeed(&path, &[]);
     }
-    assert_eq!(reported(&harness, "tell.dag.each.1.send"), ["p.y.a", "p.x.a", "m[0].a", "m[2].a"]);
+    assert_eq!(
+        reported(&harness, "tell.dag.each.1.send"),
+        ["p.y.a", "p.x.a", "m[0].a", "m[2].a"]
+    );
 }
 
 #[test]
@@ -250,7 +336,10 @@ fn each_section_runs_its_own_finalizers() {
 #[test]
 fn a_finalizer_sees_all_outputs_of_its_section() {
     let mut harness = Harness::new(4);
-    harness.submit(&graph(&[cleanup(), task("a"), stub("b"), task("c")]), PARAMETERS);
+    harness.submit(
+        &graph(&[cleanup(), task("a"), stub("b"), task("c")]),
+        PARAMETERS,
+    );
     harness.succeed("a", &[("x", "1")]);
     harness.succeed("c", &[("y", "2")]);
     assert_eq!(harness.input("clean", "x").as_deref(), Some("1"));
@@ -275,25 +364,44 @@ fn a_new_leader_receives_pending_decision_requests() {
 
 #[test]
 fn an_approval_waits_for_a_user_and_ends_with_its_run() {
-    let graph = graph(&[task("a").next("b"), approval("b").when("yes").next("c"), task("c")]);
+    let graph = graph(&[
+        task("a").next("b"),
+        approval("b").when("yes").next("c"),
+        task("c"),
+    ]);
     let decision = |is_approved, comment: &str| {
         let (by, comment, at) = ("anna".to_owned(), comment.to_owned(), Default::default());
-        ApprovalDecision { is_approved, user: by, comment, decided_at: at }
+        ApprovalDecision {
+            is_approved,
+            user: by,
+            comment,
+            decided_at: at,
+        }
     };
     let decide = |text: &str, is_approved: Option<bool>| {
         let mut harness = Harness::new(4);
         let run = harness.submit(&graph, &[("yes", "true")]);
         harness.succeed("a", &[]);
         let open = pending_approvals(&harness.state, run);
-        assert_eq!(open.iter().map(|approval| &*approval.path).collect::<Vec<_>>(), ["b"]);
+        assert_eq!(
+            open.iter()
+                .map(|approval| &*approval.path)
+                .collect::<Vec<_>>(),
+            ["b"]
+        );
         let reported = |harness: &Harness| harness.state.run(run).unwrap().record().reason;
         assert_eq!(reported(&harness), "waiting for approval: b");
-        assert_eq!(harness.state.run(run).unwrap().record().state(), RunState::AwaitingApproval);
+        assert_eq!(
+            harness.state.run(run).unwrap().record().state(),
+            RunState::AwaitingApproval
+        );
         match is_approved {
             Some(is_approved) => {
                 let late = open[0].decision_command(decision(!is_approved, "late"));
-                let replies = harness
-                    .apply(vec![open[0].decision_command(decision(is_approved, text)), late]);
+                let replies = harness.apply(vec![
+                    open[0].decision_command(decision(is_approved, text)),
+                    late,
+                ]);
                 let refused = Reply::Refused(crate::effect::Refusal::NotAwaitingApproval);
                 assert_eq!(replies, [Reply::Done, refused], "the first decision wins");
             }
@@ -303,13 +411,19 @@ fn an_approval_waits_for_a_user_and_ends_with_its_run() {
         assert_eq!(pending_approvals(&harness.state, run), []);
         assert!(!reported(&harness).contains("approval"));
         harness.run_to_end(&[], &[]);
-        let node = records(&harness, run).into_iter().find(|node| &*node.path == "b").unwrap();
+        let node = records(&harness, run)
+            .into_iter()
+            .find(|node| &*node.path == "b")
+            .unwrap();
         assert_eq!(
             node.approval.map(|value| *value),
             is_approved.map(|value| decision(value, text))
         );
         let reason = node.reason;
-        (format!("{}, {}", harness.status_line(run), harness.run_result(run)), reason.to_string())
+        (
+            format!("{}, {}", harness.status_line(run), harness.run_result(run)),
+            reason.to_string(),
+        )
     };
     let reported = |shape: &str, reason: &str| (shape.to_owned(), reason.to_owned());
     assert_eq!(
@@ -320,5 +434,8 @@ fn an_approval_waits_for_a_user_and_ends_with_its_run() {
         decide("too late", Some(false)),
         reported("a✓ b✗ c–, run ✗", &decision(false, "too late").to_string())
     );
-    assert_eq!(decide("", None), reported("a✓ b⊘ c–, run ⊘", "the run was stopped"));
+    assert_eq!(
+        decide("", None),
+        reported("a✓ b⊘ c–, run ⊘", "the run was stopped")
+    );
 }

@@ -33,14 +33,21 @@ fn count_crashes(harness: &mut Harness, crash: impl Fn(&mut Harness)) -> u8 {
 
 #[test]
 fn only_the_trial_that_crashes_its_supervisor_fails() {
-    assert_eq!(count_crashes(&mut Harness::new(2), Harness::kill_supervisor), CRASH_LIMIT);
+    assert_eq!(
+        count_crashes(&mut Harness::new(2), Harness::kill_supervisor),
+        CRASH_LIMIT
+    );
 }
 
 #[test]
 fn only_the_trial_that_crashes_its_worker_fails() {
     for held_state in [LeaseState::Running, LeaseState::Queued] {
         let crash = |harness: &mut Harness| harness.restart_worker_with(2, |_| held_state);
-        assert_eq!(count_crashes(&mut Harness::new(2), crash), CRASH_LIMIT, "{held_state:?}");
+        assert_eq!(
+            count_crashes(&mut Harness::new(2), crash),
+            CRASH_LIMIT,
+            "{held_state:?}"
+        );
     }
 }
 

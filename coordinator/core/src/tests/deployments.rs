@@ -55,14 +55,22 @@ fn daily() -> Settings {
 impl Settings {
     fn partition(mut self, period: Period, zone: &str) -> Self {
         let (name, first) = (period.as_str().to_owned(), day(1));
-        self.0.partition = Some(Partitioning { name, period, first, time_zone: zone.into() });
+        self.0.partition = Some(Partitioning {
+            name,
+            period,
+            first,
+            time_zone: zone.into(),
+        });
         self
     }
 
     fn schedule(mut self, cron: &str, catch_up: Option<&str>) -> Self {
         let catch_up = catch_up.map(|text| Span::parse(text).expect("a duration"));
-        self.0.triggers.schedule =
-            Some(ScheduleTrigger { cron: cron.into(), time_zone: None, catch_up });
+        self.0.triggers.schedule = Some(ScheduleTrigger {
+            cron: cron.into(),
+            time_zone: None,
+            catch_up,
+        });
         self
     }
 
@@ -136,7 +144,12 @@ impl Cluster {
     }
 
     fn pipeline(&self, name: &str) -> &DeployedPipeline {
-        self.harness.state.within_default().deployments().get(name).expect("it is deployed")
+        self.harness
+            .state
+            .within_default()
+            .deployments()
+            .get(name)
+            .expect("it is deployed")
     }
 
     fn activation(&mut self, name: &str, version: NewVersion, settings: Settings) -> Activation {
@@ -172,8 +185,14 @@ impl Cluster {
     }
 
     fn trigger_commands(&self) -> Vec<Command> {
-        let work = self.harness.state.within_default().trigger_work(self.now(), true);
-        work.iter().flat_map(|it| it.commands(self.now()).expect("the zones exist")).collect()
+        let work = self
+            .harness
+            .state
+            .within_default()
+            .trigger_work(self.now(), true);
+        work.iter()
+            .flat_map(|it| it.commands(self.now()).expect("the zones exist"))
+            .collect()
     }
 
     fn handle_triggers(&mut self) {
@@ -195,14 +214,24 @@ impl Cluster {
             parameters: Vec::new(),
             context: self.context.clone(),
         };
-        launch.prepare(&mut submission, graph, self.now()).expect("the launch is valid");
-        let deployment = submission.context.deployment.as_mut().expect("it was prepared");
+        launch
+            .prepare(&mut submission, graph, self.now())
+            .expect("the launch is valid");
+        let deployment = submission
+            .context
+            .deployment
+            .as_mut()
+            .expect("it was prepared");
         deployment.idempotency_key.clone_from(&self.idempotency_key);
         deployment.ticket.take_if(|ticket| *ticket == 0);
         let run = self.history.get(&submission.run).copied();
         let position = self.harness.state.within_default().history_position();
         self.apply(Command::Submit(SubmitRun {
-            history: HistoryLookup { position, run, last_suffix: 0 },
+            history: HistoryLookup {
+                position,
+                run,
+                last_suffix: 0,
+            },
             request,
             run: submission.run,
             is_generated_id: submission.is_id_generated,
@@ -217,12 +246,24 @@ impl Cluster {
     fn launch(&mut self) -> Vec<String> {
         self.handle_triggers();
         let mut started = Vec::new();
-        while let Some(launch) = self.harness.state.within_default().launches().into_iter().next() {
+        while let Some(launch) = self
+            .harness
+            .state
+            .within_default()
+            .launches()
+            .into_iter()
+            .next()
+        {
             if let Reply::Submitted { run, .. } = self.submit(&launch) {
                 started.push(run.to_string());
             }
             assert!(
-                !self.harness.state.within_default().launches().contains(&launch),
+                !self
+                    .harness
+                    .state
+                    .within_default()
+                    .launches()
+                    .contains(&launch),
                 "{launch:?} is stuck"
             );
         }
@@ -240,7 +281,13 @@ impl Cluster {
             name: name.into(),
             version: self.pipeline(name).current,
             template: self.pipeline(name).current_version().template,
-            due: DueRun { ticket: 0, trigger, partition, met, backfill: None },
+            due: DueRun {
+                ticket: 0,
+                trigger,
+                partition,
+                met,
+                backfill: None,
+            },
             retry: None,
             backfill_author: None,
         };
@@ -256,12 +303,20 @@ impl Cluster {
 
     /// The runs whose step the worker has.
     fn running(&self) -> Vec<String> {
-        self.harness.running.values().map(|start| start.name.run_id.to_string()).collect()
+        self.harness
+            .running
+            .values()
+            .map(|start| start.name.run_id.to_string())
+            .collect()
     }
 
     #[track_caller]
     fn end(&mut self, run: &str, status: TrialStatus) {
-        let found = self.harness.running.iter().find(|(_, it)| it.name.run_id.as_str() == run);
+        let found = self
+            .harness
+            .running
+            .iter()
+            .find(|(_, it)| it.name.run_id.as_str() == run);
         let fence = *found.expect("the run has started its step").0;
         self.harness.finish(fence, status, &[]);
     }
@@ -282,7 +337,12 @@ impl Cluster {
     }
 
     fn status(&self, run: &str) -> RunStatus {
-        self.harness.state.within_default().find_run(&RunId::new(run)).expect("it exists").status()
+        self.harness
+            .state
+            .within_default()
+            .find_run(&RunId::new(run))
+            .expect("it exists")
+            .status()
     }
 
     fn context_of(&self, run: &str) -> RunContext {
@@ -306,9 +366,16 @@ impl Cluster {
             max_runs,
             author: "anna".into(),
         };
-        let change = PipelineChange::CreateBackfill { request: self.request(), plan };
+        let change = PipelineChange::CreateBackfill {
+            request: self.request(),
+            plan,
+        };
         let reply = self.change("p", change.clone());
-        assert_eq!(self.change("p", change), reply, "a repeated request creates nothing");
+        assert_eq!(
+            self.change("p", change),
+            reply,
+            "a repeated request creates nothing"
+        );
         match reply {
             Reply::Created(id) => id,
             other => panic!("unexpected reply: {other:?}"),
@@ -322,22 +389,29 @@ impl Cluster {
     /// The state, and the partitions that have succeeded, have failed and were skipped.
     fn progress(&self, id: u64) -> (BackfillState, [u32; 3]) {
         let backfill = &self.pipeline("p").backfills[&id];
-        (backfill.state, [backfill.succeeded, backfill.failed, backfill.skipped])
+        (
+            backfill.state,
+            [backfill.succeeded, backfill.failed, backfill.skipped],
+        )
     }
 
     fn missed(&self) -> Option<MissedTimes> {
-        self.trigger_commands().into_iter().find_map(|command| match command {
-            Command::Pipeline { change, .. } => match *change {
-                PipelineChange::Tick(tick) => tick.missed,
+        self.trigger_commands()
+            .into_iter()
+            .find_map(|command| match command {
+                Command::Pipeline { change, .. } => match *change {
+                    PipelineChange::Tick(tick) => tick.missed,
+                    _ => None,
+                },
                 _ => None,
-            },
-            _ => None,
-        })
+            })
     }
 
     /// Restores the state as from a backup, after which the old cluster had run `archived`.
     fn restore(&mut self, archived: &[&str]) {
-        self.apply(Command::Restored { cluster: ClusterId(5) });
+        self.apply(Command::Restored {
+            cluster: ClusterId(5),
+        });
         let (now, state) = (self.now(), &mut self.harness.state);
         state.skip_history_until(now);
         for run in archived.iter().map(|run| RunId::new(run)) {
@@ -362,14 +436,23 @@ fn a_scheduled_time_starts_one_run_that_knows_it() {
     assert_eq!(cluster.launch(), NOTHING);
     let context = cluster.context_of("p-20240110-0600");
     assert_eq!(context.scheduled_time, Some(utc(10, 6, 0)));
-    assert_eq!(context.deployment.map(|it| it.trigger()), Some(TriggerKind::Schedule));
+    assert_eq!(
+        context.deployment.map(|it| it.trigger()),
+        Some(TriggerKind::Schedule)
+    );
 }
 
 #[test]
 fn catch_up_runs_the_times_in_its_window_and_reports_the_rest() {
     let mut cluster = Cluster::with(&[("p", plain().schedule("0 * * * *", Some("2h")))]);
     cluster.set_time(utc(10, 5, 30));
-    assert_eq!(cluster.missed(), Some(MissedTimes { first: utc(10, 1, 0), count: 3 }));
+    assert_eq!(
+        cluster.missed(),
+        Some(MissedTimes {
+            first: utc(10, 1, 0),
+            count: 3
+        })
+    );
     assert_eq!(cluster.launch(), ["p-20240110-0400", "p-20240110-0500"]);
 }
 
@@ -377,10 +460,22 @@ fn catch_up_runs_the_times_in_its_window_and_reports_the_rest() {
 fn without_catch_up_only_the_latest_time_of_the_last_day_runs() {
     let mut cluster = Cluster::with(&[("p", plain().schedule("0 1,2 10,12 * *", None))]);
     cluster.set_time(utc(10, 9, 0));
-    assert_eq!(cluster.missed(), Some(MissedTimes { first: utc(10, 1, 0), count: 1 }));
+    assert_eq!(
+        cluster.missed(),
+        Some(MissedTimes {
+            first: utc(10, 1, 0),
+            count: 1
+        })
+    );
     assert_eq!(cluster.launch(), ["p-20240110-0200"]);
     cluster.set_time(utc(14, 0, 0));
-    assert_eq!(cluster.missed(), Some(MissedTimes { first: utc(12, 1, 0), count: 2 }));
+    assert_eq!(
+        cluster.missed(),
+        Some(MissedTimes {
+            first: utc(12, 1, 0),
+            count: 2
+        })
+    );
     assert_eq!(cluster.launch(), NOTHING);
 }
 
@@ -388,7 +483,12 @@ fn without_catch_up_only_the_latest_time_of_the_last_day_runs() {
 fn a_pause_holds_triggers_but_not_manual_runs_and_misses_nothing() {
     let settings = plain().schedule("0 * * * *", None).after(&["a"]);
     let mut cluster = Cluster::with(&[("a", plain()), ("p", settings)]);
-    cluster.change("p", PipelineChange::Pause { by: Some("anna".into()) });
+    cluster.change(
+        "p",
+        PipelineChange::Pause {
+            by: Some("anna".into()),
+        },
+    );
     cluster.run("a", None);
     assert_eq!(cluster.launch_at(utc(10, 3, 30)), NOTHING);
     cluster.run("p", None);
@@ -400,19 +500,36 @@ fn a_pause_holds_triggers_but_not_manual_runs_and_misses_nothing() {
 #[test]
 fn upstream_runs_wait_rather_than_lose_their_successes() {
     let mut cluster = Cluster::with(&[("a", plain()), ("p", plain().after(&["a"]))]);
-    cluster.harness.change_ruleset(|ruleset| ruleset.due_runs = 3);
-    cluster.change("p", PipelineChange::Pause { by: Some("anna".into()) });
+    cluster
+        .harness
+        .change_ruleset(|ruleset| ruleset.due_runs = 3);
+    cluster.change(
+        "p",
+        PipelineChange::Pause {
+            by: Some("anna".into()),
+        },
+    );
     let runs = [(); 3].map(|()| cluster.start("a", None));
-    assert_eq!(refused_limit(cluster.try_start("a", None)), NamespaceLimit::DueRuns(3));
+    assert_eq!(
+        refused_limit(cluster.try_start("a", None)),
+        NamespaceLimit::DueRuns(3)
+    );
     let second_follower = cluster.deploy("q", plain().after(&["a"]));
     assert_eq!(refused_limit(second_follower), NamespaceLimit::DueRuns(3));
 
     for run in &runs {
         cluster.succeed(run);
     }
-    let due = cluster.pipeline("p").due.iter().map(|due| due.met.successes["a"].to_string());
+    let due = cluster
+        .pipeline("p")
+        .due
+        .iter()
+        .map(|due| due.met.successes["a"].to_string());
     assert_eq!(Vec::from_iter(due), runs);
-    assert_eq!(refused_limit(cluster.try_start("a", None)), NamespaceLimit::DueRuns(3));
+    assert_eq!(
+        refused_limit(cluster.try_start("a", None)),
+        NamespaceLimit::DueRuns(3)
+    );
 
     cluster.change("p", PipelineChange::Pause { by: None });
     assert_eq!(cluster.launch().len(), 3);
@@ -423,13 +540,21 @@ fn upstream_runs_wait_rather_than_lose_their_successes() {
 fn a_schedule_waits_for_room_without_losing_a_time_or_holding_up_others() {
     let hourly = || plain().schedule("0 * * * *", None);
     let mut cluster = Cluster::with(&[("p", hourly().max_runs(1)), ("q", hourly())]);
-    cluster.harness.change_ruleset(|ruleset| ruleset.due_runs = 4);
+    cluster
+        .harness
+        .change_ruleset(|ruleset| ruleset.due_runs = 4);
     cluster.start("p", None);
     for hour in 1..=6 {
-        assert_eq!(cluster.launch_at(utc(10, hour, 0)), [format!("q-20240110-0{hour}00")]);
+        assert_eq!(
+            cluster.launch_at(utc(10, hour, 0)),
+            [format!("q-20240110-0{hour}00")]
+        );
         assert!(cluster.pipeline("p").due.len() <= 2);
     }
-    assert!(cluster.trigger_commands().is_empty(), "the leader has nothing to repeat");
+    assert!(
+        cluster.trigger_commands().is_empty(),
+        "the leader has nothing to repeat"
+    );
 
     let mut active = "p".to_owned();
     for hour in 1..=6 {
@@ -442,50 +567,82 @@ fn a_schedule_waits_for_room_without_losing_a_time_or_holding_up_others() {
 #[test]
 fn a_backfill_completes_within_the_limit_on_due_runs() {
     let mut cluster = Cluster::with(&[("p", daily().max_runs(1))]);
-    cluster.harness.change_ruleset(|ruleset| ruleset.due_runs = 2);
+    cluster
+        .harness
+        .change_ruleset(|ruleset| ruleset.due_runs = 2);
     let id = cluster.backfill((1, 5), BackfillFilter::All, 5);
     assert_eq!(cluster.pipeline("p").due.len(), 1);
     let plan = cluster.pipeline("p").backfills[&id].plan.clone();
-    let second = PipelineChange::CreateBackfill { request: cluster.request(), plan };
-    assert_eq!(refused_limit(cluster.change("p", second)), NamespaceLimit::DueRuns(2));
+    let second = PipelineChange::CreateBackfill {
+        request: cluster.request(),
+        plan,
+    };
+    assert_eq!(
+        refused_limit(cluster.change("p", second)),
+        NamespaceLimit::DueRuns(2)
+    );
 
     for _ in 0..5 {
         let started = cluster.launch();
         cluster.succeed(&started[0]);
     }
-    assert_eq!(cluster.pipeline("p").backfills[&id].state, BackfillState::Finished);
+    assert_eq!(
+        cluster.pipeline("p").backfills[&id].state,
+        BackfillState::Finished
+    );
 }
 
 #[test]
 fn a_full_queue_holds_back_only_the_runs_that_would_join_it() {
     let mut cluster = Cluster::with(&[("busy", plain().max_runs(1)), ("idle", plain())]);
-    cluster.harness.change_ruleset(|ruleset| ruleset.queued_runs = 1);
+    cluster
+        .harness
+        .change_ruleset(|ruleset| ruleset.queued_runs = 1);
     cluster.start("busy", None);
     cluster.start("busy", None);
-    assert_eq!(refused_limit(cluster.try_start("busy", None)), NamespaceLimit::QueuedRuns(1));
+    assert_eq!(
+        refused_limit(cluster.try_start("busy", None)),
+        NamespaceLimit::QueuedRuns(1)
+    );
     cluster.start("idle", None);
 }
 
 #[test]
 fn a_due_run_keeps_its_ticket_while_the_queue_is_full() {
     let mut cluster = Cluster::with(&[("a", plain()), ("p", plain().after(&["a"]))]);
-    cluster.harness.change_ruleset(|ruleset| ruleset.queued_runs = 1);
+    cluster
+        .harness
+        .change_ruleset(|ruleset| ruleset.queued_runs = 1);
     cluster.run("a", None);
-    cluster.harness.configure("default", &[NamespaceSetting::LiveRuns(Some(0))]);
+    cluster
+        .harness
+        .configure("default", &[NamespaceSetting::LiveRuns(Some(0))]);
     cluster.start("a", None);
     let launch = cluster.harness.state.within_default().launches().remove(0);
-    assert_eq!(refused_limit(cluster.submit(&launch)), NamespaceLimit::QueuedRuns(1));
-    cluster.harness.configure("default", &[NamespaceSetting::LiveRuns(None)]);
+    assert_eq!(
+        refused_limit(cluster.submit(&launch)),
+        NamespaceLimit::QueuedRuns(1)
+    );
+    cluster
+        .harness
+        .configure("default", &[NamespaceSetting::LiveRuns(None)]);
     assert_eq!(cluster.launch(), ["p"]);
 }
 
 #[test]
 fn a_queue_full_of_runs_that_wait_for_a_parent_takes_one_child_of_each_pipeline() {
     let mut cluster = Cluster::with(&[("report", plain().max_runs(1))]);
-    cluster.harness.change_ruleset(|ruleset| ruleset.queued_runs = 1);
-    cluster.harness.configure("default", &[NamespaceSetting::LiveRuns(Some(2))]);
-    let parents =
-        [(); 2].map(|()| cluster.harness.submit(&graph(&[child_step()]), &[("target", "prod")]));
+    cluster
+        .harness
+        .change_ruleset(|ruleset| ruleset.queued_runs = 1);
+    cluster
+        .harness
+        .configure("default", &[NamespaceSetting::LiveRuns(Some(2))]);
+    let parents = [(); 2].map(|()| {
+        cluster
+            .harness
+            .submit(&graph(&[child_step()]), &[("target", "prod")])
+    });
     cluster.start("report", None);
 
     let harness = &mut cluster.harness;
@@ -496,7 +653,10 @@ fn a_queue_full_of_runs_that_wait_for_a_parent_takes_one_child_of_each_pipeline(
     harness.run_to_end(&[], &[]);
     assert!(submit_child(harness, &child, &links[1]).is_some());
     harness.run_to_end(&[], &[]);
-    assert_eq!(parents.map(|parent| harness.run_result(parent)), ["run ✓"; 2]);
+    assert_eq!(
+        parents.map(|parent| harness.run_result(parent)),
+        ["run ✓"; 2]
+    );
 }
 
 #[test]
@@ -512,25 +672,46 @@ fn a_clock_that_was_ahead_neither_stalls_the_schedule_nor_repeats_a_time() {
 #[test]
 fn daylight_saving_neither_skips_nor_doubles_a_day() {
     // 02:30 does not exist on the first of these days, and occurs twice on the second.
-    let settings = plain().partition(Period::Day, "Europe/Oslo").schedule("30 2 * * *", Some("7d"));
+    let settings = plain()
+        .partition(Period::Day, "Europe/Oslo")
+        .schedule("30 2 * * *", Some("7d"));
     for (change, runs, hours) in [
-        (MARCH_31, ["p-2024-03-30", "p-2024-03-31", "p-2024-04-01"], 23),
-        (OCTOBER_27, ["p-2024-10-26", "p-2024-10-27", "p-2024-10-28"], 25),
+        (
+            MARCH_31,
+            ["p-2024-03-30", "p-2024-03-31", "p-2024-04-01"],
+            23,
+        ),
+        (
+            OCTOBER_27,
+            ["p-2024-10-26", "p-2024-10-27", "p-2024-10-28"],
+            25,
+        ),
     ] {
         let mut cluster = Cluster::starting_at(utc(change - 1, 12, 0), &[("p", settings.clone())]);
         assert_eq!(cluster.launch_at(utc(change + 2, 12, 0)), runs);
         let partition = cluster.context_of(runs[1]).partition.expect("it has one");
-        let length = partition.end_time.unwrap().since(partition.start_time.unwrap());
+        let length = partition
+            .end_time
+            .unwrap()
+            .since(partition.start_time.unwrap());
         assert_eq!(length, Span::from_secs(hours * 3_600));
     }
 }
 
 #[test]
 fn daylight_saving_neither_skips_nor_doubles_an_hour() {
-    let settings = plain().partition(Period::Hour, "Europe/Oslo").schedule("5 * * * *", Some("1d"));
+    let settings = plain()
+        .partition(Period::Hour, "Europe/Oslo")
+        .schedule("5 * * * *", Some("1d"));
     for (change, runs) in [
-        (MARCH_31, ["p-2024-03-31T01", "p-2024-03-31T03", "p-2024-03-31T04"]),
-        (OCTOBER_27, ["p-2024-10-27T02", "p-2024-10-27T02b", "p-2024-10-27T03"]),
+        (
+            MARCH_31,
+            ["p-2024-03-31T01", "p-2024-03-31T03", "p-2024-03-31T04"],
+        ),
+        (
+            OCTOBER_27,
+            ["p-2024-10-27T02", "p-2024-10-27T02b", "p-2024-10-27T03"],
+        ),
     ] {
         let mut cluster = Cluster::starting_at(utc(change, 0, 30), &[("p", settings.clone())]);
         assert_eq!(cluster.launch_at(utc(change, 3, 30)), runs);
@@ -542,7 +723,10 @@ fn a_repeated_tick_is_dropped() {
     let mut cluster = Cluster::with(&[("p", plain().schedule("0 * * * *", None))]);
     cluster.set_time(utc(10, 1, 0));
     let tick = cluster.trigger_commands().remove(0);
-    assert_eq!(cluster.harness.apply(vec![tick.clone(), tick]), [Reply::Done, Reply::Dropped]);
+    assert_eq!(
+        cluster.harness.apply(vec![tick.clone(), tick]),
+        [Reply::Done, Reply::Dropped]
+    );
     assert_eq!(cluster.pipeline("p").due.len(), 1);
 }
 
@@ -551,7 +735,10 @@ fn a_ticket_starts_one_run_of_the_current_version() {
     let mut cluster = Cluster::with(&[("a", plain()), ("p", plain().after(&["a"]))]);
     cluster.run("a", None);
     let stale = cluster.harness.state.within_default().launches().remove(0);
-    assert_eq!(cluster.deploy("p", plain().after(&["a"])), Reply::Created(2));
+    assert_eq!(
+        cluster.deploy("p", plain().after(&["a"])),
+        Reply::Created(2)
+    );
     assert_eq!(cluster.submit(&stale), NOT_DUE);
     let launch = cluster.harness.state.within_default().launches().remove(0);
     assert!(matches!(cluster.submit(&launch), Reply::Submitted { .. }));
@@ -568,7 +755,10 @@ fn without_partitions_each_run_needs_a_new_success_of_every_upstream() {
     assert_eq!(cluster.launch(), NOTHING);
     cluster.run("b", None);
     assert_eq!(cluster.launch(), ["p"]);
-    assert_eq!(cluster.context_of("p").deployment.unwrap().upstream_runs, ["a-2", "b-2"]);
+    assert_eq!(
+        cluster.context_of("p").deployment.unwrap().upstream_runs,
+        ["a-2", "b-2"]
+    );
     cluster.run("b", None);
     assert_eq!(cluster.launch(), NOTHING);
     cluster.run("a", None);
@@ -616,14 +806,20 @@ fn a_success_without_a_partition_counts_for_the_last_complete_one_at_its_start()
     cluster.set_time(utc(11, 1, 0));
     cluster.succeed(&run);
     let monthly = plain().partition(Period::Month, "UTC").after(&["a"]);
-    assert_eq!(cluster.deploy("p", monthly), refused(PipelineRefusal::PeriodInUse));
+    assert_eq!(
+        cluster.deploy("p", monthly),
+        refused(PipelineRefusal::PeriodInUse)
+    );
     assert_eq!(cluster.launch(), ["p-2024-01-09"]);
 }
 
 #[test]
 fn a_mocked_run_triggers_nothing_and_fills_no_partition() {
     let mut cluster = Cluster::with(&[("a", daily()), ("p", daily().after(&["a"]))]);
-    cluster.context.executor = Some(ExecutorConfig { kind: "mocked".into(), ..Default::default() });
+    cluster.context.executor = Some(ExecutorConfig {
+        kind: "mocked".into(),
+        ..Default::default()
+    });
     cluster.run("a", Some(day(9)));
     assert_eq!(cluster.launch(), NOTHING);
     assert_eq!(cluster.pipeline("a").latest_run(day(9)), None);
@@ -633,16 +829,33 @@ fn a_mocked_run_triggers_nothing_and_fills_no_partition() {
 fn cycles_and_different_periods_are_refused() {
     let mut cluster = Cluster::with(&[("b", daily().after(&["a"])), ("c", plain().after(&["b"]))]);
     let cycle = |names: &[&str]| {
-        refused(PipelineRefusal::Cycle(names.iter().map(|it| (*it).to_owned()).collect()))
+        refused(PipelineRefusal::Cycle(
+            names.iter().map(|it| (*it).to_owned()).collect(),
+        ))
     };
-    assert_eq!(cluster.deploy("a", plain().after(&["a"])), cycle(&["a", "a"]));
-    assert_eq!(cluster.deploy("a", plain().after(&["c"])), cycle(&["a", "b", "c", "a"]));
+    assert_eq!(
+        cluster.deploy("a", plain().after(&["a"])),
+        cycle(&["a", "a"])
+    );
+    assert_eq!(
+        cluster.deploy("a", plain().after(&["c"])),
+        cycle(&["a", "b", "c", "a"])
+    );
     let version = NewVersion::Deployed(PipelineVersion::default());
     let mut parent = cluster.activation("c", version, plain().after(&["b"]));
     parent.children.push("b".into());
-    assert_eq!(cluster.change("c", PipelineChange::Activate(parent)), cycle(&["c", "b", "c"]));
-    let mismatch = PipelineRefusal::PeriodMismatch { upstream: "a".into(), downstream: "b".into() };
-    assert_eq!(cluster.deploy("a", plain().partition(Period::Hour, "UTC")), refused(mismatch));
+    assert_eq!(
+        cluster.change("c", PipelineChange::Activate(parent)),
+        cycle(&["c", "b", "c"])
+    );
+    let mismatch = PipelineRefusal::PeriodMismatch {
+        upstream: "a".into(),
+        downstream: "b".into(),
+    };
+    assert_eq!(
+        cluster.deploy("a", plain().partition(Period::Hour, "UTC")),
+        refused(mismatch)
+    );
     assert_eq!(cluster.deploy("a", daily()), Reply::Created(1));
 }
 
@@ -724,7 +937,10 @@ fn a_backfill_selects_missing_or_failed_partitions_as_they_are_at_their_turn() {
     cluster.run("p", Some(day(3)));
     assert_eq!(cluster.launch(), ["p-2024-01-04"]);
     cluster.succeed("p-2024-01-04");
-    assert_eq!(cluster.progress(missing), (BackfillState::Finished, [1, 0, 3]));
+    assert_eq!(
+        cluster.progress(missing),
+        (BackfillState::Finished, [1, 0, 3])
+    );
     cluster.backfill((1, 5), BackfillFilter::Failed, 9);
     assert_eq!(cluster.launch(), ["p-2024-01-02-2"]);
 }
@@ -734,7 +950,10 @@ fn a_cancelled_backfill_cancels_its_runs_and_starts_no_more() {
     let mut cluster = Cluster::with(&[("p", daily().max_runs(1))]);
     let id = cluster.backfill((1, 5), BackfillFilter::All, 2);
     assert_eq!(cluster.launch(), ["p-2024-01-01"]);
-    assert_eq!(cluster.set_backfill(id, BackfillState::Cancelled), Reply::Done);
+    assert_eq!(
+        cluster.set_backfill(id, BackfillState::Cancelled),
+        Reply::Done
+    );
     assert_eq!(cluster.harness.cancels.len(), 1);
     cluster.end("p-2024-01-01", TrialStatus::Cancelled);
     assert_eq!(cluster.launch(), NOTHING);
@@ -759,17 +978,33 @@ fn a_backfill_yields_to_a_scheduled_run() {
 fn a_rollback_restores_the_schedule_and_frees_no_version_number() {
     let first = plain().schedule("0 6 * * *", None);
     let mut cluster = Cluster::with(&[("p", first.clone())]);
-    assert_eq!(cluster.deploy("p", plain().schedule("0 5 * * *", None)), Reply::Created(2));
+    assert_eq!(
+        cluster.deploy("p", plain().schedule("0 5 * * *", None)),
+        Reply::Created(2)
+    );
     let [unknown, back, concurrent] = [7, 1, 1].map(|number| {
         let version = NewVersion::RolledBack(number);
         PipelineChange::Activate(cluster.activation("p", version, first.clone()))
     });
-    assert_eq!(cluster.change("p", unknown), refused(PipelineRefusal::NoSuchVersion(7)));
+    assert_eq!(
+        cluster.change("p", unknown),
+        refused(PipelineRefusal::NoSuchVersion(7))
+    );
     assert_eq!(cluster.change("p", back), Reply::Created(1));
-    assert_eq!(cluster.change("p", concurrent), refused(PipelineRefusal::ConcurrentChange));
+    assert_eq!(
+        cluster.change("p", concurrent),
+        refused(PipelineRefusal::ConcurrentChange)
+    );
     assert_eq!(cluster.launch_at(utc(10, 5, 0)), NOTHING);
     assert_eq!(cluster.launch_at(utc(10, 6, 0)), ["p-20240110-0600"]);
-    assert_eq!(cluster.context_of("p-20240110-0600").deployment.unwrap().version, 1);
+    assert_eq!(
+        cluster
+            .context_of("p-20240110-0600")
+            .deployment
+            .unwrap()
+            .version,
+        1
+    );
     // A deployment with the same schedule keeps a time that is due.
     cluster.set_time(utc(11, 6, 1));
     assert_eq!(cluster.deploy("p", first), Reply::Created(3));
@@ -778,7 +1013,10 @@ fn a_rollback_restores_the_schedule_and_frees_no_version_number() {
 
 #[test]
 fn a_snapshot_keeps_everything_that_is_pending() {
-    let settings = daily().schedule("0 2 * * *", None).after(&["a"]).max_runs(1);
+    let settings = daily()
+        .schedule("0 2 * * *", None)
+        .after(&["a"])
+        .max_runs(1);
     let mut cluster = Cluster::with(&[("a", plain()), ("p", settings)]);
     cluster.backfill((1, 5), BackfillFilter::All, 2);
     assert_eq!(cluster.launch_at(utc(10, 2, 0)), ["p-2024-01-01"]);
@@ -802,9 +1040,15 @@ fn a_restored_cluster_does_not_repeat_what_ran_after_the_backup() {
     let id = cluster.backfill((1, 3), BackfillFilter::All, 1);
     assert_eq!(cluster.launch(), ["p-2024-01-01"]);
     cluster.restore(&["p-2024-01-01", "p-2024-01-02", "s-20240110-0100"]);
-    assert_eq!(cluster.launch_at(utc(10, 2, 0)), ["p-2024-01-03", "s-20240110-0200"]);
+    assert_eq!(
+        cluster.launch_at(utc(10, 2, 0)),
+        ["p-2024-01-03", "s-20240110-0200"]
+    );
     assert_eq!(cluster.progress(id), (BackfillState::Running, [2, 0, 0]));
-    let status = cluster.pipeline("p").latest_run(day(2)).map(|run| run.status);
+    let status = cluster
+        .pipeline("p")
+        .latest_run(day(2))
+        .map(|run| run.status);
     assert_eq!(status, Some(RunStatus::Succeeded));
 }
 
@@ -814,7 +1058,10 @@ fn an_idempotency_key_starts_one_run() {
     cluster.idempotency_key = Some("event".into());
     let run = RunId::new(&cluster.start("p", Some(day(1))));
     cluster.succeed(run.as_str());
-    assert_eq!(cluster.try_start("p", Some(day(2))), Reply::Refused(Refusal::RunIdTaken { run }));
+    assert_eq!(
+        cluster.try_start("p", Some(day(2))),
+        Reply::Refused(Refusal::RunIdTaken { run })
+    );
     assert_eq!(cluster.start("other", Some(day(1))), "other-2024-01-01");
 }
 
@@ -852,23 +1099,35 @@ fn the_latest_success_outlasts_later_runs_and_versions() {
     cluster.start("etl", None);
     let results = cluster.pipeline("etl").results;
     let success = results.success.expect("a run has succeeded");
-    assert_eq!((success.ended, success.duration), (utc(10, 0, 5), Span::from_secs(300)));
+    assert_eq!(
+        (success.ended, success.duration),
+        (utc(10, 0, 5), Span::from_secs(300))
+    );
     assert_eq!(results.failure, Some(utc(10, 1, 0)));
 
     // The harness archives nothing, so the two runs that have ended are the backlog.
     let backlog = cluster.harness.state.archive_backlog(|_, _| false);
     assert_eq!((backlog.runs, backlog.oldest_end), (2, Some(utc(10, 0, 5))));
-    let backlog = cluster.harness.state.archive_backlog(|_, id| id.as_str() == run);
+    let backlog = cluster
+        .harness
+        .state
+        .archive_backlog(|_, id| id.as_str() == run);
     assert_eq!((backlog.runs, backlog.oldest_end), (1, Some(utc(10, 1, 0))));
 }
 
 #[test]
 fn a_scheduled_run_waits_for_the_run_quota() {
     let mut cluster = Cluster::with(&[("etl", daily().schedule("0 6 * * *", None))]);
-    cluster.harness.configure("default", &[NamespaceSetting::LiveRuns(Some(0))]);
-    let started = [10, 11].map(|day| cluster.launch_at(utc(day, 6, 0))).concat();
+    cluster
+        .harness
+        .configure("default", &[NamespaceSetting::LiveRuns(Some(0))]);
+    let started = [10, 11]
+        .map(|day| cluster.launch_at(utc(day, 6, 0)))
+        .concat();
     assert_eq!((started.len(), cluster.running().len()), (2, 0));
-    cluster.harness.configure("default", &[NamespaceSetting::LiveRuns(Some(1))]);
+    cluster
+        .harness
+        .configure("default", &[NamespaceSetting::LiveRuns(Some(1))]);
     for run in started {
         assert_eq!(cluster.running(), [&*run]);
         cluster.succeed(&run);
@@ -878,8 +1137,12 @@ fn a_scheduled_run_waits_for_the_run_quota() {
 #[test]
 fn a_parent_that_holds_the_run_quota_does_not_block_its_child() {
     let mut cluster = Cluster::with(&[("report", plain().max_runs(1))]);
-    cluster.harness.configure("default", &[NamespaceSetting::LiveRuns(Some(1))]);
-    let parent = cluster.harness.submit(&graph(&[child_step()]), &[("target", "prod")]);
+    cluster
+        .harness
+        .configure("default", &[NamespaceSetting::LiveRuns(Some(1))]);
+    let parent = cluster
+        .harness
+        .submit(&graph(&[child_step()]), &[("target", "prod")]);
     // This run has the pipeline's only slot, and waits for the parent's.
     cluster.start("report", None);
     assert_eq!(cluster.running(), NOTHING);

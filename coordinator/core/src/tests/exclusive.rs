@@ -30,9 +30,16 @@ fn setup(steps: &[Step]) -> (Harness, RunNo) {
 pub(super) fn next_incarnation(harness: &mut Harness, number: u64, held: &[(Fence, LeaseState)]) {
     let mut hello = hello(WORKER, number, 2);
     hello.local_session = None;
-    hello.held =
-        held.iter().map(|(fence, state)| HeldFence { fence: *fence, state: *state }).collect();
-    harness.running.retain(|fence, _| held.iter().any(|entry| entry.0 == *fence));
+    hello.held = held
+        .iter()
+        .map(|(fence, state)| HeldFence {
+            fence: *fence,
+            state: *state,
+        })
+        .collect();
+    harness
+        .running
+        .retain(|fence, _| held.iter().any(|entry| entry.0 == *fence));
     harness.apply(vec![Command::Hello(hello), ready(WORKER, number, number)]);
     harness.settle();
 }
@@ -55,10 +62,17 @@ fn return_lease(harness: &mut Harness, fence: Fence, started: bool) {
 }
 
 fn lose_worker(harness: &mut Harness, started: &[Fence], unsent: &[Fence]) {
-    harness.apply(vec![Command::WorkerSuspended { worker: WORKER, session: Session(1) }]);
+    harness.apply(vec![Command::WorkerSuspended {
+        worker: WORKER,
+        session: Session(1),
+    }]);
     harness.time += LOST_AFTER.0;
     let (started, unsent) = (started.to_vec(), unsent.to_vec());
-    let lost = Command::WorkerLost { worker: WORKER, started, unsent };
+    let lost = Command::WorkerLost {
+        worker: WORKER,
+        started,
+        unsent,
+    };
     assert_eq!(harness.apply(vec![lost]), [Reply::Done]);
     harness.running.clear();
     harness.settle();
@@ -69,7 +83,11 @@ fn an_exclusive_trial_waits_until_its_older_process_has_stopped() {
     let (mut harness, _) = setup(&[task("a").exclusive(), task("b")]);
     let (a, b) = (harness.fence("a"), harness.fence("b"));
     next_incarnation(&mut harness, 2, &[]);
-    assert_eq!(harness.running_paths(), ["b"], "a non-exclusive trial reruns at once");
+    assert_eq!(
+        harness.running_paths(),
+        ["b"],
+        "a non-exclusive trial reruns at once"
+    );
     assert!(harness.fence("b") > b);
     advance(&mut harness, Span(LOST_AFTER.0 - 1));
     assert_eq!(harness.running_paths(), ["b"]);
@@ -90,19 +108,34 @@ fn replace_worker(harness: &mut Harness) {
 /// Archives the ended run, and starts its next generation.
 fn retry_run(harness: &mut Harness, run: RunNo, steps: &[Step]) {
     let graph = graph(steps);
-    let steps = imported_steps(harness, run, &graph, RetrySelection::Named(["a".into()].into()));
+    let steps = imported_steps(
+        harness,
+        run,
+        &graph,
+        RetrySelection::Named(["a".into()].into()),
+    );
     let steps = Payload::Inline(steps.expect("the step exists"));
-    harness.apply(vec![Command::Archived { namespace: Namespace::DEFAULT, runs: vec![run] }]);
+    harness.apply(vec![Command::Archived {
+        namespace: Namespace::DEFAULT,
+        runs: vec![run],
+    }]);
     harness.expect_run(&graph);
     let submit = harness.submission("run-1", &graph, &[]);
-    harness.apply(vec![Command::Import(Box::new(ImportRun { submit, generation: 1, steps }))]);
+    harness.apply(vec![Command::Import(Box::new(ImportRun {
+        submit,
+        generation: 1,
+        steps,
+    }))]);
     harness.settle();
 }
 
 #[track_caller]
 fn check_starts_after(harness: &mut Harness, path: &str, wait: Span) {
     advance(harness, Span(wait.0 - 1));
-    assert!(!harness.running_paths().contains(&path), "the lost process may still run");
+    assert!(
+        !harness.running_paths().contains(&path),
+        "the lost process may still run"
+    );
     advance(harness, Span(1));
     assert!(harness.running_paths().contains(&path));
 }
@@ -172,13 +205,28 @@ fn a_lost_process_delays_only_its_own_item_and_run() {
 #[test]
 fn unstarted_leases_of_a_worker_with_intact_records_are_regranted() {
     let mut harness = Harness::new(0);
-    let run = harness.submit(&graph(&[task("a").exclusive(), task("once").non_idempotent()]), &[]);
+    let run = harness.submit(
+        &graph(&[task("a").exclusive(), task("once").non_idempotent()]),
+        &[],
+    );
     let restart = |harness: &mut Harness, number| {
-        let incarnation = Incarnation { number, nonce: 7 << 32 | number };
+        let incarnation = Incarnation {
+            number,
+            nonce: 7 << 32 | number,
+        };
         let hello = hello(WORKER, number, 2);
-        let hello = WorkerHello { incarnation, local_session: None, ..hello };
+        let hello = WorkerHello {
+            incarnation,
+            local_session: None,
+            ..hello
+        };
         let (worker, session, reacquire) = (WORKER, Session(number), Vec::new());
-        let ready = Command::WorkerReady { worker, incarnation, session, reacquire };
+        let ready = Command::WorkerReady {
+            worker,
+            incarnation,
+            session,
+            reacquire,
+        };
         harness.running.clear();
         harness.apply(vec![Command::Hello(hello), ready]);
         harness.settle();
@@ -229,7 +277,11 @@ fn a_trial_that_may_have_run_and_is_not_idempotent_never_runs_again() {
     next_incarnation(&mut restarted, 2, &[]);
     check_unknown(&restarted, run);
     restarted.finish(late, TrialStatus::Succeeded, &[]);
-    assert_eq!(restarted.acks, [(late, false)], "the attempt has already ended");
+    assert_eq!(
+        restarted.acks,
+        [(late, false)],
+        "the attempt has already ended"
+    );
 
     let (mut silent, run) = setup(&steps);
     lose_worker(&mut silent, &[], &[]);
@@ -266,17 +318,28 @@ fn a_lease_never_sent_or_returned_unstarted_is_granted_again() {
     let (mut retained, _) = setup(&steps);
     let fence = retained.fence("a");
     next_incarnation(&mut retained, 2, &[(fence, LeaseState::Running)]);
-    assert_eq!(retained.fence("a"), fence, "a new incarnation keeps the leases it lists");
+    assert_eq!(
+        retained.fence("a"),
+        fence,
+        "a new incarnation keeps the leases it lists"
+    );
 }
 
 #[test]
 fn exclusive_and_non_idempotent_trials_are_not_prefetched() {
     for guarded in [task("x").exclusive(), task("x").non_idempotent()] {
-        let step = |number| Step { name: format!("t{number}"), ..guarded.clone() };
+        let step = |number| Step {
+            name: format!("t{number}"),
+            ..guarded.clone()
+        };
         let steps: Vec<Step> = (0..40).map(step).collect();
         let (mut harness, _) = setup(&steps);
         harness.succeed("t0", &[]);
-        assert_eq!(harness.running.len(), 2, "even short trials are not prefetched");
+        assert_eq!(
+            harness.running.len(),
+            2,
+            "even short trials are not prefetched"
+        );
     }
 }
 
@@ -285,12 +348,23 @@ fn losing_an_unstarted_lease_does_not_count_as_a_crash() {
     let (mut harness, run) = setup(&[task("a")]);
     for session in 1..=7 {
         let fence = harness.fence("a");
-        let unsent = if session % 2 == 0 { vec![fence] } else { Vec::new() };
+        let unsent = if session % 2 == 0 {
+            vec![fence]
+        } else {
+            Vec::new()
+        };
         let started = unsent.clone();
-        harness.apply(vec![Command::WorkerSuspended { worker: WORKER, session: Session(session) }]);
+        harness.apply(vec![Command::WorkerSuspended {
+            worker: WORKER,
+            session: Session(session),
+        }]);
         harness.time += LOST_AFTER.0;
         harness.apply(vec![
-            Command::WorkerLost { worker: WORKER, started, unsent },
+            Command::WorkerLost {
+                worker: WORKER,
+                started,
+                unsent,
+            },
             ready(WORKER, 1, session + 1),
         ]);
         harness.running.remove(&fence);
@@ -312,11 +386,21 @@ fn commands_of_another_incarnation_or_an_older_session_are_ignored() {
         returned: returned.clone(),
     };
     assert_eq!(harness.apply(vec![older]), [Reply::Dropped]);
-    assert_eq!(harness.state.leases_of(WorkerNo(0)).collect::<Vec<_>>(), [a]);
-    harness.apply(vec![Command::WorkerSuspended { worker: WORKER, session: Session(2) }]);
+    assert_eq!(
+        harness.state.leases_of(WorkerNo(0)).collect::<Vec<_>>(),
+        [a]
+    );
+    harness.apply(vec![Command::WorkerSuspended {
+        worker: WORKER,
+        session: Session(2),
+    }]);
     assert_eq!(harness.apply(vec![ready(WORKER, 1, 9)]), [Reply::Dropped]);
     assert_eq!(harness.apply(vec![ready(WORKER, 2, 1)]), [Reply::Dropped]);
-    let current = Command::Returned { worker: WORKER, incarnation: nth_incarnation(2), returned };
+    let current = Command::Returned {
+        worker: WORKER,
+        incarnation: nth_incarnation(2),
+        returned,
+    };
     assert_eq!(harness.apply(vec![current]), [Reply::Done]);
     assert_eq!(harness.state.leases_of(WorkerNo(0)).count(), 0);
 }
@@ -327,10 +411,16 @@ fn a_worker_returns_only_its_own_leases() {
     let a = harness.fence("a");
     harness.apply(vec![Command::Hello(hello(OTHER_WORKER, 1, 2))]);
     let returned = vec![ReturnedLease::new(a, false)];
-    let stray =
-        Command::Returned { worker: OTHER_WORKER, incarnation: nth_incarnation(1), returned };
+    let stray = Command::Returned {
+        worker: OTHER_WORKER,
+        incarnation: nth_incarnation(1),
+        returned,
+    };
     assert_eq!(harness.apply(vec![stray]), [Reply::Done]);
-    assert_eq!(harness.state.leases_of(WorkerNo(0)).collect::<Vec<_>>(), [a]);
+    assert_eq!(
+        harness.state.leases_of(WorkerNo(0)).collect::<Vec<_>>(),
+        [a]
+    );
 }
 
 #[test]
@@ -343,7 +433,11 @@ fn leader_changes_do_not_reset_the_absence_of_a_worker() {
         harness.apply(vec![Command::leader_up()]);
     }
     harness.time = elected + LOST_AFTER.0;
-    let lost = Command::WorkerLost { worker: WORKER, started: vec![], unsent: vec![] };
+    let lost = Command::WorkerLost {
+        worker: WORKER,
+        started: vec![],
+        unsent: vec![],
+    };
     assert_eq!(harness.apply(vec![lost]), [Reply::Done]);
 }
 
@@ -352,9 +446,18 @@ fn a_drained_worker_finishes_its_leases_and_gets_no_more() {
     let steps: Vec<_> = (0..5).map(|number| task(&format!("t{number}"))).collect();
     let (mut harness, run) = setup(&steps);
     let held: Vec<Fence> = harness.state.leases_of(WorkerNo(0)).collect();
-    harness.apply(vec![Command::Drain { worker: WORKER, enabled: true }]);
-    let recall = |fence: &Fence| Effect::Recall { worker: WorkerNo(0), fence: *fence };
-    assert_eq!(harness.applied.effects, held.iter().map(recall).collect::<Vec<_>>());
+    harness.apply(vec![Command::Drain {
+        worker: WORKER,
+        enabled: true,
+    }]);
+    let recall = |fence: &Fence| Effect::Recall {
+        worker: WorkerNo(0),
+        fence: *fence,
+    };
+    assert_eq!(
+        harness.applied.effects,
+        held.iter().map(recall).collect::<Vec<_>>()
+    );
     harness.return_lease(held[1]);
     harness.succeed("t0", &[]);
     assert!(harness.running_paths().is_empty());
@@ -367,7 +470,10 @@ fn a_drained_worker_finishes_its_leases_and_gets_no_more() {
     // Only the opposite command clears a drain.
     next_incarnation(&mut harness, 2, &[]);
     assert!(harness.running_paths().is_empty());
-    harness.apply(vec![Command::Drain { worker: WORKER, enabled: false }]);
+    harness.apply(vec![Command::Drain {
+        worker: WORKER,
+        enabled: false,
+    }]);
     harness.settle();
     assert!(harness.running_paths().len() >= 2);
 }
@@ -380,13 +486,19 @@ fn worker_removal_is_permanent_and_exclusive_trials_wait() {
     harness.apply(vec![Command::Hello(hello(OTHER_WORKER, 1, 2))]);
     let removed = vec![Command::RemoveWorker { worker: WORKER }];
     assert_eq!(harness.apply(removed.clone()), [Reply::Done]);
-    assert!(harness.applied.effects.contains(&Effect::Stale { worker: WorkerNo(0) }));
+    assert!(harness.applied.effects.contains(&Effect::Stale {
+        worker: WorkerNo(0)
+    }));
     harness.settle();
     assert_eq!(harness.running_paths(), ["b"]);
     for refused in [Command::Hello(hello(WORKER, 9, 2)), ready(WORKER, 1, 9)] {
         assert_eq!(harness.apply(vec![refused]), [Reply::Dropped]);
     }
-    assert_eq!(harness.apply(removed), [Reply::Done], "removal is idempotent");
+    assert_eq!(
+        harness.apply(removed),
+        [Reply::Done],
+        "removal is idempotent"
+    );
     assert!(harness.applied.effects.is_empty());
     advance(&mut harness, LOST_AFTER);
     assert!(harness.fence("a") > a);
@@ -397,20 +509,41 @@ fn worker_removal_is_permanent_and_exclusive_trials_wait() {
 fn a_restored_cluster_rejects_old_workers_and_fences() {
     let (mut harness, run) = setup(&[task("a"), task("b").exclusive()]);
     let a = harness.fence("a");
-    let restored = || vec![Command::leader_up(), Command::Restored { cluster: ClusterId(5) }];
+    let restored = || {
+        vec![
+            Command::leader_up(),
+            Command::Restored {
+                cluster: ClusterId(5),
+            },
+        ]
+    };
     harness.running.clear();
     harness.apply(restored());
     harness.settle();
     assert_eq!(attempts(&harness, run)[0], AttemptStatus::Lost);
-    assert_eq!(harness.apply(vec![Command::Hello(hello(WORKER, 2, 2))]), [Reply::Dropped]);
+    assert_eq!(
+        harness.apply(vec![Command::Hello(hello(WORKER, 2, 2))]),
+        [Reply::Dropped]
+    );
     harness.apply(vec![Command::Hello(hello(OTHER_WORKER, 1, 2))]);
     let regranted = harness.fence("a");
-    assert_eq!(regranted, Fence(1 << 48 | 1), "above every fence of the old cluster");
-    assert_eq!(harness.running_paths(), ["a"], "b may still run on the old cluster");
+    assert_eq!(
+        regranted,
+        Fence(1 << 48 | 1),
+        "above every fence of the old cluster"
+    );
+    assert_eq!(
+        harness.running_paths(),
+        ["a"],
+        "b may still run on the old cluster"
+    );
     // A lease that the old cluster granted after the backup was never recorded here.
     let foreign_fence = Fence(a.0 + 1_000);
     let outcomes = vec![outcome(foreign_fence, TrialStatus::Succeeded, &[])];
-    harness.apply(vec![Command::Outcomes { worker: OTHER_WORKER, outcomes }]);
+    harness.apply(vec![Command::Outcomes {
+        worker: OTHER_WORKER,
+        outcomes,
+    }]);
     assert_eq!(harness.acks, [(foreign_fence, false)]);
     advance(&mut harness, LOST_AFTER);
     assert_eq!(harness.running_paths(), ["a", "b"]);
@@ -424,14 +557,19 @@ fn a_restored_cluster_waits_for_exclusive_steps_that_started_after_the_backup() 
     let mut harness = Harness::new(0);
     let run = harness.submit(&graph(&[task("queued").exclusive(), task("plain")]), &[]);
     harness.apply(vec![
-        Command::Restored { cluster: ClusterId(5) },
+        Command::Restored {
+            cluster: ClusterId(5),
+        },
         Command::Hello(hello(OTHER_WORKER, 1, 4)),
     ]);
     // A schedule can start a run again that the backup does not have.
     harness.submit(&graph(&[task("repeated").exclusive()]), &[]);
     assert_eq!(harness.running_paths(), ["plain"]);
     let until = LogTime(LOST_AFTER_MIN.0);
-    assert_eq!(harness.wait_reasons(run, Some("queued")), [WaitReason::Restored { until }]);
+    assert_eq!(
+        harness.wait_reasons(run, Some("queued")),
+        [WaitReason::Restored { until }]
+    );
     assert_eq!(harness.state.next_deadline(), Some(until));
     check_starts_after(&mut harness, "queued", LOST_AFTER_MIN);
     assert!(harness.running_paths().contains(&"repeated"));
@@ -443,10 +581,22 @@ fn a_run_archived_after_the_backup_keeps_only_its_summary() {
     // After the restore: an expired lease, a timer, and a trial that never had a worker.
     let (mut harness, run) = setup(&[task("a"), task("b").exclusive(), task("c")]);
     harness.running.clear();
-    harness.apply(vec![Command::Restored { cluster: ClusterId(5) }]);
-    let id = harness.state.run(run).expect("the run is live").run_id().clone();
-    harness.state.mark_archived_after_backup(&Namespace::DEFAULT, &id, 0, RunStatus::Succeeded);
+    harness.apply(vec![Command::Restored {
+        cluster: ClusterId(5),
+    }]);
+    let id = harness
+        .state
+        .run(run)
+        .expect("the run is live")
+        .run_id()
+        .clone();
+    harness
+        .state
+        .mark_archived_after_backup(&Namespace::DEFAULT, &id, 0, RunStatus::Succeeded);
     let summary = harness.state.within_default().find_summary(&id);
-    assert_eq!(summary.map(|summary| summary.status), Some(RunStatus::Succeeded));
+    assert_eq!(
+        summary.map(|summary| summary.status),
+        Some(RunStatus::Succeeded)
+    );
     assert_eq!(harness.state.check(), Ok(()));
 }

@@ -22,13 +22,22 @@ fn finish_oldest(harness: &mut Harness, seconds: u64) {
 }
 
 fn return_recalled(harness: &mut Harness) {
-    let leases = harness.state.leases.iter().filter(|(_, it)| it.is_live && it.is_recalled);
-    let recalled: Vec<_> =
-        leases.map(|(fence, it)| (fence, harness.state.workers.get(it.worker).id)).collect();
+    let leases = harness
+        .state
+        .leases
+        .iter()
+        .filter(|(_, it)| it.is_live && it.is_recalled);
+    let recalled: Vec<_> = leases
+        .map(|(fence, it)| (fence, harness.state.workers.get(it.worker).id))
+        .collect();
     let command = |(fence, worker)| {
         harness.running.remove(&fence);
         let returned = vec![ReturnedLease::new(fence, false)];
-        Command::Returned { worker, incarnation: nth_incarnation(1), returned }
+        Command::Returned {
+            worker,
+            incarnation: nth_incarnation(1),
+            returned,
+        }
     };
     let commands = recalled.into_iter().map(command).collect();
     harness.apply(commands);
@@ -41,7 +50,10 @@ fn priority_counts_only_within_a_namespace() {
     harness.configure("etl", &[Weight(1_000)]);
     harness.submit_to("etl", &many(5, |step| step.priority(1_000_000)));
     let run = harness.submit_to("ml", &[task("low").priority(-2), task("high").priority(-1)]);
-    let reason = WaitReason::FairShare { namespace: named("ml"), weight: 1 };
+    let reason = WaitReason::FairShare {
+        namespace: named("ml"),
+        weight: 1,
+    };
     assert!(harness.wait_reasons(run, Some("high")).contains(&reason));
     finish_oldest(&mut harness, 0);
     assert_eq!(harness.running_paths(), ["high"]);
@@ -114,7 +126,10 @@ fn many_classes_use_up_only_the_search_of_their_own_namespace() {
     harness.submit_to("etl", &many(2 * SCHEDULE_PAIRS_MAX, unplaceable));
     let (fence, _) = harness.running.pop_first().unwrap();
     let outcomes = vec![outcome(fence, TrialStatus::Succeeded, &[])];
-    harness.apply(vec![Command::Outcomes { worker: WORKER, outcomes }]);
+    harness.apply(vec![Command::Outcomes {
+        worker: WORKER,
+        outcomes,
+    }]);
     assert!(harness.state.has_agenda());
     assert_eq!(harness.running_paths(), ["s1"]);
 }
@@ -181,7 +196,10 @@ fn a_claim_beyond_the_fair_share_gives_way_and_succeeds_later() {
     harness.time = harness.state.next_deadline().expect("the window closes").0;
     harness.apply(vec![Command::Continue]);
     harness.settle();
-    assert_eq!((harness.time, harness.leases_in("ml")), (Span::from_secs(10).0, 3));
+    assert_eq!(
+        (harness.time, harness.leases_in("ml")),
+        (Span::from_secs(10).0, 3)
+    );
     assert!((0..50).any(|_| {
         finish_oldest(&mut harness, 7);
         harness.running_paths() == ["whole"]
@@ -210,16 +228,26 @@ const TEAMS: [&str; 3] = ["default", "etl", "ml"];
 fn random_teams_stay_within_their_quotas_and_finish() {
     for seed in 0..seeds() {
         let (mut rng, mut harness) = (Rng(seed << 32), Harness::new(2));
-        for (id, namespaces) in [(8, NamespaceSet::All), (9, NamespaceSet::single(named("ml")))] {
+        for (id, namespaces) in [
+            (8, NamespaceSet::All),
+            (9, NamespaceSet::single(named("ml"))),
+        ] {
             let (resources, base) = (vec![("gpus".to_owned(), 2)], hello(WorkerId(id), 1, 3));
-            harness.apply(vec![Command::Hello(WorkerHello { resources, namespaces, ..base })]);
+            harness.apply(vec![Command::Hello(WorkerHello {
+                resources,
+                namespaces,
+                ..base
+            })]);
         }
         for _ in 0..120 {
             harness.time += Span::from_secs(rng.below(3).pow(4)).0;
             random_action(&mut harness, &mut rng);
         }
         for team in TEAMS {
-            harness.configure(team, &[CpuMillis(Some(3_000)), Gpus(Some(1)), LiveRuns(Some(2))]);
+            harness.configure(
+                team,
+                &[CpuMillis(Some(3_000)), Gpus(Some(1)), LiveRuns(Some(2))],
+            );
         }
         while !harness.running.is_empty() {
             finish_oldest(&mut harness, 20);
@@ -235,18 +263,32 @@ fn random_action(harness: &mut Harness, rng: &mut Rng) {
         0 => {
             let weight = Weight(1 + rng.below(4) as u32);
             let mut limit = |bound| rng.chance(50).then(|| rng.below(bound));
-            let settings = [weight, CpuMillis(limit(6_000)), Gpus(limit(3)), LiveRuns(limit(4))];
+            let settings = [
+                weight,
+                CpuMillis(limit(6_000)),
+                Gpus(limit(3)),
+                LiveRuns(limit(4)),
+            ];
             harness.configure(team, &settings);
         }
         1 | 2 => return_recalled(harness),
         5.. if !running.is_empty() => {
             let failed = TrialStatus::Failed(ExitReason::Code(1));
-            let status = if rng.chance(15) { failed } else { TrialStatus::Succeeded };
-            harness.finish(running[rng.below(running.len() as u64) as usize], status, &[]);
+            let status = if rng.chance(15) {
+                failed
+            } else {
+                TrialStatus::Succeeded
+            };
+            harness.finish(
+                running[rng.below(running.len() as u64) as usize],
+                status,
+                &[],
+            );
         }
         _ => {
-            let steps: Vec<Step> =
-                (0..=rng.below(6)).map(|index| random_step(rng, index)).collect();
+            let steps: Vec<Step> = (0..=rng.below(6))
+                .map(|index| random_step(rng, index))
+                .collect();
             harness.submit_to(team, &steps);
         }
     }
@@ -254,7 +296,9 @@ fn random_action(harness: &mut Harness, rng: &mut Rng) {
 
 fn random_step(rng: &mut Rng, index: u64) -> Step {
     let cpu_millis = [250, 1_000, 1_000, 3_000][rng.below(4) as usize];
-    let step = task(&format!("s{index}")).cpus(cpu_millis).priority(rng.below(2) as i32);
+    let step = task(&format!("s{index}"))
+        .cpus(cpu_millis)
+        .priority(rng.below(2) as i32);
     match rng.below(6) {
         0 => step.resource("gpus", 1),
         1 => step.mutex("lock"),

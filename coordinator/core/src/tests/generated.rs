@@ -15,22 +15,33 @@ use crate::state::graph::{DecodedGraph, SharedGraph};
 
 /// Runs the section that the value of `parameter` names.
 fn dynamic(name: &str, parameter: &str) -> Step {
-    composite(name, Mode::Dynamic { parameter: parameter.to_owned() }, &[])
+    composite(
+        name,
+        Mode::Dynamic {
+            parameter: parameter.to_owned(),
+        },
+        &[],
+    )
 }
 
 fn setup(sections: &[(&str, Graph)]) -> Harness {
     let mut harness = Harness::new(8);
-    harness
-        .sections
-        .extend(sections.iter().map(|(name, graph)| ((*name).to_owned(), graph.clone())));
+    harness.sections.extend(
+        sections
+            .iter()
+            .map(|(name, graph)| ((*name).to_owned(), graph.clone())),
+    );
     harness
 }
 
 #[test]
 fn a_generated_section_runs_like_a_static_one() {
     let plan = graph(&[task("a").next("b"), task("b")]);
-    let steps =
-        [task("plan").next("run"), dynamic("run", "made").next("after"), task("after").cpus(2_000)];
+    let steps = [
+        task("plan").next("run"),
+        dynamic("run", "made").next("after"),
+        task("after").cpus(2_000),
+    ];
     let mut harness = setup(&[("two steps", plan)]);
     let run = harness.submit(&graph(&steps), &[]);
     harness.succeed("plan", &[("made", "two steps")]);
@@ -39,7 +50,10 @@ fn a_generated_section_runs_like_a_static_one() {
     harness.succeed("run.dag.b", &[]);
     assert_eq!(harness.input("after", "x").as_deref(), Some("1"));
     harness.succeed("after", &[]);
-    assert_eq!(harness.status_line(run), "after✓ plan✓ run✓ run.dag.a✓ run.dag.b✓");
+    assert_eq!(
+        harness.status_line(run),
+        "after✓ plan✓ run✓ run.dag.a✓ run.dag.b✓"
+    );
     assert_eq!(harness.ended[&run], RunStatus::Succeeded);
 }
 
@@ -50,7 +64,10 @@ fn items_run_different_sections_and_equal_ones_are_compiled_once() {
     let mut harness = setup(&[("one", one), ("two", two)]);
     let steps = [map("m", "xs", &[dynamic("use", "x")])];
     let run = harness.submit(&graph(&steps), &[("xs", r#"["one", "two", "one"]"#)]);
-    assert_eq!(harness.state.graph(run).map(|graph| graph.sections.len()), Some(4));
+    assert_eq!(
+        harness.state.graph(run).map(|graph| graph.sections.len()),
+        Some(4)
+    );
     harness.run_to_end(&["m.1.use.dag.a"], &[]);
     assert_eq!(
         harness.status_line(run),
@@ -65,18 +82,28 @@ fn an_invalid_generated_section_fails_its_step() {
     let mut harness = setup(&[]);
     let run = harness.submit(&graph(&steps), &[("made", "nonsense")]);
     assert_eq!(harness.status_line(run), "hl s✗");
-    let failure = harness.state.node_records(run).and_then(|mut records| records.next());
+    let failure = harness
+        .state
+        .node_records(run)
+        .and_then(|mut records| records.next());
     let failure = format!("{failure:?}");
-    assert!(failure.contains("cannot run section: this is no section"), "{failure}");
+    assert!(
+        failure.contains("cannot run section: this is no section"),
+        "{failure}"
+    );
 }
 
 /// Another file of the pipeline can have another source.
 #[test]
 fn a_generated_section_inherits_the_secret_source() {
-    let source = SecretSource::Dotenv { file: "prod.env".to_owned() };
+    let source = SecretSource::Dotenv {
+        file: "prod.env".to_owned(),
+    };
     let mut graph = graph(&[task("other"), dynamic("s", "made")]);
     graph.tasks[0].secrets.names = vec!["K".to_owned()];
-    let CompositeMode::Dynamic { secrets, .. } = &mut graph.composites[0].mode else { panic!() };
+    let CompositeMode::Dynamic { secrets, .. } = &mut graph.composites[0].mode else {
+        panic!()
+    };
     *secrets = source.clone();
     let mut harness = Harness::new(1);
     harness.expect_run(&graph);
@@ -122,16 +149,32 @@ fn awaiting_staged(section: &Graph) -> (Harness, Command, Command) {
         bytes,
     };
     let decision = NodeDecision::Section(Payload::Staged(digest));
-    (harness, stage, Command::Decided { run, node, ticket, decision })
+    (
+        harness,
+        stage,
+        Command::Decided {
+            run,
+            node,
+            ticket,
+            decision,
+        },
+    )
 }
 
 #[test]
 fn a_staged_section_runs_once_it_is_verified() {
     let (mut harness, stage, decided) = awaiting_staged(&graph(&[task("a")]));
-    assert_eq!(harness.apply(vec![stage, decided.clone()]), [Reply::Done, Reply::RetryLater]);
+    assert_eq!(
+        harness.apply(vec![stage, decided.clone()]),
+        [Reply::Done, Reply::RetryLater]
+    );
     assert_eq!(harness.apply(vec![decided]), [Reply::Done]);
     assert_eq!(harness.running_paths(), ["s.dag.a"]);
-    assert!(harness.state.staging[&Namespace::DEFAULT].payloads.is_empty());
+    assert!(
+        harness.state.staging[&Namespace::DEFAULT]
+            .payloads
+            .is_empty()
+    );
 }
 
 #[test]
@@ -147,15 +190,31 @@ fn the_staged_section_of_a_cancelled_run_is_discarded() {
     harness.apply(vec![stage]);
     harness.cancel(RunNo(1));
     assert_eq!(harness.apply(vec![decided]), [Reply::Dropped]);
-    assert!(harness.state.staging[&Namespace::DEFAULT].payloads.is_empty());
+    assert!(
+        harness.state.staging[&Namespace::DEFAULT]
+            .payloads
+            .is_empty()
+    );
 }
 
 #[test]
 fn the_sections_of_a_run_share_its_limits() {
     let large = |name: &str| graph(&[task(name).with(&[("text", &"x".repeat(600))])]);
     let limits = [
-        (Ruleset { generated_kib: 1, ..Ruleset::current() }, "sections of this run exceed"),
-        (Ruleset { generated_steps: 3, ..Ruleset::current() }, "more than 3 steps"),
+        (
+            Ruleset {
+                generated_kib: 1,
+                ..Ruleset::current()
+            },
+            "sections of this run exceed",
+        ),
+        (
+            Ruleset {
+                generated_steps: 3,
+                ..Ruleset::current()
+            },
+            "more than 3 steps",
+        ),
     ];
     for (ruleset, reason) in limits {
         let mut harness = setup(&[("one", large("a")), ("two", large("b"))]);
@@ -163,7 +222,10 @@ fn the_sections_of_a_run_share_its_limits() {
         let steps = [map("m", "xs", &[dynamic("s", "x")])];
         let run = harness.submit(&graph(&steps), &[("xs", r#"["one", "two"]"#)]);
         assert_eq!(harness.state.graph(run).unwrap().sections.len(), 3);
-        let records = format!("{:?}", Vec::from_iter(harness.state.node_records(run).unwrap()));
+        let records = format!(
+            "{:?}",
+            Vec::from_iter(harness.state.node_records(run).unwrap())
+        );
         assert!(records.contains(reason), "{records}");
     }
 }
@@ -177,9 +239,15 @@ fn an_extended_graph_equals_one_that_is_built_at_once() {
         section
     };
     let inner = map("n", "xs", &[task("b").returns("y")]).with_fail_fast();
-    let one = with_secret("K", &[task("a").returns("x"), inner, task("end").when("always()")]);
-    let sections =
-        [("one", one), ("two", with_secret("L", &[task("c")])), ("three", graph(&[task("d")]))];
+    let one = with_secret(
+        "K",
+        &[task("a").returns("x"), inner, task("end").when("always()")],
+    );
+    let sections = [
+        ("one", one),
+        ("two", with_secret("L", &[task("c")])),
+        ("three", graph(&[task("d")])),
+    ];
     let mut harness = setup(&sections);
     let submitted = graph(&[task("first"), map("m", "xs", &[dynamic("s", "x")])]);
     harness.submit(&submitted, &[("xs", r#"["one", "two", "three"]"#)]);
@@ -194,7 +262,12 @@ fn an_extended_graph_equals_one_that_is_built_at_once() {
         let tables = (it.tasks.clone(), it.step_counts.clone(), it.has_fail_fast);
         let sections = (0..it.graph.sections.len() as u32).map(SectionNo);
         let costs = Vec::from_iter(sections.map(|section| *it.frame_costs(section)));
-        (tables, it.list_outputs.clone(), it.finalizers.clone(), costs)
+        (
+            tables,
+            it.list_outputs.clone(),
+            it.finalizers.clone(),
+            costs,
+        )
     };
     let restored = DecodedGraph::decode(&encode(&decoded), u32::MAX).unwrap();
     assert_eq!(derived(extended), derived(&SharedGraph::new(restored)));

@@ -1,7 +1,11 @@
 //! Freezes a rule level: the logs that the other tests wrote at its release must still give the
 //! same states. The tests themselves are free to change.
 
-#![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "records other tests")]
+#![expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "records other tests"
+)]
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -38,7 +42,11 @@ pub struct Recorder {
 impl Recorder {
     pub fn if_requested() -> Option<Recorder> {
         let directory = env::var_os(LOGS_VARIABLE)?.into();
-        Some(Recorder { directory, entries: Vec::new(), bytes: 0 })
+        Some(Recorder {
+            directory,
+            entries: Vec::new(),
+            bytes: 0,
+        })
     }
 
     pub fn push(&mut self, entry: Vec<u8>) {
@@ -58,10 +66,15 @@ impl Drop for Recorder {
             (size <= SNAPSHOT_BYTES_MAX).then_some((entry, hash))
         });
         let test = thread::current().name().unwrap_or_default().to_owned();
-        let log = RecordedLog { test, entries: entries.collect() };
+        let log = RecordedLog {
+            test,
+            entries: entries.collect(),
+        };
         let mut bytes = Vec::new();
         encoding::encode_into(&log, &mut bytes);
-        let file = self.directory.join(format!("{}-{}", log.test, Digest::of(&bytes)));
+        let file = self
+            .directory
+            .join(format!("{}-{}", log.test, Digest::of(&bytes)));
         fs::write(file, bytes).expect("the directory is writable");
     }
 }
@@ -69,7 +82,10 @@ impl Drop for Recorder {
 /// Returns the short hash and the size of the snapshot after the entry.
 fn apply(state: &mut State, entry: &[u8]) -> ([u8; 4], usize) {
     let batch = stored::decode_batch(entry).expect("the entry is readable");
-    let position = LogPosition { index: LogIndex(state.last_applied().0 + 1), term: batch.term };
+    let position = LogPosition {
+        index: LogIndex(state.last_applied().0 + 1),
+        term: batch.term,
+    };
     state.apply(position, batch, &mut Default::default());
     let mut size = 0;
     let hash = state.freeze().write(&mut |chunk| {
@@ -85,12 +101,29 @@ fn record_logs() -> Vec<u8> {
     let directory = env::temp_dir().join(format!("dagmar-logs-{}", std::process::id()));
     fs::create_dir(&directory).unwrap();
     let mut tests = Command::new(env::current_exe().unwrap());
-    tests.args(["--quiet", "--skip", "golden_logs", "--skip", "upgrade::", "--skip", "scale::"]);
-    tests.env(LOGS_VARIABLE, &directory).env("DAGMAR_TEST_SEEDS", "12");
+    tests.args([
+        "--quiet",
+        "--skip",
+        "golden_logs",
+        "--skip",
+        "upgrade::",
+        "--skip",
+        "scale::",
+    ]);
+    tests
+        .env(LOGS_VARIABLE, &directory)
+        .env("DAGMAR_TEST_SEEDS", "12");
     assert!(tests.status().unwrap().success());
-    let files = fs::read_dir(&directory).unwrap().map(|file| file.unwrap().path());
+    let files = fs::read_dir(&directory)
+        .unwrap()
+        .map(|file| file.unwrap().path());
     let logs: BTreeMap<PathBuf, RecordedLog> = files
-        .map(|file| (file.clone(), encoding::decode(&fs::read(file).unwrap()).unwrap()))
+        .map(|file| {
+            (
+                file.clone(),
+                encoding::decode(&fs::read(file).unwrap()).unwrap(),
+            )
+        })
         .collect();
     fs::remove_dir_all(directory).unwrap();
     let mut bytes = Vec::new();

@@ -20,16 +20,24 @@ use crate::retry::{
 /// Plans a run of the changed graph after the first run of a harness.
 fn plan(harness: &Harness, graph: &Graph, changed: &Graph) -> RetryPlan {
     let changes = compare(harness, [graph, changed], &[]);
-    finish(harness, RetryPlanner::reusing(changed, RunId::new("run-1"), changes))
+    finish(
+        harness,
+        RetryPlanner::reusing(changed, RunId::new("run-1"), changes),
+    )
 }
 
 /// `edited` are the paths of the steps whose inputs have changed.
 fn compare(harness: &Harness, [graph, changed]: [&Graph; 2], edited: &[&str]) -> GraphChanges {
     let reasons = vec![PlanReason::SourceChanged("f".to_owned())];
-    let changed_inputs = edited.iter().map(|path| ((*path).into(), reasons.clone())).collect();
+    let changed_inputs = edited
+        .iter()
+        .map(|path| ((*path).into(), reasons.clone()))
+        .collect();
     let output_names = || {
         let mut output_names = OutputNames::default();
-        records(harness, RunNo(1)).iter().for_each(|node| output_names.push(node));
+        records(harness, RunNo(1))
+            .iter()
+            .for_each(|node| output_names.push(node));
         output_names
     };
     let external = ExternalChanges {
@@ -44,7 +52,12 @@ fn compare(harness: &Harness, [graph, changed]: [&Graph; 2], edited: &[&str]) ->
 }
 
 fn finish(harness: &Harness, mut planner: RetryPlanner<'_>) -> RetryPlan {
-    let run_log = || harness.state.node_records(RunNo(1)).expect("the run is not archived");
+    let run_log = || {
+        harness
+            .state
+            .node_records(RunNo(1))
+            .expect("the run is not archived")
+    };
     run_log().for_each(|entry| planner.push(&entry));
     let mut plan = planner.finish().expect("there is a plan");
     run_log().for_each(|entry| plan.push(entry).expect("a record can be encoded"));
@@ -61,7 +74,13 @@ fn start_run(plan: &RetryPlan, changed: &Graph) -> Harness {
         steps: Payload::Inline(plan.encode_steps()),
     };
     let replies = next.apply(vec![Command::Import(Box::new(import))]);
-    assert_eq!(replies, [Reply::Submitted { run: RunId::new("run-2"), number: RunNo(1) }]);
+    assert_eq!(
+        replies,
+        [Reply::Submitted {
+            run: RunId::new("run-2"),
+            number: RunNo(1)
+        }]
+    );
     next.settle();
     next
 }
@@ -118,7 +137,15 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
     let ran: Vec<&str> = next.inputs.keys().map(String::as_str).collect();
     assert_eq!(
         ran,
-        ["clean", "each.0.ask", "each.1.ask", "each.1.keep", "each.2.ask", "more", "show"]
+        [
+            "clean",
+            "each.0.ask",
+            "each.1.ask",
+            "each.1.keep",
+            "each.2.ask",
+            "more",
+            "show"
+        ]
     );
 }
 
@@ -139,12 +166,19 @@ fn a_step_keeps_its_result_if_only_reuse_has_changed() {
 #[test]
 fn a_changed_input_of_one_item_reruns_that_item_and_what_follows() {
     let body = [task("ask"), task("keep").needs(&["ask"]), task("beside")];
-    let graph = graph(&[map("each", "xs", &body), task("show").needs(&["each"]), task("other")]);
+    let graph = graph(&[
+        map("each", "xs", &body),
+        task("show").needs(&["each"]),
+        task("other"),
+    ]);
     let mut harness = Harness::new(9);
     harness.submit(&graph, &PARAMETERS);
     harness.run_to_end(&[], &[]);
     let changes = compare(&harness, [&graph, &graph], &["each.1.ask"]);
-    let plan = finish(&harness, RetryPlanner::reusing(&graph, RunId::new("run-1"), changes));
+    let plan = finish(
+        &harness,
+        RetryPlanner::reusing(&graph, RunId::new("run-1"), changes),
+    );
     let ask = plan.tasks().find(|task| task.path == "each.*.ask").unwrap();
     assert_eq!((ask.reused, ask.rerun), (2, 1));
     assert_eq!(PlanReason::join(&ask.reasons), "source of f changed");
@@ -169,15 +203,28 @@ fn a_non_idempotent_step_is_outdated_by_its_own_changes_and_by_those_before_it()
         let selection =
             RetrySelection::new(selected.iter().map(|it| it.to_string()).collect(), false);
         let changes = compare(&harness, [&graph, &graph], &[edited]);
-        let plan = finish(&harness, RetryPlanner::with_changes(&graph, selection, changes));
-        plan.outdated_step().map(|it| format!("{}: {}", it.path, PlanReason::join(&it.reasons)))
+        let plan = finish(
+            &harness,
+            RetryPlanner::with_changes(&graph, selection, changes),
+        );
+        plan.outdated_step()
+            .map(|it| format!("{}: {}", it.path, PlanReason::join(&it.reasons)))
     };
     assert_eq!(outdated("other", &[]), None);
-    assert_eq!(outdated("order", &[]).as_deref(), Some("pay: depends on order"));
-    assert_eq!(outdated("mail", &[]).as_deref(), Some("mail: source of f changed"));
+    assert_eq!(
+        outdated("order", &[]).as_deref(),
+        Some("pay: depends on order")
+    );
+    assert_eq!(
+        outdated("mail", &[]).as_deref(),
+        Some("mail: source of f changed")
+    );
     assert_eq!(outdated("pay", &["pay"]), None);
     let selected = outdated("other", &["order"]);
-    assert_eq!(selected.as_deref(), Some("pay: depends on a step that runs again"));
+    assert_eq!(
+        selected.as_deref(),
+        Some("pay: depends on a step that runs again")
+    );
 }
 
 #[test]
@@ -195,12 +242,22 @@ fn a_stub_reuses_the_result_of_the_step_it_replaces() {
 
 #[test]
 fn reordered_writers_of_one_value_rerun() {
-    let original = graph(&[task("a"), task("b"), task("show").needs(&["a", "b"]), task("other")]);
+    let original = graph(&[
+        task("a"),
+        task("b"),
+        task("show").needs(&["a", "b"]),
+        task("other"),
+    ]);
     let mut harness = Harness::new(9);
     harness.submit(&original, &PARAMETERS);
     harness.run_to_end(&[], &[("a", "y", "1"), ("b", "y", "2")]);
     assert_eq!(harness.inputs["show"]["y"], "2");
-    let changed = graph(&[task("b"), task("a"), task("other"), task("show").needs(&["a", "b"])]);
+    let changed = graph(&[
+        task("b"),
+        task("a"),
+        task("other"),
+        task("show").needs(&["a", "b"]),
+    ]);
     let mut next = start_run(&plan(&harness, &original, &changed), &changed);
     next.run_to_end(&[], &[("a", "y", "1"), ("b", "y", "2")]);
     assert_eq!(next.inputs["show"]["y"], "1");
@@ -225,7 +282,9 @@ fn mutate(rng: &mut Rng, steps: &mut Vec<Step>) {
                 let is_removed = |name: &String| *name == removed;
                 step.next = step.next.take().filter(|name| !is_removed(name));
                 step.on_failure = step.on_failure.take().filter(|name| !is_removed(name));
-                step.needs.iter_mut().for_each(|needs| needs.retain(|name| !is_removed(name)));
+                step.needs
+                    .iter_mut()
+                    .for_each(|needs| needs.retain(|name| !is_removed(name)));
             }
         }
         1 if steps[position].finalizer().is_none() => {
@@ -253,7 +312,9 @@ fn a_changed_run_ends_like_a_fresh_one() {
             random::random_event(&mut harness, &mut rng, seed);
         }
         mutate(&mut rng, &mut steps);
-        let Ok(mut changed) = try_graph(&steps) else { continue };
+        let Ok(mut changed) = try_graph(&steps) else {
+            continue;
+        };
         if rng.chance(30) {
             let name = &steps[rng.below(steps.len() as u64) as usize].name;
             change_command(&mut changed, name);
@@ -264,8 +325,10 @@ fn a_changed_run_ends_like_a_fresh_one() {
         }
         random::with_model_result(&changed, seed, false, |succeeds, outputs, model| {
             for record in records(&next, run) {
-                let is_cache_hit =
-                    record.outputs.iter().any(|(name, _)| OutputKind::CacheStatus.matches(name));
+                let is_cache_hit = record
+                    .outputs
+                    .iter()
+                    .any(|(name, _)| OutputKind::CacheStatus.matches(name));
                 if is_cache_hit && record.status == NodeStatus::Succeeded {
                     let path = &*record.path;
                     let visible = [harness.inputs.get(path), model.inputs.get(path)];

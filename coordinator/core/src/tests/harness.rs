@@ -108,13 +108,19 @@ impl Harness {
         let index = LogIndex(self.state.last_applied().0 + 1);
         let (term, at) = (Term(1), LogTime(self.time));
         let wall = WallTime(1_700_000_000_000_000 + self.time as i64 + self.wall_offset);
-        let batch = CommandBatch { term, at, wall, commands };
+        let batch = CommandBatch {
+            term,
+            at,
+            wall,
+            commands,
+        };
         let mut bytes = Vec::new();
         stored::encode_batch(&batch, &mut bytes);
         let decoded = stored::decode_batch(&bytes).expect("what was written can be read");
         assert_eq!(decoded, batch);
         let position = LogPosition { index, term };
-        self.state.apply(position, decoded.clone(), &mut self.applied);
+        self.state
+            .apply(position, decoded.clone(), &mut self.applied);
         self.apply_to_replica(position, decoded);
         if let Some(recorder) = &mut self.recorder {
             recorder.push(bytes);
@@ -130,14 +136,28 @@ impl Harness {
     fn apply_to_replica(&mut self, position: LogPosition, batch: CommandBatch) {
         let mut applied = ApplyOutput::default();
         self.replica.apply(position, batch, &mut applied);
-        assert_eq!(applied.replies, self.applied.replies, "entry {}", position.index);
-        assert_eq!(applied.effects, self.applied.effects, "entry {}", position.index);
+        assert_eq!(
+            applied.replies, self.applied.replies,
+            "entry {}",
+            position.index
+        );
+        assert_eq!(
+            applied.effects, self.applied.effects,
+            "entry {}",
+            position.index
+        );
         self.entries += 1;
         if Fence(self.entries).hash().is_multiple_of(4) {
             let chunks = snapshot(&mut self.state);
-            assert!(chunks == snapshot(&mut self.replica), "the replica's snapshot differs");
+            assert!(
+                chunks == snapshot(&mut self.replica),
+                "the replica's snapshot differs"
+            );
             self.replica = State::restore(&chunks).expect("a snapshot can be restored");
-            assert!(chunks == snapshot(&mut self.replica), "the restored bytes differ");
+            assert!(
+                chunks == snapshot(&mut self.replica),
+                "the restored bytes differ"
+            );
             self.compare_copies();
         }
     }
@@ -145,16 +165,24 @@ impl Harness {
     /// The copy of a run has the same record as the run in the whole state.
     fn compare_copies(&mut self) {
         let running: RunningTrials = self.running.keys().copied().step_by(2).collect();
-        let runs = self.state.runs().map(|run| (run.namespace().clone(), run.run_id().clone()));
+        let runs = self
+            .state
+            .runs()
+            .map(|run| (run.namespace().clone(), run.run_id().clone()));
         for (namespace, run) in Vec::from_iter(runs) {
-            let copy = self.state.clone_runs(&namespace, std::slice::from_ref(&run));
+            let copy = self
+                .state
+                .clone_runs(&namespace, std::slice::from_ref(&run));
             let [copied, original] = [&copy, &self.state].map(|state| {
                 let view = state
                     .within(&namespace)
                     .find_run(&run)
                     .expect("the run exists")
                     .with_running(&running);
-                (view.record(), view.node_records().take(20).collect::<Vec<_>>())
+                (
+                    view.record(),
+                    view.node_records().take(20).collect::<Vec<_>>(),
+                )
             });
             assert_eq!(copied, original);
         }
@@ -169,15 +197,25 @@ impl Harness {
                     let inputs = start.scope.flatten().into_iter();
                     let inputs =
                         inputs.map(|(name, value)| (name.to_string(), value.raw_json().into()));
-                    self.inputs.insert(start.name.path.to_string(), inputs.collect());
+                    self.inputs
+                        .insert(start.name.path.to_string(), inputs.collect());
                     self.running.insert(*fence, start);
                 }
                 Effect::Cancel { fence, .. } => self.cancels.push(*fence),
                 Effect::Decide { run, node } => self.decision_requests.push((*run, *node)),
                 Effect::Recorded { fence, .. } => self.acks.push((*fence, true)),
                 Effect::Refused { fence, .. } => self.acks.push((*fence, false)),
-                Effect::Event(RunEvent::Node { run, section, node, indices, status, .. }) => {
-                    let Some(submitted) = self.graphs.get(run) else { continue };
+                Effect::Event(RunEvent::Node {
+                    run,
+                    section,
+                    node,
+                    indices,
+                    status,
+                    ..
+                }) => {
+                    let Some(submitted) = self.graphs.get(run) else {
+                        continue;
+                    };
                     // The graph grows when a step writes a section.
                     let graph = self.state.graph(*run).map_or(submitted, |graph| graph);
                     let path = graph.path(*section, *node, indices);
@@ -204,12 +242,18 @@ impl Harness {
 
     /// Follows the statuses of the next run, which is of this graph.
     pub fn expect_run(&mut self, graph: &Graph) {
-        self.graphs.insert(RunNo(self.state.last_run.0 + 1), graph.clone());
+        self.graphs
+            .insert(RunNo(self.state.last_run.0 + 1), graph.clone());
     }
 
     /// The wait reasons, with every trial sent to the worker counted as started.
     pub fn wait_reasons(&self, run: RunNo, path: Option<&str>) -> Vec<WaitReason> {
-        wait_reasons(&self.state, &self.running.keys().copied().collect(), run, path)
+        wait_reasons(
+            &self.state,
+            &self.running.keys().copied().collect(),
+            run,
+            path,
+        )
     }
 
     pub fn submission(
@@ -219,7 +263,9 @@ impl Harness {
         parameters: &[(&str, &str)],
     ) -> SubmitRun {
         self.requests += 1;
-        let values = parameters.iter().map(|(name, text)| (Arc::from(*name), Value::infer(text)));
+        let values = parameters
+            .iter()
+            .map(|(name, text)| (Arc::from(*name), Value::infer(text)));
         let parameters: Vec<_> = values.collect();
         SubmitRun {
             request: RequestId(self.requests),
@@ -240,22 +286,34 @@ impl Harness {
     pub fn settle(&mut self) {
         while self.state.has_agenda() || !self.decision_requests.is_empty() {
             let pending = std::mem::take(&mut self.decision_requests);
-            let pending =
-                pending.iter().filter_map(|(run, node)| self.state.decision_request(*run, *node));
+            let pending = pending
+                .iter()
+                .filter_map(|(run, node)| self.state.decision_request(*run, *node));
             // Approvals are answered by a user.
             let pending = pending.filter(|request| {
-                !matches!(request.kind, DecisionKind::Approval { .. } | DecisionKind::Child(_))
+                !matches!(
+                    request.kind,
+                    DecisionKind::Approval { .. } | DecisionKind::Child(_)
+                )
             });
-            let decisions: Vec<Command> =
-                pending.map(|request| decide(&request, &self.sections)).collect();
-            self.apply(if decisions.is_empty() { vec![Command::Continue] } else { decisions });
+            let decisions: Vec<Command> = pending
+                .map(|request| decide(&request, &self.sections))
+                .collect();
+            self.apply(if decisions.is_empty() {
+                vec![Command::Continue]
+            } else {
+                decisions
+            });
         }
     }
 
     /// The fence under which `path` runs.
     #[track_caller]
     pub fn fence(&self, path: &str) -> Fence {
-        let mut found = self.running.iter().filter(|(_, start)| &*start.name.path == path);
+        let mut found = self
+            .running
+            .iter()
+            .filter(|(_, start)| &*start.name.path == path);
         match found.next_back() {
             Some((fence, _)) => *fence,
             None => panic!("{path} does not run; {:?} do", self.running_paths()),
@@ -263,7 +321,10 @@ impl Harness {
     }
 
     pub fn running_paths(&self) -> Vec<&str> {
-        self.running.values().map(|start| &*start.name.path).collect()
+        self.running
+            .values()
+            .map(|start| &*start.name.path)
+            .collect()
     }
 
     #[track_caller]
@@ -275,7 +336,11 @@ impl Harness {
     #[track_caller]
     pub fn fail(&mut self, path: &str) {
         let fence = self.fence(path);
-        self.finish(fence, TrialStatus::Failed(ExitReason::Code(1)), &[("lost", "1")]);
+        self.finish(
+            fence,
+            TrialStatus::Failed(ExitReason::Code(1)),
+            &[("lost", "1")],
+        );
     }
 
     pub fn finish(&mut self, fence: Fence, ending: TrialStatus, outputs: &[(&str, &str)]) {
@@ -283,7 +348,10 @@ impl Harness {
         self.running.remove(&fence);
         let lease = self.state.leases.get(fence);
         let worker = lease.map_or(WORKER, |lease| self.state.workers.get(lease.worker).id);
-        self.apply(vec![Command::Outcomes { worker, outcomes: vec![outcome] }]);
+        self.apply(vec![Command::Outcomes {
+            worker,
+            outcomes: vec![outcome],
+        }]);
         self.settle();
     }
 
@@ -291,7 +359,11 @@ impl Harness {
         self.running.remove(&fence);
         let returned = vec![ReturnedLease::new(fence, false)];
         let incarnation = nth_incarnation(self.incarnation);
-        self.apply(vec![Command::Returned { worker: WORKER, incarnation, returned }]);
+        self.apply(vec![Command::Returned {
+            worker: WORKER,
+            incarnation,
+            returned,
+        }]);
         self.settle();
     }
 
@@ -302,7 +374,11 @@ impl Harness {
         self.running.remove(&fence);
         let returned = vec![ReturnedLease::new(fence, true)];
         let incarnation = nth_incarnation(self.incarnation);
-        self.apply(vec![Command::Returned { worker: WORKER, incarnation, returned }]);
+        self.apply(vec![Command::Returned {
+            worker: WORKER,
+            incarnation,
+            returned,
+        }]);
         self.settle();
     }
 
@@ -312,7 +388,11 @@ impl Harness {
         let held = std::mem::take(&mut self.running).into_keys();
         let returned = held.map(|fence| ReturnedLease::new(fence, true)).collect();
         let incarnation = nth_incarnation(self.incarnation);
-        self.apply(vec![Command::Returned { worker: WORKER, incarnation, returned }]);
+        self.apply(vec![Command::Returned {
+            worker: WORKER,
+            incarnation,
+            returned,
+        }]);
         self.settle();
     }
 
@@ -326,7 +406,12 @@ impl Harness {
         self.incarnation += 1;
         let fences = std::mem::take(&mut self.running).into_keys();
         let mut hello = hello(WORKER, self.incarnation, cpus);
-        hello.held = fences.map(|fence| HeldFence { fence, state: held_state(fence) }).collect();
+        hello.held = fences
+            .map(|fence| HeldFence {
+                fence,
+                state: held_state(fence),
+            })
+            .collect();
         let leader = Command::LeaderUp(Box::new(self.state.ruleset.clone()));
         self.apply(vec![leader, Command::Hello(hello)]);
         self.settle();
@@ -337,7 +422,12 @@ impl Harness {
         self.requests += 1;
         let (request, by) = (RequestId(self.requests), by.map(str::to_owned));
         let run = RunId::new(&format!("run-{run}"));
-        self.apply(vec![Command::Pause { namespace: Namespace::DEFAULT, request, run, by }]);
+        self.apply(vec![Command::Pause {
+            namespace: Namespace::DEFAULT,
+            request,
+            run,
+            by,
+        }]);
     }
 
     /// Retries a step of a live run, or returns why that is refused.
@@ -394,7 +484,10 @@ impl Harness {
 
     /// The status of every node that had an event: `a✓ b– c✗`, by path.
     pub fn status_line(&self, run: RunNo) -> String {
-        let of_run = self.statuses.iter().filter(|((number, _), _)| *number == run);
+        let of_run = self
+            .statuses
+            .iter()
+            .filter(|((number, _), _)| *number == run);
         let symbols = of_run.map(|((_, path), status)| format!("{path}{}", status_symbol(*status)));
         symbols.collect::<Vec<_>>().join(" ")
     }
@@ -420,24 +513,39 @@ impl Harness {
     ) -> Self {
         let run = self.submit(graph, parameters);
         self.run_to_end(failing, &[]);
-        assert_eq!(format!("{}, {}", self.status_line(run), self.run_result(run)), expected);
+        assert_eq!(
+            format!("{}, {}", self.status_line(run), self.run_result(run)),
+            expected
+        );
         self
     }
 
     pub fn input(&self, path: &str, name: &str) -> Option<String> {
         let start = &self.running[&self.fence(path)];
-        start.scope.get(name).map(|value| value.raw_json().to_owned())
+        start
+            .scope
+            .get(name)
+            .map(|value| value.raw_json().to_owned())
     }
 }
 
 /// Evaluates the few expressions that these tests use, because the core knows no CEL: a word that
 /// is true or false, the name of a parameter, or `STEP is STATE`.
 fn decide(request: &DecisionRequest, sections: &BTreeMap<String, Graph>) -> Command {
-    let DecisionRequest { run, node, ticket, kind, .. } = request;
+    let DecisionRequest {
+        run,
+        node,
+        ticket,
+        kind,
+        ..
+    } = request;
     let decision = match kind {
-        DecisionKind::Condition { when, parameters, states, has_failed } => {
-            evaluate_condition(when, parameters, states, *has_failed)
-        }
+        DecisionKind::Condition {
+            when,
+            parameters,
+            states,
+            has_failed,
+        } => evaluate_condition(when, parameters, states, *has_failed),
         DecisionKind::Approval { .. } => unreachable!("a user decides approvals"),
         DecisionKind::Child(_) => unreachable!("the test submits children"),
         DecisionKind::Time(text) => match graph::Wait::parse_time(text) {
@@ -453,7 +561,12 @@ fn decide(request: &DecisionRequest, sections: &BTreeMap<String, Graph>) -> Comm
             None => NodeDecision::Error("this is no section".into()),
         },
     };
-    Command::Decided { run: *run, node: *node, ticket: *ticket, decision }
+    Command::Decided {
+        run: *run,
+        node: *node,
+        ticket: *ticket,
+        decision,
+    }
 }
 
 /// The names of the sections are its large values. Each directory has the files `0.txt`, `1.txt`
@@ -462,7 +575,10 @@ struct TestCatalog<'a>(&'a BTreeMap<String, Graph>);
 
 impl ItemCatalog for TestCatalog<'_> {
     fn large_value(&self, text: Digest) -> Result<String, Error> {
-        let list = self.0.keys().find(|list| Digest::of(list.as_bytes()) == text);
+        let list = self
+            .0
+            .keys()
+            .find(|list| Digest::of(list.as_bytes()) == text);
         Ok(list.expect("a list that the test knows").clone())
     }
 
@@ -473,7 +589,12 @@ impl ItemCatalog for TestCatalog<'_> {
         visit: &mut FileVisitor<'_>,
     ) -> Result<(), ItemsError> {
         let location = FileLocation::Blob;
-        let content = FileContent { hash: tree.hash, size: 1, is_executable: false, location };
+        let content = FileContent {
+            hash: tree.hash,
+            size: 1,
+            is_executable: false,
+            location,
+        };
         (0..tree.files).try_for_each(|number| visit(format!("{number}.txt").as_ref(), &content))
     }
 }
@@ -535,7 +656,11 @@ pub fn outcome(fence: Fence, ending: TrialStatus, outputs: &[(&str, &str)]) -> O
         key: name.trim_start_matches('~').into(),
         value: Value::infer(value),
         // A leading tilde stands for an exported variable.
-        source: if name.starts_with('~') { OutputSource::Variable } else { OutputSource::File },
+        source: if name.starts_with('~') {
+            OutputSource::Variable
+        } else {
+            OutputSource::File
+        },
     };
     Outcome {
         fence,

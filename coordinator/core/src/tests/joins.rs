@@ -17,7 +17,11 @@ fn check(steps: &[Step], failing: &[&str], expected: &str) {
 
 #[test]
 fn a_chain_runs_in_order() {
-    check(&[task("a").next("b"), task("b").next("success")], &[], "a✓ b✓, run ✓");
+    check(
+        &[task("a").next("b"), task("b").next("success")],
+        &[],
+        "a✓ b✓, run ✓",
+    );
 }
 
 #[test]
@@ -27,21 +31,38 @@ fn an_unhandled_failure_fails_the_run() {
 
 #[test]
 fn a_handler_recovers_from_a_failure() {
-    let steps = [task("a").next("b").on_failure("h"), task("b"), task("h").next("success")];
+    let steps = [
+        task("a").next("b").on_failure("h"),
+        task("b"),
+        task("h").next("success"),
+    ];
     check(&steps, &["a"], "a✗ b– h✓, run ✓");
-    let joins = [task("a").next("b").on_failure("h"), task("b"), task("h").next("b")];
+    let joins = [
+        task("a").next("b").on_failure("h"),
+        task("b"),
+        task("h").next("b"),
+    ];
     check(&joins, &["a"], "a✗ b✓ h✓, run ✓");
     check(&joins, &[], "a✓ b✓ h–, run ✓");
 }
 
 #[test]
 fn a_handler_that_leads_to_fail_fails_the_run() {
-    let steps = [task("a").next("b").on_failure("h"), task("b"), task("h").next("fail")];
+    let steps = [
+        task("a").next("b").on_failure("h"),
+        task("b"),
+        task("h").next("fail"),
+    ];
     check(&steps, &["a"], "a✗ b– h✓, run ✗");
 }
 
 fn diamond() -> [Step; 4] {
-    [task("a"), task("b").needs(&["a"]), task("c").needs(&["a"]), task("d").needs(&["b", "c"])]
+    [
+        task("a"),
+        task("b").needs(&["a"]),
+        task("c").needs(&["a"]),
+        task("d").needs(&["b", "c"]),
+    ]
 }
 
 #[test]
@@ -62,7 +83,11 @@ fn a_map_accepts_any_list_and_nothing_else() {
     check(&[map("m", "none", &[task("s")])], &[], "m✓, run ✓");
     let four = "m✓ m.0.s✓ m.1.s✓ m.2.s✓ m.3.s✓, run ✓";
     check(&[map("m", "odd", &[task("s")])], &[], four);
-    check(&[map("m", "xs", &[task("s")])], &["m.1.s"], "m✗ m.0.s✓ m.1.s✗ m.2.s✓, run ✗");
+    check(
+        &[map("m", "xs", &[task("s")])],
+        &["m.1.s"],
+        "m✗ m.0.s✓ m.1.s✗ m.2.s✓, run ✗",
+    );
     check(&[map("m", "absent", &[task("s")])], &[], "m✗, run ✗");
     check(&[map("m", "n", &[task("s")])], &[], "m✗, run ✗");
 }

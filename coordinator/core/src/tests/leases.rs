@@ -25,7 +25,10 @@ fn retries_back_off_exponentially() {
         let until = dagmar_common::time::LogTime(harness.time + delay * 1_000_000);
         assert_eq!(harness.state.next_deadline(), Some(until));
         let attempt = if delay == 2 { 2 } else { 3 };
-        assert_eq!(harness.wait_reasons(run, Some("a")), [WaitReason::Backoff { until, attempt }]);
+        assert_eq!(
+            harness.wait_reasons(run, Some("a")),
+            [WaitReason::Backoff { until, attempt }]
+        );
         harness.time = until.0;
         harness.apply(vec![Command::Continue]);
     }
@@ -38,19 +41,33 @@ fn retries_back_off_exponentially() {
 
 pub fn ready(worker: WorkerId, incarnation: u64, session: u64) -> Command {
     let (incarnation, session) = (nth_incarnation(incarnation), Session(session));
-    Command::WorkerReady { worker, incarnation, session, reacquire: Vec::new() }
+    Command::WorkerReady {
+        worker,
+        incarnation,
+        session,
+        reacquire: Vec::new(),
+    }
 }
 
 pub fn attempts(harness: &Harness, run: RunNo) -> Vec<AttemptStatus> {
-    attempt_records(harness, run).iter().map(|attempt| attempt.status).collect()
+    attempt_records(harness, run)
+        .iter()
+        .map(|attempt| attempt.status)
+        .collect()
 }
 
 fn attempt_numbers(harness: &Harness, run: RunNo) -> Vec<u32> {
-    attempt_records(harness, run).iter().map(|attempt| attempt.number).collect()
+    attempt_records(harness, run)
+        .iter()
+        .map(|attempt| attempt.number)
+        .collect()
 }
 
 fn attempt_records(harness: &Harness, run: RunNo) -> Vec<AttemptRecord> {
-    let records = harness.state.node_records(run).expect("the run is not archived");
+    let records = harness
+        .state
+        .node_records(run)
+        .expect("the run is not archived");
     let nodes = records.filter_map(|entry| match entry {
         dagmar_common::record::RunLogEntry::Node(node) => Some(node),
         _ => None,
@@ -61,7 +78,10 @@ fn attempt_records(harness: &Harness, run: RunNo) -> Vec<AttemptRecord> {
 #[test]
 fn a_cancel_runs_no_handler() {
     let mut harness = Harness::new(1);
-    let run = harness.submit(&graph(&[task("a").on_failure("h"), task("h"), task("b")]), &[]);
+    let run = harness.submit(
+        &graph(&[task("a").on_failure("h"), task("h"), task("b")]),
+        &[],
+    );
     harness.cancel(run);
     let fence = harness.fence("a");
     assert_eq!(harness.cancels, [fence]);
@@ -78,7 +98,10 @@ fn a_run_fails_at_its_time_limit() {
     };
     let mut harness = Harness::new(1);
     let run = harness.submit(&limited, &[]);
-    assert_eq!(harness.state.next_deadline(), Some(dagmar_common::time::LogTime(60_000_000)));
+    assert_eq!(
+        harness.state.next_deadline(),
+        Some(dagmar_common::time::LogTime(60_000_000))
+    );
     harness.time = 60_000_000;
     harness.apply(vec![Command::Continue]);
     harness.settle();
@@ -87,7 +110,10 @@ fn a_run_fails_at_its_time_limit() {
     harness.finish(fence, TrialStatus::Cancelled, &[]);
     assert_eq!(harness.status_line(run), "a⊘ h–");
     let record = harness.state.run(run).expect("the run exists").record();
-    assert_eq!((record.status, record.reason.as_str()), (RunStatus::Failed, "time limit"));
+    assert_eq!(
+        (record.status, record.reason.as_str()),
+        (RunStatus::Failed, "time limit")
+    );
 }
 
 #[test]
@@ -123,9 +149,19 @@ fn an_outcome_cannot_name_the_output_of_another_trial() {
     let mut harness = Harness::new(2);
     harness.submit(&graph(&[task("a"), task("b")]), &[]);
     let (a, b) = (harness.fence("a"), harness.fence("b"));
-    let log = Some(LogRange { fence: a, length: 9, ..LogRange::default() });
-    let outcomes = [a, b].map(|it| Outcome { log, ..outcome(it, TrialStatus::Succeeded, &[]) });
-    harness.apply(vec![Command::Outcomes { worker: WORKER, outcomes: outcomes.into() }]);
+    let log = Some(LogRange {
+        fence: a,
+        length: 9,
+        ..LogRange::default()
+    });
+    let outcomes = [a, b].map(|it| Outcome {
+        log,
+        ..outcome(it, TrialStatus::Succeeded, &[])
+    });
+    harness.apply(vec![Command::Outcomes {
+        worker: WORKER,
+        outcomes: outcomes.into(),
+    }]);
     let run = harness.state.runs().next().unwrap();
     let logs = run.node_records().map(|entry| match entry {
         RunLogEntry::Node(node) => node.attempts[0].log.map(|log| (log.worker, log.fence)),
@@ -147,12 +183,19 @@ fn an_outcome_repeated_after_the_deduplication_window_is_refused() {
     harness.submit(&graph(&[task("c")]), &[]);
     harness.succeed("b", &[]);
     let late = harness.fence("c");
-    assert_eq!(late.0 % RECORDED_OUTCOMES_MAX, early.0 % RECORDED_OUTCOMES_MAX);
+    assert_eq!(
+        late.0 % RECORDED_OUTCOMES_MAX,
+        early.0 % RECORDED_OUTCOMES_MAX
+    );
     harness.finish(early, TrialStatus::Succeeded, &[]);
     harness.succeed("c", &[]);
     harness.finish(late, TrialStatus::Succeeded, &[]);
     harness.finish(early, TrialStatus::Succeeded, &[]);
-    let acks: Vec<bool> = harness.acks.iter().map(|(_, is_recorded)| *is_recorded).collect();
+    let acks: Vec<bool> = harness
+        .acks
+        .iter()
+        .map(|(_, is_recorded)| *is_recorded)
+        .collect();
     assert_eq!(acks, [true, true, true, true, true, false]);
 }
 
@@ -176,13 +219,38 @@ fn leases_expire_only_after_lost_after() {
     let run = harness.submit(&graph(&[task("a")]), &[]);
     let fence = harness.fence("a");
     let session = Session(1);
-    let lost = || Command::WorkerLost { worker: WORKER, started: vec![fence], unsent: vec![] };
-    assert_eq!(harness.apply(vec![lost()]), [Reply::Dropped], "it is not suspended");
-    let other = Command::WorkerSuspended { worker: WORKER, session: Session(9) };
-    assert_eq!(harness.apply(vec![other]), [Reply::Dropped], "another session is ignored");
-    harness.apply(vec![Command::WorkerSuspended { worker: WORKER, session }]);
-    assert_eq!(harness.apply(vec![lost()]), [Reply::Dropped], "lost_after has not elapsed");
-    assert_eq!(harness.state.next_deadline().map(|at| at.0), Some(LOST_AFTER.0));
+    let lost = || Command::WorkerLost {
+        worker: WORKER,
+        started: vec![fence],
+        unsent: vec![],
+    };
+    assert_eq!(
+        harness.apply(vec![lost()]),
+        [Reply::Dropped],
+        "it is not suspended"
+    );
+    let other = Command::WorkerSuspended {
+        worker: WORKER,
+        session: Session(9),
+    };
+    assert_eq!(
+        harness.apply(vec![other]),
+        [Reply::Dropped],
+        "another session is ignored"
+    );
+    harness.apply(vec![Command::WorkerSuspended {
+        worker: WORKER,
+        session,
+    }]);
+    assert_eq!(
+        harness.apply(vec![lost()]),
+        [Reply::Dropped],
+        "lost_after has not elapsed"
+    );
+    assert_eq!(
+        harness.state.next_deadline().map(|at| at.0),
+        Some(LOST_AFTER.0)
+    );
     harness.time = LOST_AFTER.0;
     assert_eq!(harness.apply(vec![lost()]), [Reply::Done]);
     harness.running.clear();
@@ -199,7 +267,10 @@ fn leases_expire_only_after_lost_after() {
     harness.finish(fence, TrialStatus::Succeeded, &[]);
     assert_eq!(harness.acks, [(fence, false)]);
     harness.succeed("a", &[]);
-    assert_eq!(attempts(&harness, run), [AttemptStatus::Lost, AttemptStatus::Succeeded]);
+    assert_eq!(
+        attempts(&harness, run),
+        [AttemptStatus::Lost, AttemptStatus::Succeeded]
+    );
 }
 
 #[test]
@@ -225,11 +296,17 @@ fn lost_attempts_are_recorded_but_not_counted() {
     let run = harness.submit(&graph(&[task("a").attempts(2)]), &[]);
     harness.restart_worker(1);
     harness.lose_trial("a");
-    assert_eq!(attempts(&harness, run), [lost, lost, AttemptStatus::Running]);
+    assert_eq!(
+        attempts(&harness, run),
+        [lost, lost, AttemptStatus::Running]
+    );
     harness.fail("a");
     harness.lose_trial("a");
     harness.succeed("a", &[]);
-    assert_eq!(attempts(&harness, run), [lost, lost, failed, lost, AttemptStatus::Succeeded]);
+    assert_eq!(
+        attempts(&harness, run),
+        [lost, lost, failed, lost, AttemptStatus::Succeeded]
+    );
     assert_eq!(attempt_numbers(&harness, run), [1, 1, 1, 2, 2]);
 }
 
@@ -250,11 +327,22 @@ fn only_charged_leases_of_a_lost_worker_count_as_attempts() {
     let steps: Vec<_> = (0..4).map(|number| task(&format!("t{number}"))).collect();
     let run = harness.submit(&graph(&steps), &[]);
     harness.succeed("t0", &[]);
-    assert_eq!(harness.running_paths(), ["t1", "t2", "t3"], "two are prefetched");
+    assert_eq!(
+        harness.running_paths(),
+        ["t1", "t2", "t3"],
+        "two are prefetched"
+    );
     let session = Session(1);
-    harness.apply(vec![Command::WorkerSuspended { worker: WORKER, session }]);
+    harness.apply(vec![Command::WorkerSuspended {
+        worker: WORKER,
+        session,
+    }]);
     harness.time = LOST_AFTER.0;
-    harness.apply(vec![Command::WorkerLost { worker: WORKER, started: vec![], unsent: vec![] }]);
+    harness.apply(vec![Command::WorkerLost {
+        worker: WORKER,
+        started: vec![],
+        unsent: vec![],
+    }]);
     let (lost, done) = (AttemptStatus::Lost, AttemptStatus::Succeeded);
     assert_eq!(attempts(&harness, run), [done, lost]);
 }
@@ -267,7 +355,10 @@ fn a_trial_that_repeatedly_kills_its_supervisor_fails() {
         harness.lose_trial("a");
     }
     assert_eq!(harness.ended.get(&run), Some(&RunStatus::Failed));
-    assert_eq!(attempts(&harness, run), [AttemptStatus::Lost; CRASH_LIMIT as usize]);
+    assert_eq!(
+        attempts(&harness, run),
+        [AttemptStatus::Lost; CRASH_LIMIT as usize]
+    );
 }
 
 #[test]
@@ -294,8 +385,15 @@ fn no_worker_is_lost_within_a_minute() {
     hello.lost_after = Some(Span::from_secs(1));
     harness.apply(vec![Command::leader_up(), Command::Hello(hello)]);
     harness.submit(&graph(&[task("a")]), &[]);
-    harness.apply(vec![Command::WorkerSuspended { worker: WORKER, session: Session(1) }]);
-    let lost = || Command::WorkerLost { worker: WORKER, started: vec![], unsent: vec![] };
+    harness.apply(vec![Command::WorkerSuspended {
+        worker: WORKER,
+        session: Session(1),
+    }]);
+    let lost = || Command::WorkerLost {
+        worker: WORKER,
+        started: vec![],
+        unsent: vec![],
+    };
     harness.time = LOST_AFTER_MIN.0 - 1;
     assert_eq!(harness.apply(vec![lost()]), [Reply::Dropped]);
     harness.time = LOST_AFTER_MIN.0;
@@ -313,7 +411,10 @@ fn a_new_leader_grants_only_to_workers_ready_under_it() {
     else {
         panic!("it waits for a worker")
     };
-    assert!(matches!(workers[..], [(_, UnschedulableReason::Suspended { .. })]));
+    assert!(matches!(
+        workers[..],
+        [(_, UnschedulableReason::Suspended { .. })]
+    ));
     harness.apply(vec![ready(WORKER, 1, 5)]);
     assert_eq!(harness.running_paths(), ["a"]);
 }
@@ -321,7 +422,9 @@ fn a_new_leader_grants_only_to_workers_ready_under_it() {
 #[test]
 fn short_trials_are_prefetched_and_recalled_for_an_idle_worker() {
     let mut harness = Harness::new(1);
-    let steps: Vec<_> = (0..1_040).map(|number| task(&format!("t{number}"))).collect();
+    let steps: Vec<_> = (0..1_040)
+        .map(|number| task(&format!("t{number}")))
+        .collect();
     harness.submit(&graph(&steps), &[]);
     assert_eq!(harness.running.len(), 1, "their duration is still unknown");
     harness.succeed("t0", &[]);
@@ -338,7 +441,10 @@ fn short_trials_are_prefetched_and_recalled_for_an_idle_worker() {
         .effects
         .iter()
         .filter_map(|effect| match effect {
-            Effect::Recall { worker: WorkerNo(0), fence } => Some(*fence),
+            Effect::Recall {
+                worker: WorkerNo(0),
+                fence,
+            } => Some(*fence),
             _ => None,
         })
         .collect();
@@ -346,24 +452,42 @@ fn short_trials_are_prefetched_and_recalled_for_an_idle_worker() {
     let latest = harness.state.leases_of(WorkerNo(0)).last();
     assert_eq!(recalls.first().copied(), latest);
     harness.return_lease(recalls[0]);
-    assert_eq!(harness.state.leases_of(WorkerNo(2)).count(), 1, "the idle one runs it");
+    assert_eq!(
+        harness.state.leases_of(WorkerNo(2)).count(),
+        1,
+        "the idle one runs it"
+    );
 }
 
 #[test]
 fn the_run_with_fewest_leases_comes_first() {
     let mut harness = Harness::new(4);
-    let wide: Vec<_> = (0..50).map(|number| task(&format!("wide{number}"))).collect();
+    let wide: Vec<_> = (0..50)
+        .map(|number| task(&format!("wide{number}")))
+        .collect();
     harness.submit(&graph(&wide), &[]);
     assert_eq!(harness.running.len(), 4);
     let small = harness.submit(&graph(&[task("small")]), &[]);
     let reasons = harness.wait_reasons(small, Some("small"));
-    let (placement, workers) =
-        (Default::default(), vec![("w7".into(), UnschedulableReason::Busy { free: 0 })]);
-    assert_eq!(reasons, [WaitReason::Unschedulable { cpu_millis: 1_000, placement, workers }]);
+    let (placement, workers) = (
+        Default::default(),
+        vec![("w7".into(), UnschedulableReason::Busy { free: 0 })],
+    );
+    assert_eq!(
+        reasons,
+        [WaitReason::Unschedulable {
+            cpu_millis: 1_000,
+            placement,
+            workers
+        }]
+    );
     let fence = harness.fence("wide0");
     let mut slow = outcome(fence, TrialStatus::Succeeded, &[]);
     slow.duration = Span::from_secs(10);
-    harness.apply(vec![Command::Outcomes { worker: WORKER, outcomes: vec![slow] }]);
+    harness.apply(vec![Command::Outcomes {
+        worker: WORKER,
+        outcomes: vec![slow],
+    }]);
     assert!(harness.running_paths().contains(&"small"));
 }
 
@@ -379,7 +503,10 @@ fn a_starving_large_trial_reserves_a_worker() {
         let mut slow = outcome(fence, TrialStatus::Failed(ExitReason::Code(1)), &[]);
         slow.duration = Span::from_secs(10);
         harness.time += 10_000_000;
-        harness.apply(vec![Command::Outcomes { worker: WORKER, outcomes: vec![slow] }]);
+        harness.apply(vec![Command::Outcomes {
+            worker: WORKER,
+            outcomes: vec![slow],
+        }]);
     };
     for _ in 0..6 {
         slow(&mut harness);
@@ -408,7 +535,10 @@ fn an_unreserved_worker_is_available_to_all_classes() {
         let fences = harness.state.leases_of(WorkerNo(worker));
         let slow = fences.map(|fence| {
             let ending = TrialStatus::Failed(ExitReason::Code(1));
-            Outcome { duration: Span::from_secs(10), ..outcome(fence, ending, &[]) }
+            Outcome {
+                duration: Span::from_secs(10),
+                ..outcome(fence, ending, &[])
+            }
         });
         slow.collect()
     };
@@ -426,11 +556,23 @@ fn an_unreserved_worker_is_available_to_all_classes() {
     harness.apply(vec![Command::Continue]);
     let one = slow(&harness, 0)[..1].to_vec();
     end(&mut harness, one);
-    assert_eq!(harness.state.leases_of(WorkerNo(0)).count(), 1, "one cpu waits for the large one");
+    assert_eq!(
+        harness.state.leases_of(WorkerNo(0)).count(),
+        1,
+        "one cpu waits for the large one"
+    );
     let both = slow(&harness, 1);
     end(&mut harness, both);
-    assert_eq!(harness.state.leases_of(WorkerNo(1)).count(), 1, "the large one runs elsewhere");
-    assert_eq!(harness.state.leases_of(WorkerNo(0)).count(), 2, "and no cpu is idle");
+    assert_eq!(
+        harness.state.leases_of(WorkerNo(1)).count(),
+        1,
+        "the large one runs elsewhere"
+    );
+    assert_eq!(
+        harness.state.leases_of(WorkerNo(0)).count(),
+        2,
+        "and no cpu is idle"
+    );
 }
 
 #[test]
@@ -441,10 +583,18 @@ fn nothing_is_recalled_for_a_reserved_worker() {
     harness.submit(&graph(&[task("large").cpus(2_000)]), &[]);
     harness.time = 70_000_000;
     harness.apply(vec![Command::Continue]);
-    let one = harness.state.leases_of(WorkerNo(1)).next().expect("two of them run there");
+    let one = harness
+        .state
+        .leases_of(WorkerNo(1))
+        .next()
+        .expect("two of them run there");
     harness.finish(one, TrialStatus::Succeeded, &[]);
     harness.submit(&graph(&[task("short")]), &[]);
-    assert_eq!(harness.state.leases_of(WorkerNo(0)).count(), 2, "it is prefetched");
+    assert_eq!(
+        harness.state.leases_of(WorkerNo(0)).count(),
+        2,
+        "it is prefetched"
+    );
     let recalls = |effect: &&Effect| matches!(effect, Effect::Recall { .. });
     let recall = harness.applied.effects.iter().find(recalls);
     assert_eq!(recall, None, "it would only be prefetched again");
@@ -456,17 +606,33 @@ fn wait_reasons_name_dependencies_and_requirements() {
     let steps = [task("a"), task("b").needs(&["a"]), task("big").cpus(9_000)];
     let run = harness.submit(&graph(&steps), &[]);
     let status = dagmar_common::record::NodeStatus::Leased;
-    let upstream = WaitReason::Upstream { step: "a".into(), status };
+    let upstream = WaitReason::Upstream {
+        step: "a".into(),
+        status,
+    };
     assert_eq!(harness.wait_reasons(run, Some("b")), [upstream]);
-    let workers = vec![("w7".into(), UnschedulableReason::InsufficientCpu { cpu_millis: 1_000 })];
-    let needs =
-        WaitReason::Unschedulable { cpu_millis: 9_000, placement: Default::default(), workers };
-    assert_eq!(harness.wait_reasons(run, Some("big")), std::slice::from_ref(&needs));
-    assert_eq!(harness.wait_reasons(run, Some("nope")), [WaitReason::NoSuchStep]);
-    let run_reasons = harness.wait_reasons(run, None);
-    assert!(
-        run_reasons.contains(&WaitReason::Step { path: "big".into(), reason: Box::new(needs) })
+    let workers = vec![(
+        "w7".into(),
+        UnschedulableReason::InsufficientCpu { cpu_millis: 1_000 },
+    )];
+    let needs = WaitReason::Unschedulable {
+        cpu_millis: 9_000,
+        placement: Default::default(),
+        workers,
+    };
+    assert_eq!(
+        harness.wait_reasons(run, Some("big")),
+        std::slice::from_ref(&needs)
     );
+    assert_eq!(
+        harness.wait_reasons(run, Some("nope")),
+        [WaitReason::NoSuchStep]
+    );
+    let run_reasons = harness.wait_reasons(run, None);
+    assert!(run_reasons.contains(&WaitReason::Step {
+        path: "big".into(),
+        reason: Box::new(needs)
+    }));
     assert_eq!(run_reasons.len(), 2);
 }
 
@@ -475,7 +641,10 @@ fn only_started_trials_are_reported_as_running() {
     let mut harness = Harness::new(2);
     let steps = [task("a"), task("b"), task("c"), task("d").needs(&["b"])];
     let run = harness.submit(&graph(&steps), &[]);
-    let of_a = harness.running.iter().find(|(_, start)| &*start.name.path == "a");
+    let of_a = harness
+        .running
+        .iter()
+        .find(|(_, start)| &*start.name.path == "a");
     let mut running = RunningTrials::default();
     running.insert(*of_a.expect("it is leased").0, Some(WallTime(7)));
     let view = harness.state.run(run).expect("the run is not archived");
@@ -484,22 +653,47 @@ fn only_started_trials_are_reported_as_running() {
             dagmar_common::record::RunLogEntry::Node(node) => (node.status, node.attempts.len()),
             _ => panic!("there is no map"),
         };
-        let steps: Vec<_> = view.root_steps().map(|step| (step.status, step.started_at)).collect();
-        (view.node_records().map(of_node).collect::<Vec<_>>(), steps, view.counts())
+        let steps: Vec<_> = view
+            .root_steps()
+            .map(|step| (step.status, step.started_at))
+            .collect();
+        (
+            view.node_records().map(of_node).collect::<Vec<_>>(),
+            steps,
+            view.counts(),
+        )
     };
     let (nodes, steps, counts) = summarize(view);
     let (leased, ready, waiting) = (NodeStatus::Leased, NodeStatus::Ready, NodeStatus::Waiting);
     assert_eq!(nodes, [(leased, 1), (leased, 1), (ready, 0), (waiting, 0)]);
-    assert_eq!((steps[0], counts.active, counts.waiting), ((leased, None), 3, 1));
+    assert_eq!(
+        (steps[0], counts.active, counts.waiting),
+        ((leased, None), 3, 1)
+    );
     let (nodes, steps, counts) = summarize(view.with_running(&running));
     assert_eq!(nodes, [(leased, 1), (ready, 0), (ready, 0), (waiting, 0)]);
     assert_eq!(steps[..2], [(leased, Some(WallTime(7))), (ready, None)]);
     assert_eq!((counts.active, counts.waiting), (1, 3));
     let reasons = crate::query::wait_reasons(&harness.state, &running, run, Some("b"));
-    assert!(matches!(reasons[..], [WaitReason::Running { has_started: false, .. }]), "{reasons:?}");
+    assert!(
+        matches!(
+            reasons[..],
+            [WaitReason::Running {
+                has_started: false,
+                ..
+            }]
+        ),
+        "{reasons:?}"
+    );
     let status = waiting;
     let reasons = crate::query::wait_reasons(&harness.state, &running, run, Some("d"));
-    assert_eq!(reasons, [WaitReason::Upstream { step: "b".into(), status }]);
+    assert_eq!(
+        reasons,
+        [WaitReason::Upstream {
+            step: "b".into(),
+            status
+        }]
+    );
 }
 
 #[test]
@@ -521,12 +715,19 @@ fn crashes_of_one_attempt_do_not_count_for_the_next() {
 fn repeated_hellos_do_not_reset_the_absence_of_a_worker() {
     let mut harness = Harness::new(1);
     harness.submit(&graph(&[task("a")]), &[]);
-    harness.apply(vec![Command::WorkerSuspended { worker: WORKER, session: Session(1) }]);
+    harness.apply(vec![Command::WorkerSuspended {
+        worker: WORKER,
+        session: Session(1),
+    }]);
     harness.time = LOST_AFTER.0 - 1;
     let mut repeated = hello(WORKER, 1, 2);
     repeated.local_session = None;
     harness.apply(vec![Command::Hello(repeated)]);
     harness.time = LOST_AFTER.0;
-    let lost = Command::WorkerLost { worker: WORKER, started: vec![], unsent: vec![] };
+    let lost = Command::WorkerLost {
+        worker: WORKER,
+        started: vec![],
+        unsent: vec![],
+    };
     assert_eq!(harness.apply(vec![lost]), [Reply::Done]);
 }

@@ -18,8 +18,12 @@ fn setup(size: u64) -> (Harness, RunNo) {
     let mut harness = Harness::new(2);
     harness.apply(vec![Command::Hello(hello(OTHER_WORKER, 1, 2))]);
     let consumers = ["use", "more"].map(|name| task(name).needs(&["make"]));
-    let steps =
-        [task("hold").cpus(2_000), task("make"), consumers[0].clone(), consumers[1].clone()];
+    let steps = [
+        task("hold").cpus(2_000),
+        task("make"),
+        consumers[0].clone(),
+        consumers[1].clone(),
+    ];
     let mut graph = graph(&steps);
     for (task, pattern) in graph.tasks[2..].iter_mut().zip(["data/b*", "./data/big"]) {
         task.catalog.get.push(pattern.to_owned());
@@ -38,19 +42,35 @@ fn setup(size: u64) -> (Harness, RunNo) {
     let mut produced = outcome(fence, TrialStatus::Succeeded, &[]);
     produced.outputs.push(file.to_output());
     harness.running.remove(&fence);
-    harness.apply(vec![Command::Outcomes { worker: OTHER_WORKER, outcomes: vec![produced] }]);
+    harness.apply(vec![Command::Outcomes {
+        worker: OTHER_WORKER,
+        outcomes: vec![produced],
+    }]);
     harness.settle();
     (harness, run)
 }
 
 fn worker_name(harness: &Harness, path: &str) -> String {
-    let lease = harness.state.lease(harness.fence(path)).expect("it is leased");
-    harness.state.worker(lease.worker).expect("the worker exists").name.to_string()
+    let lease = harness
+        .state
+        .lease(harness.fence(path))
+        .expect("it is leased");
+    harness
+        .state
+        .worker(lease.worker)
+        .expect("the worker exists")
+        .name
+        .to_string()
 }
 
 fn local_input_bytes(harness: &Harness, run: RunNo, path: &str) -> u64 {
     match &harness.wait_reasons(run, Some(path))[..] {
-        [WaitReason::Running { local_input_bytes: bytes, .. }] => *bytes,
+        [
+            WaitReason::Running {
+                local_input_bytes: bytes,
+                ..
+            },
+        ] => *bytes,
         other => panic!("{other:?}"),
     }
 }
@@ -60,7 +80,10 @@ fn steps_run_on_the_worker_that_has_their_large_inputs() {
     let (harness, run) = setup(SIZE);
     for path in ["use", "more"] {
         assert_eq!(
-            (&*worker_name(&harness, path), local_input_bytes(&harness, run, path)),
+            (
+                &*worker_name(&harness, path),
+                local_input_bytes(&harness, run, path)
+            ),
             ("w8", SIZE),
             "{path}"
         );

@@ -14,9 +14,17 @@ use crate::effect::Reply;
 /// A worker with this `lost_after` runs steps with these time limits, both in seconds.
 fn setup(lost_after: Option<u64>, steps: &[(Step, Option<u64>)]) -> Harness {
     let mut harness = Harness::empty();
-    let hello = WorkerHello { lost_after: lost_after.map(Span::from_secs), ..hello(WORKER, 1, 4) };
+    let hello = WorkerHello {
+        lost_after: lost_after.map(Span::from_secs),
+        ..hello(WORKER, 1, 4)
+    };
     harness.apply(vec![Command::leader_up(), Command::Hello(hello)]);
-    let mut graph = graph(&steps.iter().map(|(step, _)| step.clone()).collect::<Vec<_>>());
+    let mut graph = graph(
+        &steps
+            .iter()
+            .map(|(step, _)| step.clone())
+            .collect::<Vec<_>>(),
+    );
     for (task, (_, limit)) in graph.tasks.iter_mut().zip(steps) {
         task.time_limit = limit.map(Span::from_secs);
     }
@@ -25,13 +33,22 @@ fn setup(lost_after: Option<u64>, steps: &[(Step, Option<u64>)]) -> Harness {
 }
 
 fn suspend(harness: &mut Harness) {
-    harness.apply(vec![Command::WorkerSuspended { worker: WORKER, session: Session(1) }]);
+    harness.apply(vec![Command::WorkerSuspended {
+        worker: WORKER,
+        session: Session(1),
+    }]);
 }
 
 /// Checks that leases end at this second and not before, and returns those that are left.
 #[track_caller]
 fn expire_at(harness: &mut Harness, second: u64) -> Vec<Fence> {
-    let lost = || vec![Command::WorkerLost { worker: WORKER, started: vec![], unsent: vec![] }];
+    let lost = || {
+        vec![Command::WorkerLost {
+            worker: WORKER,
+            started: vec![],
+            unsent: vec![],
+        }]
+    };
     let at = Span::from_secs(second).0;
     assert_eq!(harness.state.next_deadline(), Some(LogTime(at)));
     harness.time = at - 1;
@@ -43,19 +60,31 @@ fn expire_at(harness: &mut Harness, second: u64) -> Vec<Fence> {
 }
 
 fn is_lost(harness: &Harness) -> bool {
-    harness.state.worker(WorkerNo(0)).is_some_and(|worker| worker.is_lost)
+    harness
+        .state
+        .worker(WorkerNo(0))
+        .is_some_and(|worker| worker.is_lost)
 }
 
 #[test]
 fn a_time_limit_shortens_lost_after_only_for_its_lease() {
-    let limits = [("a", Some(5)), ("b", Some(100)), ("c", Some(900)), ("d", None)];
+    let limits = [
+        ("a", Some(5)),
+        ("b", Some(100)),
+        ("c", Some(900)),
+        ("d", None),
+    ];
     let mut harness = setup(Some(200), &limits.map(|(name, limit)| (task(name), limit)));
     let [b, c, d] = ["b", "c", "d"].map(|name| harness.fence(name));
     suspend(&mut harness);
     assert_eq!(expire_at(&mut harness, 60), [b, c, d]);
     assert_eq!(expire_at(&mut harness, 100), [c, d]);
     assert!(!is_lost(&harness));
-    assert_eq!(expire_at(&mut harness, 200), [], "a time limit never lengthens it");
+    assert_eq!(
+        expire_at(&mut harness, 200),
+        [],
+        "a time limit never lengthens it"
+    );
     assert!(is_lost(&harness));
 }
 
@@ -71,7 +100,10 @@ fn a_worker_that_returns_keeps_the_leases_that_have_not_ended() {
 
 #[test]
 fn a_shortened_lease_ends_by_the_same_rules() {
-    let mut harness = setup(None, &[(task("once").non_idempotent().attempts(3), Some(5))]);
+    let mut harness = setup(
+        None,
+        &[(task("once").non_idempotent().attempts(3), Some(5))],
+    );
     let run = harness.state.last_run;
     suspend(&mut harness);
     expire_at(&mut harness, 60);
@@ -99,7 +131,10 @@ fn an_exclusive_trial_with_a_time_limit_still_waits_a_minute() {
 
 #[test]
 fn a_new_leader_counts_from_its_election() {
-    let mut harness = setup(Some(90), &[(task("a").exclusive(), Some(1)), (task("b"), None)]);
+    let mut harness = setup(
+        Some(90),
+        &[(task("a").exclusive(), Some(1)), (task("b"), None)],
+    );
     harness.time = Span::from_secs(1_000).0;
     harness.apply(vec![Command::leader_up()]);
     assert_eq!(expire_at(&mut harness, 1_060).len(), 1);

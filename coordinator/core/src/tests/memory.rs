@@ -12,7 +12,10 @@ use crate::command::{Command, WorkerHello};
 const GB: u64 = 1 << 30;
 
 fn worker(id: u128, memory: u64) -> WorkerHello {
-    WorkerHello { resources: vec![(MEMORY.to_owned(), memory)], ..hello(WorkerId(id), 1, 4) }
+    WorkerHello {
+        resources: vec![(MEMORY.to_owned(), memory)],
+        ..hello(WorkerId(id), 1, 4)
+    }
 }
 
 /// Ends the trial for lack of memory; `expected_request` is the request with which it had started.
@@ -20,8 +23,15 @@ fn worker(id: u128, memory: u64) -> WorkerHello {
 fn fail_out_of_memory(harness: &mut Harness, path: &str, expected_request: u64) {
     let fence = harness.fence(path);
     let lease = harness.state.lease(fence).expect("it is leased");
-    let start = harness.state.start_message(lease.worker, fence).expect("it is live");
-    assert_eq!(amount_of(&start.task.placement.amounts, MEMORY), expected_request, "{path}");
+    let start = harness
+        .state
+        .start_message(lease.worker, fence)
+        .expect("it is live");
+    assert_eq!(
+        amount_of(&start.task.placement.amounts, MEMORY),
+        expected_request,
+        "{path}"
+    );
     harness.finish(fence, TrialStatus::Failed(ExitReason::OutOfMemory), &[]);
 }
 
@@ -30,7 +40,10 @@ fn a_trial_gets_more_memory_until_no_worker_has_more() {
     let mut harness = Harness::empty();
     let hellos = [worker(7, 3 * GB), worker(8, 5 * GB)].map(Command::Hello);
     harness.apply([vec![Command::leader_up()], hellos.to_vec()].concat());
-    let run = harness.submit(&graph(&[task("a").resource(MEMORY, 2 * GB), task("b")]), &[]);
+    let run = harness.submit(
+        &graph(&[task("a").resource(MEMORY, 2 * GB), task("b")]),
+        &[],
+    );
     fail_out_of_memory(&mut harness, "a", 2 * GB);
     fail_out_of_memory(&mut harness, "a", 4 * GB);
     fail_out_of_memory(&mut harness, "b", 0);
@@ -38,14 +51,23 @@ fn a_trial_gets_more_memory_until_no_worker_has_more() {
     harness.succeed("b", &[]);
     // No worker has more, so this is a failure like any other.
     fail_out_of_memory(&mut harness, "a", 5 * GB);
-    assert_eq!(harness.state.run(run).map(|run| run.record().status), Some(RunStatus::Failed));
+    assert_eq!(
+        harness.state.run(run).map(|run| run.record().status),
+        Some(RunStatus::Failed)
+    );
 }
 
 #[test]
 fn a_non_idempotent_task_is_not_retried_with_more_memory() {
     let mut harness = Harness::empty();
-    harness.apply(vec![Command::leader_up(), Command::Hello(worker(7, 3 * GB))]);
+    harness.apply(vec![
+        Command::leader_up(),
+        Command::Hello(worker(7, 3 * GB)),
+    ]);
     let run = harness.submit(&graph(&[task("a").non_idempotent()]), &[]);
     fail_out_of_memory(&mut harness, "a", 0);
-    assert_eq!(harness.state.run(run).map(|run| run.record().status), Some(RunStatus::Failed));
+    assert_eq!(
+        harness.state.run(run).map(|run| run.record().status),
+        Some(RunStatus::Failed)
+    );
 }

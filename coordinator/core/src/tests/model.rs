@@ -41,8 +41,11 @@ impl Model<'_> {
         let mut statuses: BTreeMap<NodeNo, NodeStatus> = BTreeMap::new();
         let mut views: BTreeMap<NodeNo, RankedValues> = BTreeMap::new();
         let (mut is_failed, mut result) = (false, RankedValues::new());
-        let is_finalizer =
-            |node| graph.condition(number, node).is_some_and(|it| it.finalizer.is_some());
+        let is_finalizer = |node| {
+            graph
+                .condition(number, node)
+                .is_some_and(|it| it.finalizer.is_some())
+        };
         let is_step = |node: &NodeNo| !section.kind(*node).is_terminal() && !is_finalizer(*node);
         // Whether the section fails and what it has written, when its finalizers start.
         let mut at_end: Option<(bool, RankedValues)> = None;
@@ -53,16 +56,25 @@ impl Model<'_> {
                     continue;
                 }
                 let incoming = incoming_edges(section, node);
-                if incoming.iter().any(|(from, _)| !statuses.contains_key(from)) {
+                if incoming
+                    .iter()
+                    .any(|(from, _)| !statuses.contains_key(from))
+                {
                     continue;
                 }
                 let mut view = RankedValues::new();
-                incoming.iter().for_each(|(from, _)| overlay(&mut view, &views[from]));
+                incoming
+                    .iter()
+                    .for_each(|(from, _)| overlay(&mut view, &views[from]));
                 let condition = graph.condition(number, node);
                 let mut is_reached =
                     join_succeeds(section.is_head(node), &incoming, &statuses, &bypassed);
                 if condition.is_some_and(|condition| condition.ends_section) {
-                    if section.nodes().filter(is_step).any(|step| !statuses.contains_key(&step)) {
+                    if section
+                        .nodes()
+                        .filter(is_step)
+                        .any(|step| !statuses.contains_key(&step))
+                    {
                         continue;
                     }
                     let (_, written) = at_end.get_or_insert_with(|| {
@@ -73,8 +85,10 @@ impl Model<'_> {
                     is_reached = true;
                 }
                 let mut inputs = visible.clone();
-                inputs
-                    .extend(view.iter().map(|(name, (_, value, _))| (name.clone(), value.clone())));
+                inputs.extend(
+                    view.iter()
+                        .map(|(name, (_, value, _))| (name.clone(), value.clone())),
+                );
                 let condition_value =
                     evaluate_condition(condition, at_end.as_ref().map(|end| end.0), &inputs);
                 let (end, outputs) = match (is_reached, condition_value) {
@@ -89,18 +103,23 @@ impl Model<'_> {
                 is_failed |= is_fail || (end == Failed && !section.has_on_failure(node));
                 let is_last = condition.is_some_and(|condition| condition.ends_section);
                 let rank = section.rank(node) + if is_last { section.len() } else { 0 };
-                let own = outputs.iter().map(|(n, (v, l))| (n.clone(), (rank, v.clone(), *l)));
+                let own = outputs
+                    .iter()
+                    .map(|(n, (v, l))| (n.clone(), (rank, v.clone(), *l)));
                 let own: RankedValues = own.collect();
                 overlay(&mut view, &own);
                 overlay(&mut result, &own);
                 views.insert(node, view);
                 statuses.insert(node, end);
                 if !section.kind(node).is_terminal() {
-                    self.results.insert(graph.path(number, node, indices), (end, outputs));
+                    self.results
+                        .insert(graph.path(number, node, indices), (end, outputs));
                 }
             }
         }
-        let result = result.into_iter().map(|(name, (_, value, list))| (name, (value, list)));
+        let result = result
+            .into_iter()
+            .map(|(name, (_, value, list))| (name, (value, list)));
         (!is_failed, result.collect())
     }
 
@@ -113,7 +132,10 @@ impl Model<'_> {
         indices: &[u32],
     ) -> (NodeStatus, Values) {
         let mut inputs = visible.clone();
-        inputs.extend(view.iter().map(|(name, (_, value, _))| (name.clone(), value.clone())));
+        inputs.extend(
+            view.iter()
+                .map(|(name, (_, value, _))| (name.clone(), value.clone())),
+        );
         let composite = match self.graph.section(number).kind(node) {
             NodeKind::Wait(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {
                 return (Succeeded, Values::new());
@@ -128,7 +150,11 @@ impl Model<'_> {
                 let path = self.graph.path(number, node, indices);
                 let (succeeds, outputs) = (self.task_outcome)(&path);
                 self.inputs.insert(path, inputs);
-                return if succeeds { (Succeeded, outputs) } else { (Failed, Values::new()) };
+                return if succeeds {
+                    (Succeeded, outputs)
+                } else {
+                    (Failed, Values::new())
+                };
             }
             NodeKind::Composite(composite) => self.graph.composite(composite),
         };
@@ -151,7 +177,11 @@ impl Model<'_> {
                     all_succeed &= succeeds;
                     merge(&mut merged, outputs);
                 }
-                if all_succeed { (Succeeded, merged) } else { (Failed, Values::new()) }
+                if all_succeed {
+                    (Succeeded, merged)
+                } else {
+                    (Failed, Values::new())
+                }
             }
             CompositeMode::Nested { body, arguments } => {
                 let Some(given) = resolve(arguments, &inputs) else {
@@ -161,8 +191,14 @@ impl Model<'_> {
                 self.run_single_frame(*body, &own, &append_index(indices, 0))
             }
             CompositeMode::Dynamic { .. } => panic!("no random pipeline writes a section"),
-            CompositeMode::Conditional { parameter, branches, has_default } => {
-                let Some(value) = inputs.get(parameter) else { return (Failed, Values::new()) };
+            CompositeMode::Conditional {
+                parameter,
+                branches,
+                has_default,
+            } => {
+                let Some(value) = inputs.get(parameter) else {
+                    return (Failed, Values::new());
+                };
                 let bare = Value::from_raw_json(value.as_str()).unquoted();
                 let named = branches.iter().position(|branch| branch.name == bare);
                 match named.or(has_default.then_some(branches.len() - 1)) {
@@ -173,7 +209,12 @@ impl Model<'_> {
                     None => (Failed, Values::new()),
                 }
             }
-            CompositeMode::Loop { body, max_iterations, break_on, .. } => {
+            CompositeMode::Loop {
+                body,
+                max_iterations,
+                break_on,
+                ..
+            } => {
                 let mut carried = Values::new();
                 for number in 0..*max_iterations {
                     let mut own = inputs.clone();
@@ -218,11 +259,20 @@ impl Model<'_> {
         inputs: &BTreeMap<String, String>,
         indices: &[u32],
     ) -> (NodeStatus, Values) {
-        let CompositeMode::Map { body, items: spec, index_as, reducer, allowance, .. } = mode
+        let CompositeMode::Map {
+            body,
+            items: spec,
+            index_as,
+            reducer,
+            allowance,
+            ..
+        } = mode
         else {
             unreachable!("the caller checked the mode")
         };
-        let Some(items) = map_items(spec, inputs) else { return (Failed, Values::new()) };
+        let Some(items) = map_items(spec, inputs) else {
+            return (Failed, Values::new());
+        };
         let (mut failed, mut merged) = (Vec::new(), BTreeMap::<String, (Vec<String>, bool)>::new());
         for (index, item) in items.iter().enumerate() {
             let mut own = inputs.clone();
@@ -244,7 +294,9 @@ impl Model<'_> {
                 slot.1 |= is_list;
             }
         }
-        let allowed = allowance.as_ref().map_or(0, |allowance| allowance.max.unwrap_or(u32::MAX));
+        let allowed = allowance
+            .as_ref()
+            .map_or(0, |allowance| allowance.max.unwrap_or(u32::MAX));
         if failed.len() > allowed as usize {
             return (Failed, Values::new());
         }
@@ -271,7 +323,10 @@ impl Model<'_> {
             merge(&mut written, outputs);
         }
         if let Some(allowance) = allowance {
-            written.insert(allowance.failures_as.clone(), (text_of(&failed.into()), true));
+            written.insert(
+                allowance.failures_as.clone(),
+                (text_of(&failed.into()), true),
+            );
         }
         (Succeeded, written)
     }
@@ -323,12 +378,16 @@ fn merge(merged: &mut Values, outputs: Values) {
 }
 
 fn without_list_flags(values: &Values) -> impl Iterator<Item = (String, String)> {
-    values.iter().map(|(name, (value, _))| (name.clone(), value.clone()))
+    values
+        .iter()
+        .map(|(name, (value, _))| (name.clone(), value.clone()))
 }
 
 fn overlay(view: &mut RankedValues, over: &RankedValues) {
     for (name, (rank, value, is_list)) in over {
-        let slot = view.entry(name.clone()).or_insert((0, String::new(), false));
+        let slot = view
+            .entry(name.clone())
+            .or_insert((0, String::new(), false));
         if *rank > slot.0 {
             *slot = (*rank, value.clone(), *is_list);
         }

@@ -16,12 +16,17 @@ use crate::state::budget::Threshold;
 use crate::state::footprint;
 
 fn two_teams() -> (Harness, [Namespace; 2]) {
-    let (mut harness, teams) =
-        (Harness::new(8), ["ml", "etl"].map(|it| it.parse::<Namespace>().unwrap()));
+    let (mut harness, teams) = (
+        Harness::new(8),
+        ["ml", "etl"].map(|it| it.parse::<Namespace>().unwrap()),
+    );
     for namespace in teams.clone() {
         apply(
             &mut harness,
-            Command::Namespace { namespace, change: NamespaceChange::Create(Vec::new()) },
+            Command::Namespace {
+                namespace,
+                change: NamespaceChange::Create(Vec::new()),
+            },
         );
     }
     (harness, teams)
@@ -40,9 +45,16 @@ fn submission(
     graph: &Graph,
     deployment: Option<RunDeployment>,
 ) -> SubmitRun {
-    let context = RunContext { namespace: namespace.to_field(), deployment, ..Default::default() };
+    let context = RunContext {
+        namespace: namespace.to_field(),
+        deployment,
+        ..Default::default()
+    };
     harness.expect_run(graph);
-    SubmitRun { context: context.to_bytes().to_vec(), ..harness.submission(id, graph, &[]) }
+    SubmitRun {
+        context: context.to_bytes().to_vec(),
+        ..harness.submission(id, graph, &[])
+    }
 }
 
 fn submit(harness: &mut Harness, namespace: &Namespace, id: &str, graph: &Graph) -> Reply {
@@ -63,18 +75,37 @@ fn deploy(harness: &mut Harness, namespace: &Namespace, name: &str, upstream: &[
         next_time: None,
         objects: None,
     };
-    apply(harness, PipelineChange::Activate(activation).into_command(namespace.clone(), name))
+    apply(
+        harness,
+        PipelineChange::Activate(activation).into_command(namespace.clone(), name),
+    )
 }
 
 #[test]
 fn run_ids_and_request_ids_do_not_collide() {
     let ((mut harness, [ml, etl]), run) = (two_teams(), RunId::new("r"));
     for (number, namespace) in [(1, &ml), (2, &etl), (1, &ml)] {
-        let submit =
-            submission(&mut harness, namespace, "r", &graph(&[task(namespace.as_str())]), None);
-        let reply =
-            apply(&mut harness, Command::Submit(SubmitRun { request: RequestId(7), ..submit }));
-        assert_eq!(reply, Reply::Submitted { run: run.clone(), number: RunNo(number) });
+        let submit = submission(
+            &mut harness,
+            namespace,
+            "r",
+            &graph(&[task(namespace.as_str())]),
+            None,
+        );
+        let reply = apply(
+            &mut harness,
+            Command::Submit(SubmitRun {
+                request: RequestId(7),
+                ..submit
+            }),
+        );
+        assert_eq!(
+            reply,
+            Reply::Submitted {
+                run: run.clone(),
+                number: RunNo(number)
+            }
+        );
     }
     let cancel = |namespace| Command::Cancel {
         namespace,
@@ -99,7 +130,10 @@ fn each_namespace_has_its_own_history() {
     }
     apply(
         &mut harness,
-        Command::Archived { namespace: ml.clone(), runs: vec![RunNo(1), RunNo(2)] },
+        Command::Archived {
+            namespace: ml.clone(),
+            runs: vec![RunNo(1), RunNo(2)],
+        },
     );
     let seen = [&ml, &etl].map(|namespace| {
         let view = harness.state.within(namespace);
@@ -121,7 +155,11 @@ fn staged_payloads_and_their_capacity_are_not_shared() {
     let (digest, total) = (Digest::of(&bytes), bytes.len() as u64);
     let stage = |namespace: &Namespace, digest, total| Command::Stage {
         namespace: namespace.clone(),
-        part: if total == capacity { StagedPart::List } else { StagedPart::Graph },
+        part: if total == capacity {
+            StagedPart::List
+        } else {
+            StagedPart::Graph
+        },
         digest,
         offset: 0,
         total,
@@ -134,14 +172,26 @@ fn staged_payloads_and_their_capacity_are_not_shared() {
     ];
     let replies = harness.apply(commands);
     assert!(
-        matches!(replies[..], [Reply::Done, Reply::Refused(Refusal::Limit(_)), Reply::Done]),
+        matches!(
+            replies[..],
+            [Reply::Done, Reply::Refused(Refusal::Limit(_)), Reply::Done]
+        ),
         "{replies:?}"
     );
     let replies = [etl, ml].map(|namespace| {
         let submit = submission(&mut harness, &namespace, "r", &steps, None);
-        apply(&mut harness, Command::Submit(SubmitRun { graph: Payload::Staged(digest), ..submit }))
+        apply(
+            &mut harness,
+            Command::Submit(SubmitRun {
+                graph: Payload::Staged(digest),
+                ..submit
+            }),
+        )
     });
-    assert!(matches!(replies, [Reply::Refused(Refusal::NotStaged), Reply::Submitted { .. }]));
+    assert!(matches!(
+        replies,
+        [Reply::Refused(Refusal::NotStaged), Reply::Submitted { .. }]
+    ));
 }
 
 #[test]
@@ -149,16 +199,34 @@ fn pools_and_mutexes_are_not_shared() {
     let (mut harness, [ml, etl]) = two_teams();
     apply(
         &mut harness,
-        Command::SetPool { namespace: ml.clone(), name: "db".into(), size: Some(2) },
+        Command::SetPool {
+            namespace: ml.clone(),
+            name: "db".into(),
+            size: Some(2),
+        },
     );
-    submit(&mut harness, &ml, "r", &graph(&[task("a").mutex("m"), task("b").pool("db")]));
-    submit(&mut harness, &etl, "r", &graph(&[task("c").mutex("m"), task("d").pool("db")]));
+    submit(
+        &mut harness,
+        &ml,
+        "r",
+        &graph(&[task("a").mutex("m"), task("b").pool("db")]),
+    );
+    submit(
+        &mut harness,
+        &etl,
+        "r",
+        &graph(&[task("c").mutex("m"), task("d").pool("db")]),
+    );
     let mut paths = harness.running_paths();
     paths.sort_unstable();
     assert_eq!(paths, ["a", "b", "c"]);
     let seen = [&ml, &etl].map(|namespace| {
         let pool = harness.state.within(namespace).pools().remove(0);
-        (pool.occupancy.size, pool.occupancy.holders.len(), pool.waiting)
+        (
+            pool.occupancy.size,
+            pool.occupancy.holders.len(),
+            pool.waiting,
+        )
     });
     assert_eq!(seen, [(Some(2), 1, 0), (None, 0, 1)]);
 }
@@ -167,20 +235,42 @@ fn pools_and_mutexes_are_not_shared() {
 fn a_success_triggers_only_the_pipelines_of_its_namespace() {
     let (mut harness, [ml, etl]) = two_teams();
     for namespace in [&ml, &etl] {
-        assert_eq!(deploy(&mut harness, namespace, "load", &[]), Reply::Created(1));
+        assert_eq!(
+            deploy(&mut harness, namespace, "load", &[]),
+            Reply::Created(1)
+        );
         deploy(&mut harness, namespace, "report", &["load"]);
     }
-    let deployment = RunDeployment { pipeline: "load".into(), version: 1, ..Default::default() };
-    let submit = submission(&mut harness, &ml, "r", &graph(&[task("a")]), Some(deployment));
+    let deployment = RunDeployment {
+        pipeline: "load".into(),
+        version: 1,
+        ..Default::default()
+    };
+    let submit = submission(
+        &mut harness,
+        &ml,
+        "r",
+        &graph(&[task("a")]),
+        Some(deployment),
+    );
     apply(&mut harness, Command::Submit(submit));
     harness.succeed("a", &[]);
-    assert_eq!([&ml, &etl].map(|it| harness.state.within(it).launches().len()), [1, 0]);
+    assert_eq!(
+        [&ml, &etl].map(|it| harness.state.within(it).launches().len()),
+        [1, 0]
+    );
 }
 
 #[test]
 fn a_run_cannot_be_the_child_of_one_in_another_namespace() {
     let (mut harness, [ml, etl]) = two_teams();
-    let step = wait("c", Wait::Run { pipeline: "report".into(), arguments: Vec::new() });
+    let step = wait(
+        "c",
+        Wait::Run {
+            pipeline: "report".into(),
+            arguments: Vec::new(),
+        },
+    );
     submit(&mut harness, &ml, "parent", &graph(&[step]));
     let DecisionKind::Child(request) = harness.state.decision_request(RunNo(1), 0).unwrap().kind
     else {
@@ -192,11 +282,19 @@ fn a_run_cannot_be_the_child_of_one_in_another_namespace() {
             parent: Some(request.parent.clone()),
             ..Default::default()
         };
-        let submit =
-            submission(&mut harness, &namespace, "child", &graph(&[task("a")]), Some(deployment));
+        let submit = submission(
+            &mut harness,
+            &namespace,
+            "child",
+            &graph(&[task("a")]),
+            Some(deployment),
+        );
         apply(&mut harness, Command::Submit(submit))
     });
-    assert_eq!(foreign, Reply::Refused(Refusal::Pipeline(PipelineRefusal::NotDue)));
+    assert_eq!(
+        foreign,
+        Reply::Refused(Refusal::Pipeline(PipelineRefusal::NotDue))
+    );
     assert!(matches!(own, Reply::Submitted { .. }));
 }
 
@@ -211,25 +309,48 @@ fn a_full_outbox_drops_only_its_own_alerts() {
         harness.fail("a");
     }
     let pending = harness.state.alerts().pending_after(0);
-    let alerts = pending.iter().map(|it| (&it.alert.namespace, it.alert.run().unwrap().as_str()));
+    let alerts = pending
+        .iter()
+        .map(|it| (&it.alert.namespace, it.alert.run().unwrap().as_str()));
     assert_eq!(Vec::from_iter(alerts), [(&ml, "a"), (&etl, "c")]);
 }
 
 #[test]
 fn a_namespace_is_removed_after_its_pipelines_and_then_accepts_nothing() {
     let (mut harness, [ml, _]) = two_teams();
-    let remove = Command::Namespace { namespace: ml.clone(), change: NamespaceChange::Remove };
-    let refused = |reason| Reply::Refused(Refusal::Namespace { namespace: ml.clone(), reason });
+    let remove = Command::Namespace {
+        namespace: ml.clone(),
+        change: NamespaceChange::Remove,
+    };
+    let refused = |reason| {
+        Reply::Refused(Refusal::Namespace {
+            namespace: ml.clone(),
+            reason,
+        })
+    };
     apply(
         &mut harness,
-        Command::SetPool { namespace: ml.clone(), name: "db".into(), size: Some(2) },
+        Command::SetPool {
+            namespace: ml.clone(),
+            name: "db".into(),
+            size: Some(2),
+        },
     );
     deploy(&mut harness, &ml, "p", &[]);
-    assert_eq!(apply(&mut harness, remove.clone()), refused(NamespaceRefusal::NotEmpty));
-    apply(&mut harness, PipelineChange::Remove.into_command(ml.clone(), "p"));
+    assert_eq!(
+        apply(&mut harness, remove.clone()),
+        refused(NamespaceRefusal::NotEmpty)
+    );
+    apply(
+        &mut harness,
+        PipelineChange::Remove.into_command(ml.clone(), "p"),
+    );
     assert_eq!(apply(&mut harness, remove), Reply::Done);
     assert_eq!(harness.state.within(&ml).pools(), []);
-    assert_eq!(deploy(&mut harness, &ml, "p", &[]), refused(NamespaceRefusal::NotFound));
+    assert_eq!(
+        deploy(&mut harness, &ml, "p", &[]),
+        refused(NamespaceRefusal::NotFound)
+    );
     assert_eq!(
         submit(&mut harness, &ml, "r", &graph(&[task("a")])),
         refused(NamespaceRefusal::NotFound)

@@ -26,9 +26,16 @@ fn gpu_worker(incarnation_number: u64, gpus: u64) -> WorkerHello {
 
 #[track_caller]
 fn assert_runs_on(harness: &Harness, path: &str, worker: &str) {
-    let lease = harness.state.lease(harness.fence(path)).expect("it is leased");
+    let lease = harness
+        .state
+        .lease(harness.fence(path))
+        .expect("it is leased");
     assert_eq!(
-        &**harness.state.worker(lease.worker).expect("the worker exists").name,
+        &**harness
+            .state
+            .worker(lease.worker)
+            .expect("the worker exists")
+            .name,
         worker,
         "{path}"
     );
@@ -38,19 +45,35 @@ fn assert_runs_on(harness: &Harness, path: &str, worker: &str) {
 fn steps_run_where_their_resources_and_labels_are() {
     let mut harness = with_gpus();
     let gpu_task = |name| task(name).cpus(500).resource("gpus", 1);
-    let steps =
-        [gpu_task("a"), gpu_task("b"), gpu_task("c"), task("d").requires("zone", "a"), task("e")];
+    let steps = [
+        gpu_task("a"),
+        gpu_task("b"),
+        gpu_task("c"),
+        task("d").requires("zone", "a"),
+        task("e"),
+    ];
     let run = harness.submit(&graph(&steps), &[]);
     let mut paths = harness.running_paths();
     paths.sort_unstable();
     assert_eq!(paths, ["a", "b", "d", "e"], "both GPUs are in use");
-    ["a", "b", "d"].iter().for_each(|path| assert_runs_on(&harness, path, "w8"));
-    let none = UnschedulableReason::InsufficientResource { name: "gpus".to_owned(), amount: 0 };
-    let in_use = UnschedulableReason::ResourceInUse { name: "gpus".to_owned(), free: 0 };
+    ["a", "b", "d"]
+        .iter()
+        .for_each(|path| assert_runs_on(&harness, path, "w8"));
+    let none = UnschedulableReason::InsufficientResource {
+        name: "gpus".to_owned(),
+        amount: 0,
+    };
+    let in_use = UnschedulableReason::ResourceInUse {
+        name: "gpus".to_owned(),
+        free: 0,
+    };
     let amounts = vec![("gpus".to_owned(), 1)];
     let expected = WaitReason::Unschedulable {
         cpu_millis: 500,
-        placement: Placement { amounts, ..Placement::default() },
+        placement: Placement {
+            amounts,
+            ..Placement::default()
+        },
         workers: vec![("w7".into(), none), ("w8".into(), in_use)],
     };
     assert_eq!(harness.wait_reasons(run, Some("c"))[0], expected);
@@ -61,7 +84,11 @@ fn steps_run_where_their_resources_and_labels_are() {
 #[test]
 fn a_step_is_unschedulable_until_a_matching_worker_joins() {
     let mut harness = with_gpus();
-    let steps = [task("a"), task("b").resource("gpus", 3), task("c").requires("zone", "b")];
+    let steps = [
+        task("a"),
+        task("b").resource("gpus", 3),
+        task("c").requires("zone", "b"),
+    ];
     let run = harness.submit(&graph(&steps), &[]);
     let unschedulable = |harness: &Harness| {
         let all = unschedulable_steps(&harness.state, run).into_iter();
@@ -79,9 +106,15 @@ fn a_worker_gets_only_steps_that_fit_its_remaining_lifetime() {
     let mut harness = Harness::empty();
     let with_lifetime = |seconds: u64| {
         let resources = vec![(LIFETIME.to_owned(), seconds * 1_000_000)];
-        WorkerHello { resources, ..hello(WorkerId(7), 1, 9) }
+        WorkerHello {
+            resources,
+            ..hello(WorkerId(7), 1, 9)
+        }
     };
-    harness.apply(vec![Command::leader_up(), Command::Hello(with_lifetime(100))]);
+    harness.apply(vec![
+        Command::leader_up(),
+        Command::Hello(with_lifetime(100)),
+    ]);
     let limited = |seconds: &[u64]| {
         let steps: Vec<_> = seconds.iter().map(|it| task(&format!("{it}s"))).collect();
         let mut graph = graph(&steps);
@@ -93,22 +126,40 @@ fn a_worker_gets_only_steps_that_fit_its_remaining_lifetime() {
     let run = harness.submit(&limited(&[0, 50, 100, 101]), &[]);
     let mut paths = harness.running_paths();
     paths.sort_unstable();
-    assert_eq!(paths, ["0s", "100s", "50s"], "a step without a time limit fits");
+    assert_eq!(
+        paths,
+        ["0s", "100s", "50s"],
+        "a step without a time limit fits"
+    );
     let WaitReason::Unschedulable { workers, .. } = &harness.wait_reasons(run, Some("101s"))[0]
     else {
         panic!("it fits")
     };
-    assert_eq!(workers[0].1, UnschedulableReason::Terminating { remaining: Span::from_secs(100) });
+    assert_eq!(
+        workers[0].1,
+        UnschedulableReason::Terminating {
+            remaining: Span::from_secs(100)
+        }
+    );
     harness.time += 60_000_000;
     // Reconnecting does not extend its lifetime.
     harness.apply(vec![Command::Hello(with_lifetime(100))]);
     let run = harness.submit(&limited(&[30, 50]), &[]);
-    assert!(harness.running_paths().contains(&"30s"), "{:?}", harness.running_paths());
+    assert!(
+        harness.running_paths().contains(&"30s"),
+        "{:?}",
+        harness.running_paths()
+    );
     let WaitReason::Unschedulable { workers, .. } = &harness.wait_reasons(run, Some("50s"))[0]
     else {
         panic!("it fits")
     };
-    assert_eq!(workers[0].1, UnschedulableReason::Terminating { remaining: Span::from_secs(40) });
+    assert_eq!(
+        workers[0].1,
+        UnschedulableReason::Terminating {
+            remaining: Span::from_secs(40)
+        }
+    );
     harness.apply(vec![Command::Hello(hello(WorkerId(8), 1, 1))]);
     harness.settle();
     assert_runs_on(&harness, "50s", "w8");
@@ -139,11 +190,19 @@ fn runs_of_one_priority_share_the_workers() {
     harness.submit(&graph(&many), &[]);
     harness.submit(&graph(&["b1", "b2"].map(gpu_task)), &[]);
     let mut served = Vec::new();
-    while let Some(first) = harness.running_paths().first().map(|path| (*path).to_owned()) {
+    while let Some(first) = harness
+        .running_paths()
+        .first()
+        .map(|path| (*path).to_owned())
+    {
         harness.succeed(&first, &[]);
         served.push(first);
     }
-    assert_eq!(served, ["a1", "a2", "b1", "a3", "b2", "a4", "a5"], "they take turns");
+    assert_eq!(
+        served,
+        ["a1", "a2", "b1", "a3", "b2", "a4", "a5"],
+        "they take turns"
+    );
 }
 
 #[test]
@@ -172,25 +231,44 @@ fn waiting_steps_are_counted_by_requirement() {
     }
     harness.submit(&graph, &[]);
     let demands = harness.state.demand();
-    let demands: Vec<_> =
-        demands.iter().map(|it| (it.steps, it.cpu_millis, it.time_limit)).collect();
+    let demands: Vec<_> = demands
+        .iter()
+        .map(|it| (it.steps, it.cpu_millis, it.time_limit))
+        .collect();
     let limit = Some(Span::from_secs(7));
-    assert_eq!(demands, [(4, 1, None), (1, 1_000, limit), (1, 9_000, None)], "6 CPUs exist");
+    assert_eq!(
+        demands,
+        [(4, 1, None), (1, 1_000, limit), (1, 9_000, None)],
+        "6 CPUs exist"
+    );
     let demand = &harness.state.demand()[0];
     assert_eq!(demand.placement.amounts, [("gpus".to_owned(), 3)]);
     assert_eq!(
         demand.workers,
-        UnavailableWorkers { undersized: 2, ..UnavailableWorkers::default() }
+        UnavailableWorkers {
+            undersized: 2,
+            ..UnavailableWorkers::default()
+        }
     );
     assert_eq!(
         harness.state.demand()[1].workers,
-        UnavailableWorkers { busy: 2, ..UnavailableWorkers::default() }
+        UnavailableWorkers {
+            busy: 2,
+            ..UnavailableWorkers::default()
+        }
     );
-    harness.apply(vec![Command::Drain { worker: WorkerId(8), enabled: true }]);
+    harness.apply(vec![Command::Drain {
+        worker: WorkerId(8),
+        enabled: true,
+    }]);
     let workers = harness.state.demand()[1].workers;
     assert_eq!(
         workers,
-        UnavailableWorkers { busy: 1, draining: 1, ..UnavailableWorkers::default() }
+        UnavailableWorkers {
+            busy: 1,
+            draining: 1,
+            ..UnavailableWorkers::default()
+        }
     );
 }
 

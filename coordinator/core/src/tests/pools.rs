@@ -23,17 +23,35 @@ fn set_pool(harness: &mut Harness, size: Option<u32>) {
 }
 
 fn waits_for(pool: PoolId, size: Option<u32>, holders: &[&str]) -> WaitReason {
-    let (used, holders) = (holders.len() as u32, holders.iter().map(|it| it.to_string()).collect());
-    WaitReason::Pool { pool, attempt: 1, occupancy: Some(PoolOccupancy { size, used, holders }) }
+    let (used, holders) = (
+        holders.len() as u32,
+        holders.iter().map(|it| it.to_string()).collect(),
+    );
+    WaitReason::Pool {
+        pool,
+        attempt: 1,
+        occupancy: Some(PoolOccupancy {
+            size,
+            used,
+            holders,
+        }),
+    }
 }
 
 #[test]
 fn only_one_of_two_removals_succeeds() {
     let mut harness = Harness::new(1);
     set_pool(&mut harness, Some(1));
-    let remove = Command::SetPool { namespace: Namespace::DEFAULT, name: "db".into(), size: None };
+    let remove = Command::SetPool {
+        namespace: Namespace::DEFAULT,
+        name: "db".into(),
+        size: None,
+    };
     let refused = Reply::Refused(Refusal::NoSuchPool { name: "db".into() });
-    assert_eq!(harness.apply(vec![remove.clone(), remove]), [Reply::Done, refused]);
+    assert_eq!(
+        harness.apply(vec![remove.clone(), remove]),
+        [Reply::Done, refused]
+    );
 }
 
 #[test]
@@ -76,8 +94,14 @@ fn a_pool_follows_its_size_without_stopping_trials() {
     let mut harness = Harness::new(8);
     let steps = graph(&["a", "b", "c", "d"].map(|name| task(name).pool("db")));
     let run = harness.submit(&steps, &[]);
-    assert_eq!(harness.state.within_default().undefined_pools(&steps), ["db"]);
-    assert_eq!(harness.wait_reasons(run, Some("a"))[0], waits_for(PoolId::pool("db"), None, &[]));
+    assert_eq!(
+        harness.state.within_default().undefined_pools(&steps),
+        ["db"]
+    );
+    assert_eq!(
+        harness.wait_reasons(run, Some("a"))[0],
+        waits_for(PoolId::pool("db"), None, &[])
+    );
 
     set_pool(&mut harness, Some(2));
     let full = waits_for(PoolId::pool("db"), Some(2), &["run-1/a", "run-1/b"]);
@@ -98,7 +122,10 @@ fn a_pool_follows_its_size_without_stopping_trials() {
 fn only_steps_with_a_free_slot_are_demand() {
     let mut harness = Harness::new(1);
     set_pool(&mut harness, Some(3));
-    harness.submit(&graph(&["a", "b", "c", "d", "e"].map(|name| task(name).pool("db"))), &[]);
+    harness.submit(
+        &graph(&["a", "b", "c", "d", "e"].map(|name| task(name).pool("db"))),
+        &[],
+    );
     assert_eq!(harness.state.demand()[0].steps, 2);
     set_pool(&mut harness, Some(1));
     assert_eq!(harness.state.demand(), []);
@@ -122,5 +149,8 @@ fn a_lease_is_reacquired_only_with_a_free_slot() {
     lose_worker(&mut harness, 1);
     set_pool(&mut harness, Some(1));
     assert_eq!(reconnect(&mut harness, 1, &[a.0, b.0]), [b]);
-    assert_eq!(harness.state.within_default().pools()[0].occupancy.holders, ["run-1/a"]);
+    assert_eq!(
+        harness.state.within_default().pools()[0].occupancy.holders,
+        ["run-1/a"]
+    );
 }

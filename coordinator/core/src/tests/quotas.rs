@@ -19,14 +19,19 @@ pub fn named(name: &str) -> Namespace {
 }
 
 pub fn context_in(namespace: &str) -> Vec<u8> {
-    RunContext { namespace: named(namespace).to_field(), ..RunContext::default() }
-        .to_bytes()
-        .to_vec()
+    RunContext {
+        namespace: named(namespace).to_field(),
+        ..RunContext::default()
+    }
+    .to_bytes()
+    .to_vec()
 }
 
 /// Independent steps named `s0`, `s1` and so on, which are never prefetched.
 pub fn many(count: u32, adjust: impl Fn(Step) -> Step) -> Vec<Step> {
-    (0..count).map(|index| adjust(task(&format!("s{index}")).non_idempotent())).collect()
+    (0..count)
+        .map(|index| adjust(task(&format!("s{index}")).non_idempotent()))
+        .collect()
 }
 
 impl Harness {
@@ -35,8 +40,12 @@ impl Harness {
         name: &str,
         change: NamespaceChange,
     ) -> Result<(), NamespaceRefusal> {
-        let reply =
-            self.apply(vec![Command::Namespace { namespace: named(name), change }]).remove(0);
+        let reply = self
+            .apply(vec![Command::Namespace {
+                namespace: named(name),
+                change,
+            }])
+            .remove(0);
         self.settle();
         match reply {
             Reply::Done => Ok(()),
@@ -48,8 +57,13 @@ impl Harness {
     /// Changes the settings of a namespace, and creates it if necessary.
     pub fn configure(&mut self, name: &str, settings: &[NamespaceSetting]) {
         let exists = self.state.namespaces().get(&named(name)).is_some();
-        let change = if exists { NamespaceChange::Update } else { NamespaceChange::Create };
-        self.change_namespace(name, change(settings.to_vec())).unwrap();
+        let change = if exists {
+            NamespaceChange::Update
+        } else {
+            NamespaceChange::Create
+        };
+        self.change_namespace(name, change(settings.to_vec()))
+            .unwrap();
     }
 
     pub fn submit_to(&mut self, namespace: &str, steps: &[Step]) -> RunNo {
@@ -58,13 +72,19 @@ impl Harness {
         let mut submit = self.submission(&format!("run-{number}"), &graph(steps), &[]);
         submit.context = context_in(namespace);
         let replies = self.apply(vec![Command::Submit(submit)]);
-        assert!(matches!(replies[..], [Reply::Submitted { .. }]), "{replies:?}");
+        assert!(
+            matches!(replies[..], [Reply::Submitted { .. }]),
+            "{replies:?}"
+        );
         self.settle();
         number
     }
 
     pub fn leases_in(&self, namespace: &str) -> usize {
-        self.running.values().filter(|start| start.name.namespace.as_str() == namespace).count()
+        self.running
+            .values()
+            .filter(|start| start.name.namespace.as_str() == namespace)
+            .count()
     }
 }
 
@@ -72,7 +92,10 @@ impl Harness {
 pub fn with_large_worker() -> Harness {
     let resources = vec![("gpus".to_owned(), 8), ("memory".to_owned(), 8 << 30)];
     let mut harness = Harness::new(8);
-    harness.apply(vec![Command::Hello(WorkerHello { resources, ..hello(WORKER, 1, 8) })]);
+    harness.apply(vec![Command::Hello(WorkerHello {
+        resources,
+        ..hello(WORKER, 1, 8)
+    })]);
     harness
 }
 
@@ -85,7 +108,11 @@ fn only_an_empty_namespace_is_removed_and_its_name_is_not_reused() {
         ("ml", Create(vec![]), Ok(())),
         ("ml", Create(vec![]), Err(NamespaceRefusal::Exists)),
         ("ml", Remove, Ok(())),
-        ("ml", Update(vec![Weight(2)]), Err(NamespaceRefusal::NotFound)),
+        (
+            "ml",
+            Update(vec![Weight(2)]),
+            Err(NamespaceRefusal::NotFound),
+        ),
         ("ml", Create(vec![]), Err(NamespaceRefusal::WasRemoved)),
         ("default", Remove, Err(NamespaceRefusal::IsDefault)),
         ("busy", Remove, Err(NamespaceRefusal::NotEmpty)),
@@ -122,7 +149,11 @@ fn steps_beyond_the_quota_are_no_demand_for_workers() {
     for _ in 0..2 {
         harness.submit_to("ml", &many(9, |step| step));
     }
-    let demand = harness.state.demand().into_iter().map(|it| (it.namespace, it.steps));
+    let demand = harness
+        .state
+        .demand()
+        .into_iter()
+        .map(|it| (it.namespace, it.steps));
     assert_eq!(Vec::from_iter(demand), [(named("ml"), 3)]);
 }
 
@@ -156,7 +187,11 @@ fn a_retry_with_more_memory_stays_within_the_quota() {
     let mut harness = with_large_worker();
     harness.configure("ml", &[Memory(Some(3 << 30))]);
     harness.submit_to("ml", &[task("a").resource("memory", 2 << 30).attempts(2)]);
-    harness.finish(harness.fence("a"), TrialStatus::Failed(ExitReason::OutOfMemory), &[]);
+    harness.finish(
+        harness.fence("a"),
+        TrialStatus::Failed(ExitReason::OutOfMemory),
+        &[],
+    );
     assert_eq!(harness.state.namespace_statuses()[1].used.memory, 3 << 30);
 }
 
@@ -167,11 +202,21 @@ fn runs_beyond_the_quota_start_in_order() {
     let [_, b, _, d] = ["a", "b", "c", "d"].map(|name| harness.submit_to("default", &[task(name)]));
     let reasons = harness.wait_reasons(d, None);
     assert!(
-        matches!(reasons[..], [WaitReason::RunQuota { limit: 1, ahead: 2, .. }]),
+        matches!(
+            reasons[..],
+            [WaitReason::RunQuota {
+                limit: 1,
+                ahead: 2,
+                ..
+            }]
+        ),
         "{reasons:?}"
     );
     harness.cancel(b);
-    assert_eq!((harness.run_result(b), harness.running_paths()), ("run ⊘", vec!["a"]));
+    assert_eq!(
+        (harness.run_result(b), harness.running_paths()),
+        ("run ⊘", vec!["a"])
+    );
     harness.succeed("a", &[]);
     assert_eq!(harness.running_paths(), ["c"]);
     harness.configure("default", &[LiveRuns(Some(2))]);
@@ -189,7 +234,10 @@ fn worker_reasons(harness: &Harness, run: RunNo) -> Vec<UnschedulableReason> {
 fn a_dedicated_worker_does_not_exist_for_other_namespaces() {
     let mut harness = Harness::new(2);
     let namespaces = NamespaceSet::single(named("ml"));
-    harness.apply(vec![Command::Hello(WorkerHello { namespaces, ..hello(WORKER, 1, 2) })]);
+    harness.apply(vec![Command::Hello(WorkerHello {
+        namespaces,
+        ..hello(WORKER, 1, 2)
+    })]);
     let run = harness.submit_to("etl", &[task("a")]);
     harness.submit_to("ml", &[task("b")]);
     assert_eq!(harness.running_paths(), ["b"]);
@@ -202,16 +250,25 @@ fn a_dedicated_worker_does_not_exist_for_other_namespaces() {
 fn a_shared_worker_reveals_neither_secrets_nor_faults_of_other_namespaces() {
     let mut harness = Harness::new(0);
     let labels = vec![("secret/KEY".to_owned(), "for:ml".to_owned())];
-    let worker = WorkerHello { labels, ..hello(WorkerId(8), 1, 2) };
+    let worker = WorkerHello {
+        labels,
+        ..hello(WorkerId(8), 1, 2)
+    };
     harness.apply(vec![Command::Hello(worker.clone())]);
     let step = [task("a").requires("secret/KEY", "yes")];
     let [run, _] = ["etl", "ml"].map(|namespace| harness.submit_to(namespace, &step));
     assert_eq!((harness.leases_in("etl"), harness.leases_in("ml")), (0, 1));
-    let missing = UnschedulableReason::LabelMismatch { key: "secret/KEY".to_owned(), value: None };
+    let missing = UnschedulableReason::LabelMismatch {
+        key: "secret/KEY".to_owned(),
+        value: None,
+    };
     assert_eq!(worker_reasons(&harness, run)[1], missing);
 
     let unhealthy_reason = Some("cannot write namespaces/ml/canary".to_owned());
-    harness.apply(vec![Command::Hello(WorkerHello { unhealthy_reason, ..worker })]);
+    harness.apply(vec![Command::Hello(WorkerHello {
+        unhealthy_reason,
+        ..worker
+    })]);
     let run = harness.submit_to("etl", &[task("a")]);
     let fault = worker_reasons(&harness, run).remove(1);
     assert!(

@@ -1,5 +1,8 @@
 //! Random pipelines, run in random order with injected faults, compared with the model.
-#![allow(clippy::disallowed_methods, reason = "the number of seeds comes from the environment")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the number of seeds comes from the environment"
+)]
 
 use std::collections::BTreeMap;
 
@@ -21,9 +24,15 @@ use crate::command::Command;
 use crate::ruleset::Ruleset;
 
 /// Number of seeds; `DAGMAR_TEST_SEEDS` asks for more.
-#[allow(clippy::disallowed_methods, reason = "the number of seeds comes from the environment")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the number of seeds comes from the environment"
+)]
 pub fn seeds() -> u64 {
-    std::env::var("DAGMAR_TEST_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(15)
+    std::env::var("DAGMAR_TEST_SEEDS")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(15)
 }
 
 pub struct Rng(pub u64);
@@ -46,8 +55,9 @@ pub fn random_steps(rng: &mut Rng, depth: u32) -> Vec<Step> {
     for chain in 0..chains {
         let earlier: Vec<String> = steps.iter().map(|step| step.name.clone()).collect();
         let length = 1 + rng.below(4) as usize;
-        let names: Vec<String> =
-            (0..length).map(|position| format!("c{chain}s{position}")).collect();
+        let names: Vec<String> = (0..length)
+            .map(|position| format!("c{chain}s{position}"))
+            .collect();
         for (position, name) in names.iter().enumerate() {
             let mut step = random_step(rng, name, depth);
             let later = &names[position + 1..];
@@ -82,7 +92,11 @@ pub fn random_steps(rng: &mut Rng, depth: u32) -> Vec<Step> {
     for when in ["always()", "failure()"] {
         if rng.chance(15) {
             let step = random_step(rng, when, depth).when(when);
-            steps.push(if rng.chance(20) { step.next("fail") } else { step });
+            steps.push(if rng.chance(20) {
+                step.next("fail")
+            } else {
+                step
+            });
         }
     }
     // If `next` and `on_failure` lead to one step, only `next` is kept.
@@ -100,12 +114,28 @@ fn random_step(rng: &mut Rng, name: &str, depth: u32) -> Step {
         2 | 3 if depth < 2 => {
             let list = ["xs", "ys", "none", "absent", "out1"][rng.below(5) as usize];
             let step = map(name, list, &random_steps(rng, depth + 1));
-            let step = if rng.chance(15) { step.with_matrix() } else { step };
+            let step = if rng.chance(15) {
+                step.with_matrix()
+            } else {
+                step
+            };
             let step = if rng.chance(20) { step.batch(2) } else { step };
             let max = [Some(1), None][rng.below(2) as usize];
-            let step = if rng.chance(40) { step.allow_failures(max) } else { step };
-            let step = if rng.chance(30) { step.with_reducer() } else { step };
-            if rng.chance(30) { step.max_parallel(1 + rng.below(2) as u32) } else { step }
+            let step = if rng.chance(40) {
+                step.allow_failures(max)
+            } else {
+                step
+            };
+            let step = if rng.chance(30) {
+                step.with_reducer()
+            } else {
+                step
+            };
+            if rng.chance(30) {
+                step.max_parallel(1 + rng.below(2) as u32)
+            } else {
+                step
+            }
         }
         4 | 5 if depth < 2 => random_composite(rng, name, depth),
         _ => {
@@ -131,29 +161,59 @@ fn random_composite(rng: &mut Rng, name: &str, depth: u32) -> Step {
     let second = random_steps(rng, depth + 1);
     let parameter = ["word", "flag", "absent", "out2"][rng.below(4) as usize].to_owned();
     match rng.below(4) {
-        0 => composite(name, Mode::Parallel, &[("left", &first), ("right", &second)]),
+        0 => composite(
+            name,
+            Mode::Parallel,
+            &[("left", &first), ("right", &second)],
+        ),
         1 => {
-            let value = StepArgument::Value { name: "given".into(), value: Value::infer("7") };
-            let from = StepArgument::Parameter { name: "out0".into(), from: parameter };
-            let with = if rng.chance(50) { vec![value] } else { vec![value, from] };
+            let value = StepArgument::Value {
+                name: "given".into(),
+                value: Value::infer("7"),
+            };
+            let from = StepArgument::Parameter {
+                name: "out0".into(),
+                from: parameter,
+            };
+            let with = if rng.chance(50) {
+                vec![value]
+            } else {
+                vec![value, from]
+            };
             composite(name, Mode::Nested { with }, &[("", &first)])
         }
         2 => {
             let last = if rng.chance(50) { "default" } else { "true" };
-            composite(name, Mode::Conditional { parameter }, &[("two", &first), (last, &second)])
+            composite(
+                name,
+                Mode::Conditional { parameter },
+                &[("two", &first), (last, &second)],
+            )
         }
         _ => {
             let max_iterations = 1 + rng.below(3) as u32;
-            composite(name, Mode::Loop { max_iterations, break_on: "out1".into() }, &[("", &first)])
+            composite(
+                name,
+                Mode::Loop {
+                    max_iterations,
+                    break_on: "out1".into(),
+                },
+                &[("", &first)],
+            )
         }
     }
 }
 
 /// The number of failing attempts of a path, and its outputs once one succeeds.
 fn task_outcome(seed: u64, path: &str) -> (u32, Vec<(String, String)>) {
-    let mut rng =
-        Rng(path.bytes().fold(seed << 20, |hash, byte| Fence(hash ^ u64::from(byte)).hash()));
-    let failing = if rng.chance(30) { rng.below(4) as u32 } else { 0 };
+    let mut rng = Rng(path.bytes().fold(seed << 20, |hash, byte| {
+        Fence(hash ^ u64::from(byte)).hash()
+    }));
+    let failing = if rng.chance(30) {
+        rng.below(4) as u32
+    } else {
+        0
+    };
     let mut writes = BTreeMap::new();
     for _ in 0..rng.below(3) {
         let tilde = if rng.chance(30) { "~" } else { "" };
@@ -165,7 +225,9 @@ fn task_outcome(seed: u64, path: &str) -> (u32, Vec<(String, String)>) {
         };
         writes.insert(format!("out{name}"), (tilde, value));
     }
-    let writes = writes.into_iter().map(|(name, (tilde, value))| (format!("{tilde}{name}"), value));
+    let writes = writes
+        .into_iter()
+        .map(|(name, (tilde, value))| (format!("{tilde}{name}"), value));
     (failing, writes.collect())
 }
 
@@ -189,7 +251,10 @@ pub fn with_model_result(
     let attempts: BTreeMap<String, u32> = attempts_by_name(graph);
     let outcome_of = |path: &str| {
         let (failing, writes) = task_outcome(seed, path);
-        let step: String = path.split('.').filter(|part| part.parse::<u32>().is_err()).collect();
+        let step: String = path
+            .split('.')
+            .filter(|part| part.parse::<u32>().is_err())
+            .collect();
         let values = writes.into_iter().map(|(name, value)| {
             let is_list = !name.starts_with('~');
             (name.trim_start_matches('~').to_owned(), (value, is_list))
@@ -202,8 +267,10 @@ pub fn with_model_result(
         results: BTreeMap::new(),
         inputs: BTreeMap::new(),
     };
-    let visible =
-        PARAMETERS.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
+    let visible = PARAMETERS
+        .iter()
+        .map(|(name, value)| (name.to_string(), value.to_string()))
+        .collect();
     let (succeeds, outputs) = model.run_frame(SectionNo(0), &visible, &[]);
     check(succeeds, outputs, model);
 }
@@ -227,7 +294,9 @@ fn attempts_by_name(graph: &Graph) -> BTreeMap<String, u32> {
 pub fn random_event(harness: &mut Harness, rng: &mut Rng, seed: u64) {
     let running: Vec<Fence> = harness.running.keys().copied().collect();
     // The run is paused occasionally, and resumed once nothing is running.
-    let is_paused = Fence(harness.state.last_applied().0 ^ seed << 20).hash().is_multiple_of(40);
+    let is_paused = Fence(harness.state.last_applied().0 ^ seed << 20)
+        .hash()
+        .is_multiple_of(40);
     if is_paused || running.is_empty() {
         harness.pause(RunNo(1), (!running.is_empty()).then_some("anna"));
     }
@@ -248,9 +317,16 @@ pub fn random_event(harness: &mut Harness, rng: &mut Rng, seed: u64) {
     let start = &harness.running[&fence];
     let (failing, writes) = task_outcome(seed, &start.name.path);
     if start.name.attempt <= failing {
-        harness.finish(fence, TrialStatus::Failed(ExitReason::Code(3)), &[("lost", "1")]);
+        harness.finish(
+            fence,
+            TrialStatus::Failed(ExitReason::Code(3)),
+            &[("lost", "1")],
+        );
     } else {
-        let writes: Vec<_> = writes.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
+        let writes: Vec<_> = writes
+            .iter()
+            .map(|(n, v)| (n.as_str(), v.as_str()))
+            .collect();
         harness.finish(fence, TrialStatus::Succeeded, &writes);
     }
 }
@@ -263,7 +339,9 @@ fn run_seed(seed: u64, ruleset: Ruleset) {
     while !harness.ended.contains_key(&run) {
         random_event(&mut harness, &mut rng, seed);
     }
-    records(&harness, run).iter().for_each(|record| check_parameters(&harness, record, seed));
+    records(&harness, run)
+        .iter()
+        .for_each(|record| check_parameters(&harness, record, seed));
     with_model_result(&graph, seed, false, |succeeds, outputs, model| {
         check_against_model(&harness, run, seed, succeeds, outputs, &model);
     });
@@ -272,7 +350,11 @@ fn run_seed(seed: u64, ruleset: Ruleset) {
 /// Every step of the run, with ranges of items expanded.
 pub fn records(harness: &Harness, run: RunNo) -> Vec<NodeRecord> {
     let mut records = Vec::new();
-    for entry in harness.state.node_records(run).expect("the run is not archived") {
+    for entry in harness
+        .state
+        .node_records(run)
+        .expect("the run is not archived")
+    {
         let spread = record::unfold::<()>(entry, &mut |entry| {
             if let record::RunLogEntry::Node(node) = entry {
                 records.push(node);
@@ -293,19 +375,33 @@ pub fn check_against_model(
     model: &Model<'_>,
 ) {
     for (path, inputs) in &harness.inputs {
-        assert_eq!(Some(inputs), model.inputs.get(path), "seed {seed}: what {path} sees");
+        assert_eq!(
+            Some(inputs),
+            model.inputs.get(path),
+            "seed {seed}: what {path} sees"
+        );
     }
-    let status = if succeeds { RunStatus::Succeeded } else { RunStatus::Failed };
+    let status = if succeeds {
+        RunStatus::Succeeded
+    } else {
+        RunStatus::Failed
+    };
     assert_eq!(harness.ended[&run], status, "seed {seed}");
     let mut actual = BTreeMap::new();
     for record in records(harness, run) {
-        let outputs = record.outputs.iter().filter(|(name, _)| !OutputKind::of(name).is_log_only());
+        let outputs = record
+            .outputs
+            .iter()
+            .filter(|(name, _)| !OutputKind::of(name).is_log_only());
         let outputs = outputs.map(|(name, value)| (name.to_string(), value.raw_json().to_owned()));
         let outputs: BTreeMap<_, _> = outputs.collect();
         actual.insert(record.path.to_string(), (record.status, outputs));
     }
     let plain = |values: Values| -> BTreeMap<String, String> {
-        values.into_iter().map(|(name, (value, _))| (name, value)).collect()
+        values
+            .into_iter()
+            .map(|(name, (value, _))| (name, value))
+            .collect()
     };
     let ends: BTreeMap<_, _> = model
         .results
@@ -313,11 +409,18 @@ pub fn check_against_model(
         .map(|(path, (end, written))| (path.clone(), (*end, plain(written.clone()))))
         .collect();
     assert_eq!(actual, ends, "seed {seed}");
-    let record = harness.state.run(run).expect("the run is not archived").record();
+    let record = harness
+        .state
+        .run(run)
+        .expect("the run is not archived")
+        .record();
     let at_end = record.final_parameters.iter();
-    let at_end: BTreeMap<_, _> =
-        at_end.map(|(name, value)| (name.to_string(), value.raw_json().to_owned())).collect();
-    let parameters = PARAMETERS.iter().map(|(name, value)| (name.to_string(), value.to_string()));
+    let at_end: BTreeMap<_, _> = at_end
+        .map(|(name, value)| (name.to_string(), value.raw_json().to_owned()))
+        .collect();
+    let parameters = PARAMETERS
+        .iter()
+        .map(|(name, value)| (name.to_string(), value.to_string()));
     let expected: BTreeMap<_, _> = parameters.chain(plain(written)).collect();
     assert_eq!(at_end, expected, "seed {seed}");
     assert_eq!(record.counts.total(), actual.len() as u64, "seed {seed}");
@@ -326,21 +429,36 @@ pub fn check_against_model(
 /// Checks that the record of each attempt holds what its process saw, except initial values and
 /// items, which the labels of frames show.
 fn check_parameters(harness: &Harness, record: &NodeRecord, seed: u64) {
-    let Some(inputs) = harness.inputs.get(&*record.path) else { return };
+    let Some(inputs) = harness.inputs.get(&*record.path) else {
+        return;
+    };
     let is_omitted = |name: &str| {
         let initial = PARAMETERS.iter().any(|(parameter, _)| *parameter == name);
         initial || ["x", "i", "a", "b"].contains(&name)
     };
     for attempt in &record.attempts {
-        let reported: BTreeMap<&str, &str> =
-            attempt.parameters.iter().map(|(name, value)| (&**name, value.raw_json())).collect();
+        let reported: BTreeMap<&str, &str> = attempt
+            .parameters
+            .iter()
+            .map(|(name, value)| (&**name, value.raw_json()))
+            .collect();
         for (name, value) in &reported {
             let actual = inputs.get(*name).map(String::as_str);
-            assert_eq!(actual, Some(*value), "seed {seed}: {name} at {}", record.path);
+            assert_eq!(
+                actual,
+                Some(*value),
+                "seed {seed}: {name} at {}",
+                record.path
+            );
         }
-        let missing =
-            inputs.keys().find(|name| !is_omitted(name) && !reported.contains_key(&***name));
-        assert_eq!(missing, None, "seed {seed}: unrecorded input of {}", record.path);
+        let missing = inputs
+            .keys()
+            .find(|name| !is_omitted(name) && !reported.contains_key(&***name));
+        assert_eq!(
+            missing, None,
+            "seed {seed}: unrecorded input of {}",
+            record.path
+        );
     }
 }
 
@@ -356,7 +474,13 @@ fn random_pipelines_match_the_model() {
 fn throttling_changes_no_result() {
     for seed in 0..seeds() {
         let run_open_steps = [1, 8, 30][seed as usize % 3];
-        run_seed(seed, Ruleset { run_open_steps, ..Ruleset::current() });
+        run_seed(
+            seed,
+            Ruleset {
+                run_open_steps,
+                ..Ruleset::current()
+            },
+        );
     }
 }
 
@@ -366,12 +490,19 @@ fn a_run_ends_wherever_it_meets_the_state_limit() {
     for seed in 0..seeds() {
         let mut rng = Rng(seed << 32);
         let graph = graph(&[map("outer", "xs", &random_steps(&mut rng, 0))]);
-        let ruleset = Ruleset { run_open_steps: 8, ..Ruleset::current() };
+        let ruleset = Ruleset {
+            run_open_steps: 8,
+            ..Ruleset::current()
+        };
         let mut harness = Harness::with_ruleset(3, ruleset);
         let run = harness.submit(&graph, &PARAMETERS);
         // Half of the runs are abandoned as soon as they grow after their stop.
         let footprint = harness.state.footprint(&Namespace::DEFAULT);
-        let limit = if seed % 2 == 0 { footprint + rng.below(20_000) } else { 1_000 };
+        let limit = if seed % 2 == 0 {
+            footprint + rng.below(20_000)
+        } else {
+            1_000
+        };
         harness.change_ruleset(|ruleset| *ruleset = ruleset.clone().with_state_limit(limit));
 
         while !harness.ended.contains_key(&run) {
@@ -391,7 +522,10 @@ fn check_same_run_log(harness: &mut Harness, run: RunNo, seed: u64) {
     let restored =
         State::restore(snapshot(&mut harness.state)).expect("a snapshot can be restored");
     let reported = |state: &State| -> Vec<record::RunLogEntry> {
-        state.node_records(run).expect("the run is not archived").collect()
+        state
+            .node_records(run)
+            .expect("the run is not archived")
+            .collect()
     };
     let (original_entry, restored_entry) = (reported(&harness.state), reported(&restored));
     for (original_entry, restored_entry) in original_entry.iter().zip(&restored_entry) {
@@ -453,7 +587,10 @@ fn a_cancelled_run_ends_and_starts_nothing_more() {
         while !harness.ended.contains_key(&run) {
             // A finalizer can have failed an attempt before the cancel, and wait for the next.
             if harness.running.is_empty() {
-                let deadline = harness.state.next_deadline().expect("the run waits for something");
+                let deadline = harness
+                    .state
+                    .next_deadline()
+                    .expect("the run waits for something");
                 harness.time = harness.time.max(deadline.0);
                 harness.apply(vec![Command::Continue]);
                 harness.settle();
@@ -468,8 +605,14 @@ fn a_cancelled_run_ends_and_starts_nothing_more() {
                 // decides.
                 let is_finalizer =
                     path.split('.').find(|it| it.ends_with("()")) == Some("always()");
-                assert!(is_finalizer || is_first, "seed {seed}: {path} started after the cancel");
-                assert!(is_finalizer != harness.cancels.contains(fence), "seed {seed}: {path}");
+                assert!(
+                    is_finalizer || is_first,
+                    "seed {seed}: {path} started after the cancel"
+                );
+                assert!(
+                    is_finalizer != harness.cancels.contains(fence),
+                    "seed {seed}: {path}"
+                );
                 match rng.below(3) {
                     0 if !is_finalizer => harness.return_lease(*fence),
                     1 => harness.finish(*fence, TrialStatus::Failed(ExitReason::Code(1)), &[]),
@@ -478,7 +621,11 @@ fn a_cancelled_run_ends_and_starts_nothing_more() {
             }
             is_first = false;
         }
-        assert_eq!(harness.ended.get(&run), Some(&RunStatus::Cancelled), "seed {seed}");
+        assert_eq!(
+            harness.ended.get(&run),
+            Some(&RunStatus::Cancelled),
+            "seed {seed}"
+        );
         assert_eq!(harness.state.next_deadline(), None, "seed {seed}");
     }
 }

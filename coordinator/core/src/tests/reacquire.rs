@@ -25,7 +25,11 @@ pub(super) fn lose_worker(harness: &mut Harness, session: u64) {
     harness.apply(vec![Command::WorkerSuspended { worker, session }]);
     harness.time += LOST_AFTER.0;
     let (started, unsent) = (vec![Fence(1)], vec![]);
-    harness.apply(vec![Command::WorkerLost { worker, started, unsent }]);
+    harness.apply(vec![Command::WorkerLost {
+        worker,
+        started,
+        unsent,
+    }]);
     assert_eq!(usage(harness, 0), (0, 0));
 }
 
@@ -33,16 +37,28 @@ pub(super) fn lose_worker(harness: &mut Harness, session: u64) {
 pub(super) fn reconnect(harness: &mut Harness, incarnation: u64, running: &[u64]) -> Vec<Fence> {
     let reacquire = running.iter().copied().map(Fence).collect();
     let (incarnation, session) = (nth_incarnation(incarnation), Session(9));
-    harness.apply(vec![Command::WorkerReady { worker: WORKER, incarnation, session, reacquire }]);
-    let kills = harness.applied.effects.iter().filter_map(|effect| match effect {
-        Effect::Kill { fence, .. } => Some(*fence),
-        _ => None,
-    });
+    harness.apply(vec![Command::WorkerReady {
+        worker: WORKER,
+        incarnation,
+        session,
+        reacquire,
+    }]);
+    let kills = harness
+        .applied
+        .effects
+        .iter()
+        .filter_map(|effect| match effect {
+            Effect::Kill { fence, .. } => Some(*fence),
+            _ => None,
+        });
     kills.collect()
 }
 
 fn usage(harness: &Harness, worker: u32) -> (u32, u64) {
-    let view = harness.state.worker(WorkerNo(worker)).expect("the worker exists");
+    let view = harness
+        .state
+        .worker(WorkerNo(worker))
+        .expect("the worker exists");
     (view.leases, view.used_cpu_millis)
 }
 
@@ -51,7 +67,10 @@ fn a_trial_that_is_still_held_continues_under_its_fence() {
     let mut harness = with_lost_worker();
     let (a, b) = (harness.fence("a"), harness.fence("b"));
     assert_eq!(reconnect(&mut harness, 1, &[a.0, b.0]), []);
-    assert_eq!((usage(&harness, 0), harness.fence("a"), harness.fence("b")), ((2, 2_000), a, b));
+    assert_eq!(
+        (usage(&harness, 0), harness.fence("a"), harness.fence("b")),
+        ((2, 2_000), a, b)
+    );
     harness.run_to_end(&[], &[]);
     let run = dagmar_common::ids::RunNo(1);
     assert_eq!(harness.ended.get(&run), Some(&RunStatus::Succeeded));
@@ -89,9 +108,16 @@ fn a_trial_granted_to_another_worker_is_killed() {
     let regranted = harness.fence("a");
     assert_eq!(usage(&harness, 1), (1, 1_000));
     assert_eq!(reconnect(&mut harness, 1, &[1, 2]), [Fence(1)]);
-    assert_eq!((harness.fence("a"), harness.fence("b")), (regranted, Fence(2)));
+    assert_eq!(
+        (harness.fence("a"), harness.fence("b")),
+        (regranted, Fence(2))
+    );
     harness.finish(Fence(1), TrialStatus::Succeeded, &[]);
-    assert_eq!(harness.acks.last(), Some(&(Fence(1), false)), "another worker holds the lease");
+    assert_eq!(
+        harness.acks.last(),
+        Some(&(Fence(1), false)),
+        "another worker holds the lease"
+    );
 }
 
 #[test]
@@ -105,17 +131,32 @@ fn no_trial_of_a_cancelled_run_is_reacquired() {
 #[test]
 fn another_incarnation_or_worker_reacquires_no_lease() {
     let mut harness = with_lost_worker();
-    assert_eq!(reconnect(&mut harness, 2, &[1, 2]), [], "an unknown incarnation is ignored");
+    assert_eq!(
+        reconnect(&mut harness, 2, &[1, 2]),
+        [],
+        "an unknown incarnation is ignored"
+    );
     assert_eq!(usage(&harness, 0), (0, 0));
     let mut other = hello(WorkerId(8), 1, 2);
     other.local_session = None;
     let (incarnation, session, reacquire) =
         (nth_incarnation(1), Session(3), vec![Fence(1), Fence(7)]);
     let worker = other.worker;
-    let ready = Command::WorkerReady { worker, incarnation, session, reacquire };
+    let ready = Command::WorkerReady {
+        worker,
+        incarnation,
+        session,
+        reacquire,
+    };
     harness.apply(vec![Command::Hello(other), ready]);
-    let kill = |fence| Effect::Kill { worker: WorkerNo(1), fence };
-    assert_eq!(harness.applied.effects[..2], [kill(Fence(1)), kill(Fence(7))]);
+    let kill = |fence| Effect::Kill {
+        worker: WorkerNo(1),
+        fence,
+    };
+    assert_eq!(
+        harness.applied.effects[..2],
+        [kill(Fence(1)), kill(Fence(7))]
+    );
 }
 
 #[test]

@@ -11,14 +11,22 @@ use crate::command::{Command, WorkerHello};
 
 fn start(steps: &[Step]) -> Harness {
     let mut harness = Harness::new(8);
-    harness.sections.insert("calls".to_owned(), with_residents(graph(&[task("f"), task("z")])));
-    harness.sections.insert("other".to_owned(), graph(&[task("z")]));
+    harness.sections.insert(
+        "calls".to_owned(),
+        with_residents(graph(&[task("f"), task("z")])),
+    );
+    harness
+        .sections
+        .insert("other".to_owned(), graph(&[task("z")]));
     harness.submit(&with_residents(graph(steps)), &[("xs", "[1, 2]")]);
     harness
 }
 
 fn has_work(harness: &Harness) -> bool {
-    harness.state.may_call(&ResidentFunction { run: RunNo(1), path: "m:f".into() })
+    harness.state.may_call(&ResidentFunction {
+        run: RunNo(1),
+        path: "m:f".into(),
+    })
 }
 
 /// Lets these steps succeed in order. The last one ends the work for `m:f`, but not the run.
@@ -34,7 +42,12 @@ fn assert_work_ends_after(mut harness: Harness, paths: &[&str]) {
 
 #[test]
 fn work_lasts_until_the_last_call_has_ended() {
-    let steps = [task("f1").next("slow"), task("slow").next("f2"), task("f2").next("z"), task("z")];
+    let steps = [
+        task("f1").next("slow"),
+        task("slow").next("f2"),
+        task("f2").next("z"),
+        task("z"),
+    ];
     assert_work_ends_after(start(&steps), &["f1", "slow", "f2"]);
 }
 
@@ -50,14 +63,27 @@ fn items_and_branches_that_are_not_open_yet_are_work() {
 
 #[test]
 fn a_loop_has_work_while_another_iteration_can_follow() {
-    let mode = Mode::Loop { max_iterations: 2, break_on: "done".to_owned() };
-    let steps = [composite("l", mode, &[("", &[task("f").next("z"), task("z")])])];
+    let mode = Mode::Loop {
+        max_iterations: 2,
+        break_on: "done".to_owned(),
+    };
+    let steps = [composite(
+        "l",
+        mode,
+        &[("", &[task("f").next("z"), task("z")])],
+    )];
     assert_work_ends_after(start(&steps), &["l.0.f", "l.0.z", "l.1.f"]);
 }
 
 #[test]
 fn a_generated_section_may_call_any_function_until_it_is_compiled() {
-    let generated = composite("g", Mode::Dynamic { parameter: "made".to_owned() }, &[]);
+    let generated = composite(
+        "g",
+        Mode::Dynamic {
+            parameter: "made".to_owned(),
+        },
+        &[],
+    );
     let steps = [task("f").next("plan"), task("plan").next("g"), generated];
     for (section, calls) in [("calls", &["g.dag.f"][..]), ("other", &[])] {
         let mut harness = start(&steps);
@@ -92,12 +118,22 @@ fn a_skipped_call_is_no_work() {
 fn a_chain_stays_on_the_worker_that_has_its_process() {
     let other = WorkerId(8);
     let with_gpu = |worker| {
-        Command::Hello(WorkerHello { resources: vec![(GPUS.to_owned(), 1)], ..hello(worker, 1, 2) })
+        Command::Hello(WorkerHello {
+            resources: vec![(GPUS.to_owned(), 1)],
+            ..hello(worker, 1, 2)
+        })
     };
     let mut harness = Harness::empty();
-    harness.apply(vec![Command::leader_up(), with_gpu(WORKER), with_gpu(other)]);
+    harness.apply(vec![
+        Command::leader_up(),
+        with_gpu(WORKER),
+        with_gpu(other),
+    ]);
     let steps = [task("hold"), task("f1"), task("f2").needs(&["f1"])];
-    harness.submit(&with_residents(graph(&steps.map(|step| step.resource(GPUS, 1)))), &[]);
+    harness.submit(
+        &with_residents(graph(&steps.map(|step| step.resource(GPUS, 1)))),
+        &[],
+    );
     let worker_of =
         |harness: &Harness, path| harness.state.lease(harness.fence(path)).unwrap().worker;
     let loaded = worker_of(&harness, "f1");
@@ -106,7 +142,10 @@ fn a_chain_stays_on_the_worker_that_has_its_process() {
     // The first worker is free again, and would otherwise get the next step.
     harness.succeed("hold", &[]);
     let outcomes = vec![outcome(harness.fence("f1"), TrialStatus::Succeeded, &[])];
-    harness.apply(vec![Command::Outcomes { worker: other, outcomes }]);
+    harness.apply(vec![Command::Outcomes {
+        worker: other,
+        outcomes,
+    }]);
     harness.settle();
     assert_eq!(worker_of(&harness, "f2"), loaded);
 }

@@ -29,12 +29,19 @@ pub fn imported_steps(
     graph: &Graph,
     selection: RetrySelection,
 ) -> Result<Vec<u8>, RetryError> {
-    let run_log = || harness.state.node_records(run).expect("the run is not archived");
+    let run_log = || {
+        harness
+            .state
+            .node_records(run)
+            .expect("the run is not archived")
+    };
     let mut planner = RetryPlanner::new(graph, selection);
     let folded = folded(run_log());
     folded.iter().for_each(|entry| planner.push(entry));
     let mut plan = planner.finish()?;
-    folded.into_iter().for_each(|entry| plan.push(entry).expect("a record can be encoded"));
+    folded
+        .into_iter()
+        .for_each(|entry| plan.push(entry).expect("a record can be encoded"));
     Ok(plan.encode_steps())
 }
 
@@ -63,7 +70,12 @@ pub fn retried_with(
 ) -> Result<Harness, RetryError> {
     let run = RunNo(1);
     let steps = imported_steps(harness, run, graph, selection)?;
-    let generation = harness.state.run(run).expect("the run is not archived").record().generation;
+    let generation = harness
+        .state
+        .run(run)
+        .expect("the run is not archived")
+        .record()
+        .generation;
     let mut next = Harness::new(2);
     next.expect_run(graph);
     let import = ImportRun {
@@ -72,7 +84,13 @@ pub fn retried_with(
         steps: Payload::Inline(steps),
     };
     let replies = next.apply(vec![Command::Import(Box::new(import))]);
-    assert_eq!(replies, [Reply::Submitted { run: RunId::new("run-1"), number: run }]);
+    assert_eq!(
+        replies,
+        [Reply::Submitted {
+            run: RunId::new("run-1"),
+            number: run
+        }]
+    );
     next.settle();
     Ok(next)
 }
@@ -107,14 +125,27 @@ fn record(harness: &Harness, path: &str) -> NodeRecord {
 
 #[test]
 fn a_handled_failure_reruns_only_if_selected() {
-    let steps = [task("a").next("b").on_failure("h"), task("b"), task("h").next("success")];
-    check(&steps, &["a"], RetrySelection::Failed, Err(RetryError::NothingToRun));
+    let steps = [
+        task("a").next("b").on_failure("h"),
+        task("b"),
+        task("h").next("success"),
+    ];
+    check(
+        &steps,
+        &["a"],
+        RetrySelection::Failed,
+        Err(RetryError::NothingToRun),
+    );
     check(&steps, &["a"], named(&["a"]), Ok("a b"));
 }
 
 #[test]
 fn a_handler_that_led_to_fail_reruns_with_its_cause() {
-    let steps = [task("a").next("b").on_failure("h"), task("b"), task("h").next("fail")];
+    let steps = [
+        task("a").next("b").on_failure("h"),
+        task("b"),
+        task("h").next("fail"),
+    ];
     check(&steps, &["a"], RetrySelection::Failed, Ok("a b"));
     let graph = graph(&steps);
     let mut harness = Harness::new(2);
@@ -122,7 +153,11 @@ fn a_handler_that_led_to_fail_reruns_with_its_cause() {
     harness.run_to_end(&["a"], &[]);
     let mut next = retried(&harness, &graph, RetrySelection::Failed).expect("a retry");
     next.run_to_end(&["a"], &[]);
-    assert_eq!(next.status_line(RunNo(1)), "a✗ b– h✓", "the handler runs again, too");
+    assert_eq!(
+        next.status_line(RunNo(1)),
+        "a✗ b– h✓",
+        "the handler runs again, too"
+    );
 }
 
 #[test]
@@ -138,7 +173,12 @@ fn a_rerun_handler_receives_the_reused_failure() {
             .map(|preceding| preceding.failures.to_string())
     };
     let first = reported(&harness);
-    assert!(first.as_ref().is_some_and(|reported| reported.contains("exit 1")), "{first:?}");
+    assert!(
+        first
+            .as_ref()
+            .is_some_and(|reported| reported.contains("exit 1")),
+        "{first:?}"
+    );
     harness.succeed("h", &[]);
     let next = retried(&harness, &graph, named(&["h"])).expect("a retry");
     assert_eq!(reported(&next), first);
@@ -146,7 +186,11 @@ fn a_rerun_handler_receives_the_reused_failure() {
 
 #[test]
 fn handled_failures_are_not_retried() {
-    let chain = [task("a").next("c").on_failure("h"), task("h").next("c"), task("c")];
+    let chain = [
+        task("a").next("c").on_failure("h"),
+        task("h").next("c"),
+        task("c"),
+    ];
     check(&chain, &["a", "c"], RetrySelection::Failed, Ok("c"));
     check(&chain, &["a", "c"], RetrySelection::AllFailed, Ok("a c"));
 }
@@ -154,16 +198,40 @@ fn handled_failures_are_not_retried() {
 #[test]
 fn succeeded_items_are_reused() {
     let body = [task("s").next("t"), task("t")];
-    let steps = [task("a").next("m"), map("m", "xs", &body).next("z"), task("z")];
+    let steps = [
+        task("a").next("m"),
+        map("m", "xs", &body).next("z"),
+        task("z"),
+    ];
     check(&steps, &["m.1.t"], RetrySelection::Failed, Ok("m.1.t z"));
-    check(&steps, &["m.1.t", "m.2.s"], RetrySelection::Failed, Ok("m.1.t m.2.s m.2.t z"));
+    check(
+        &steps,
+        &["m.1.t", "m.2.s"],
+        RetrySelection::Failed,
+        Ok("m.1.t m.2.s m.2.t z"),
+    );
     check(&steps, &["m.1.t", "m.2.s"], named(&["m.1"]), Ok("m.1.t"));
     check(&steps, &["m.1.t"], named(&["m.0"]), Ok("m.0.s m.0.t"));
     check(&steps, &[], named(&["m.0.t"]), Ok("m.0.t z"));
-    check(&steps, &[], named(&["a"]), Ok("a m.0.s m.0.t m.1.s m.1.t m.2.s m.2.t z"));
+    check(
+        &steps,
+        &[],
+        named(&["a"]),
+        Ok("a m.0.s m.0.t m.1.s m.1.t m.2.s m.2.t z"),
+    );
     let reduced = [map("m", "xs", &body).with_reducer().next("z"), task("z")];
-    check(&reduced, &["m.1.t"], RetrySelection::Failed, Ok("m.1.t m.all.reducer z"));
-    check(&reduced, &["m.all.reducer"], RetrySelection::Failed, Ok("m.all.reducer z"));
+    check(
+        &reduced,
+        &["m.1.t"],
+        RetrySelection::Failed,
+        Ok("m.1.t m.all.reducer z"),
+    );
+    check(
+        &reduced,
+        &["m.all.reducer"],
+        RetrySelection::Failed,
+        Ok("m.all.reducer z"),
+    );
     check(&reduced, &["z"], RetrySelection::Failed, Ok("z"));
     let missing = RetryError::NoSuchStep { path: "m.3".into() };
     check(&steps, &["m.1.t"], named(&["m.3"]), Err(missing));
@@ -173,18 +241,35 @@ fn succeeded_items_are_reused() {
 #[test]
 fn retrying_an_iteration_reruns_later_ones() {
     let body = [task("s").next("t"), task("t")];
-    let mode = Mode::Loop { max_iterations: 12, break_on: "false".into() };
+    let mode = Mode::Loop {
+        max_iterations: 12,
+        break_on: "false".into(),
+    };
     let steps = [composite("l", mode, &[("", &body)]).next("z"), task("z")];
     let iteration_steps = |iteration| format!("l.{iteration}.s l.{iteration}.t");
-    check(&steps, &[], named(&["l.10.t"]), Ok(&format!("l.10.t {} z", iteration_steps(11))));
+    check(
+        &steps,
+        &[],
+        named(&["l.10.t"]),
+        Ok(&format!("l.10.t {} z", iteration_steps(11))),
+    );
     check(
         &steps,
         &[],
         named(&["l.10"]),
-        Ok(&format!("{} {} z", iteration_steps(10), iteration_steps(11))),
+        Ok(&format!(
+            "{} {} z",
+            iteration_steps(10),
+            iteration_steps(11)
+        )),
     );
     let last = format!("{} l.9.t z", iteration_steps(11));
-    check(&steps, &[], named(&["l.9.t"]), Ok(&format!("{} {last}", iteration_steps(10))));
+    check(
+        &steps,
+        &[],
+        named(&["l.9.t"]),
+        Ok(&format!("{} {last}", iteration_steps(10))),
+    );
 }
 
 #[test]
@@ -195,7 +280,12 @@ fn finalizers_rerun_with_their_section() {
         task("clean").when("always()"),
         task("tell").when("failure()"),
     ];
-    check(&steps, &["train"], RetrySelection::Failed, Ok("clean train"));
+    check(
+        &steps,
+        &["train"],
+        RetrySelection::Failed,
+        Ok("clean train"),
+    );
     check(&steps, &["clean"], RetrySelection::Failed, Ok("clean"));
 }
 
@@ -203,12 +293,20 @@ fn finalizers_rerun_with_their_section() {
 fn a_non_idempotent_step_keeps_its_result() {
     let with_finalizer = [task("a"), task("pay").non_idempotent().when("always()")];
     check(&with_finalizer, &["a"], RetrySelection::Failed, Ok("a"));
-    let chain = [task("a").next("pay"), task("pay").non_idempotent().next("z"), task("z")];
+    let chain = [
+        task("a").next("pay"),
+        task("pay").non_idempotent().next("z"),
+        task("z"),
+    ];
     check(&chain, &["pay"], RetrySelection::Failed, Ok("pay z"));
     check(&chain, &[], named(&["a"]), Ok("a z"));
     check(&chain, &[], named(&["a", "pay"]), Ok("a pay z"));
     // A step that was cancelled while it ran may have done its work.
-    let graph = graph(&[task("a").next("pay"), task("pay").non_idempotent().next("z"), task("z")]);
+    let graph = graph(&[
+        task("a").next("pay"),
+        task("pay").non_idempotent().next("z"),
+        task("z"),
+    ]);
     let mut harness = Harness::new(2);
     let run = harness.submit(&graph, PARAMETERS);
     harness.succeed("a", &[]);
@@ -218,10 +316,20 @@ fn a_non_idempotent_step_keeps_its_result() {
     next.run_to_end(&[], &[]);
     assert!(!next.inputs.contains_key("pay"), "{:?}", next.inputs.keys());
     // The map may have another list, so no result can be kept.
-    let mapped = [task("a").next("m"), map("m", "xs", &[task("pay").non_idempotent()])];
-    let not_idempotent = RetryError::NotIdempotent { path: "m.0.pay".into() };
+    let mapped = [
+        task("a").next("m"),
+        map("m", "xs", &[task("pay").non_idempotent()]),
+    ];
+    let not_idempotent = RetryError::NotIdempotent {
+        path: "m.0.pay".into(),
+    };
     check(&mapped, &[], named(&["a"]), Err(not_idempotent));
-    check(&mapped, &[], named(&["a", "m"]), Ok("a m.0.pay m.1.pay m.2.pay"));
+    check(
+        &mapped,
+        &[],
+        named(&["a", "m"]),
+        Ok("a m.0.pay m.1.pay m.2.pay"),
+    );
 }
 
 #[test]
@@ -230,13 +338,21 @@ fn a_map_merges_reused_results_with_new_ones() {
     let graph = graph(&steps);
     let mut harness = Harness::new(2);
     harness.submit(&graph, PARAMETERS);
-    let first = [("m.0.s", "y", "10"), ("m.0.s", "~last", "1"), ("m.2.s", "y", "30")];
+    let first = [
+        ("m.0.s", "y", "10"),
+        ("m.0.s", "~last", "1"),
+        ("m.2.s", "y", "30"),
+    ];
     harness.run_to_end(&["m.1.s"], &first);
     let mut next = retried(&harness, &graph, RetrySelection::Failed).expect("a retry");
     assert_eq!(next.running_paths(), ["m.1.s"]);
     next.succeed("m.1.s", &[("y", "20"), ("~last", "2")]);
     assert_eq!(next.input("z", "y").as_deref(), Some("[10, 20, 30]"));
-    assert_eq!(next.input("z", "last").as_deref(), Some("2"), "exported: the last item wins");
+    assert_eq!(
+        next.input("z", "last").as_deref(),
+        Some("2"),
+        "exported: the last item wins"
+    );
 }
 
 #[test]
@@ -247,18 +363,31 @@ fn earlier_attempts_are_kept_and_numbering_continues() {
     harness.run_to_end(&["b"], &[("a", "x", "7")]);
     let mut next = retried(&harness, &graph, RetrySelection::Failed).expect("a retry");
     let fence = next.fence("b");
-    assert!(harness.state.leases.last_fence < fence.0, "fences only grow");
+    assert!(
+        harness.state.leases.last_fence < fence.0,
+        "fences only grow"
+    );
     assert_eq!(next.running[&fence].name.attempt, 3);
     assert_eq!(next.input("b", "x").as_deref(), Some("7"));
     next.finish(fence, TrialStatus::Failed(ExitReason::Code(1)), &[]);
     next.run_to_end(&["b"], &[]);
     let numbers = |harness: &Harness, path: &str| -> Vec<u32> {
-        record(harness, path).attempts.iter().map(|attempt| attempt.number).collect()
+        record(harness, path)
+            .attempts
+            .iter()
+            .map(|attempt| attempt.number)
+            .collect()
     };
-    assert_eq!((numbers(&next, "a"), numbers(&next, "b")), (vec![1], vec![1, 2, 3, 4]));
+    assert_eq!(
+        (numbers(&next, "a"), numbers(&next, "b")),
+        (vec![1], vec![1, 2, 3, 4])
+    );
     assert_eq!(
         record(&next, "a"),
-        NodeRecord { end_index: record(&next, "a").end_index, ..record(&harness, "a") }
+        NodeRecord {
+            end_index: record(&next, "a").end_index,
+            ..record(&harness, "a")
+        }
     );
     let mut last = retried(&next, &graph, RetrySelection::Failed).expect("another retry");
     last.run_to_end(&[], &[]);
@@ -290,7 +419,10 @@ fn a_cancelled_retry_preserves_unreached_results() {
 
 #[test]
 fn retrying_a_cancelled_run_runs_its_unstarted_steps() {
-    let graph = graph(&[map("m", "xs", &[task("s")]).max_parallel(1).next("z"), task("z")]);
+    let graph = graph(&[
+        map("m", "xs", &[task("s")]).max_parallel(1).next("z"),
+        task("z"),
+    ]);
     let mut harness = Harness::new(2);
     harness.submit(&graph, PARAMETERS);
     harness.succeed("m.0.s", &[]);
@@ -322,7 +454,11 @@ fn an_unknown_attempt_reruns_only_if_selected() {
 
 #[test]
 fn an_interrupted_non_idempotent_step_reruns_only_if_selected() {
-    let graph = graph(&[task("a").non_idempotent(), task("b"), task("c").needs(&["a", "b"])]);
+    let graph = graph(&[
+        task("a").non_idempotent(),
+        task("b"),
+        task("c").needs(&["a", "b"]),
+    ]);
     let mut harness = Harness::new(2);
     harness.submit(&graph, PARAMETERS);
     harness.cancel(RunNo(1));
@@ -333,7 +469,12 @@ fn an_interrupted_non_idempotent_step_reruns_only_if_selected() {
     let mut next = retried(&harness, &graph, RetrySelection::Failed).expect("a retry");
     assert_eq!(next.running_paths(), ["b"]);
     next.run_to_end(&[], &[]);
-    assert_eq!(next.ended[&RunNo(1)], RunStatus::Failed, "{}", next.status_line(RunNo(1)));
+    assert_eq!(
+        next.ended[&RunNo(1)],
+        RunStatus::Failed,
+        "{}",
+        next.status_line(RunNo(1))
+    );
     let last = retried(&next, &graph, named(&["a"])).expect("another retry");
     assert_eq!(last.running_paths(), ["a"]);
 }
@@ -348,14 +489,35 @@ fn only_an_archived_run_gets_a_next_generation() {
     let import = |harness: &mut Harness, generation| {
         let submit = harness.submission("run-1", &graph, PARAMETERS);
         let steps = Payload::Inline(steps.clone());
-        harness.apply(vec![Command::Import(Box::new(ImportRun { submit, generation, steps }))])
+        harness.apply(vec![Command::Import(Box::new(ImportRun {
+            submit,
+            generation,
+            steps,
+        }))])
     };
     let id = RunId::new("run-1");
     let taken = Reply::Refused(Refusal::RunIdTaken { run: id.clone() });
-    assert_eq!(import(&mut harness, 1), std::slice::from_ref(&taken), "it is still there");
-    harness.apply(vec![Command::Archived { namespace: Namespace::DEFAULT, runs: vec![run] }]);
-    assert_eq!(import(&mut harness, 0), [taken], "a new run needs a name of its own");
-    assert_eq!(import(&mut harness, 1), [Reply::Submitted { run: id, number: RunNo(2) }]);
+    assert_eq!(
+        import(&mut harness, 1),
+        std::slice::from_ref(&taken),
+        "it is still there"
+    );
+    harness.apply(vec![Command::Archived {
+        namespace: Namespace::DEFAULT,
+        runs: vec![run],
+    }]);
+    assert_eq!(
+        import(&mut harness, 0),
+        [taken],
+        "a new run needs a name of its own"
+    );
+    assert_eq!(
+        import(&mut harness, 1),
+        [Reply::Submitted {
+            run: id,
+            number: RunNo(2)
+        }]
+    );
     assert_eq!(harness.running_paths(), ["a"]);
 }
 
@@ -369,7 +531,11 @@ fn a_retried_run_ends_as_if_nothing_had_failed() {
         let mut harness = Harness::new(3);
         harness.submit(&graph, &random::PARAMETERS);
         loop {
-            let mut events_until_cancel = if rng.chance(30) { rng.below(12) } else { u64::MAX };
+            let mut events_until_cancel = if rng.chance(30) {
+                rng.below(12)
+            } else {
+                u64::MAX
+            };
             while !harness.ended.contains_key(&run) {
                 random::random_event(&mut harness, &mut rng, seed);
                 events_until_cancel = events_until_cancel.saturating_sub(1);
@@ -386,8 +552,12 @@ fn a_retried_run_ends_as_if_nothing_had_failed() {
             if !records(&harness, run).iter().any(is_open) {
                 break;
             }
-            let next =
-                retried_with(&harness, &graph, &random::PARAMETERS, RetrySelection::AllFailed);
+            let next = retried_with(
+                &harness,
+                &graph,
+                &random::PARAMETERS,
+                RetrySelection::AllFailed,
+            );
             harness = next.unwrap_or_else(|error| panic!("seed {seed}: {error:?}"));
         }
         if harness.ended[&run] == RunStatus::Cancelled {
@@ -407,14 +577,19 @@ fn reused_items_that_lead_to_fail_still_fail() {
     let mut harness = Harness::new(4);
     let run = harness.submit(&graph, &parameters);
     harness.settle();
-    let outcomes = std::mem::take(&mut harness.running).into_iter().map(|(fence, start)| {
-        let status = match &*start.name.path {
-            "other" => TrialStatus::Failed(ExitReason::Code(1)),
-            _ => TrialStatus::Succeeded,
-        };
-        outcome(fence, status, &[])
-    });
-    harness.apply(vec![Command::Outcomes { worker: WORKER, outcomes: outcomes.collect() }]);
+    let outcomes = std::mem::take(&mut harness.running)
+        .into_iter()
+        .map(|(fence, start)| {
+            let status = match &*start.name.path {
+                "other" => TrialStatus::Failed(ExitReason::Code(1)),
+                _ => TrialStatus::Succeeded,
+            };
+            outcome(fence, status, &[])
+        });
+    harness.apply(vec![Command::Outcomes {
+        worker: WORKER,
+        outcomes: outcomes.collect(),
+    }]);
     harness.settle();
 
     let mut next = retried_with(&harness, &graph, &parameters, RetrySelection::Failed)
@@ -437,27 +612,44 @@ fn a_retry_reuses_many_items_at_once() {
     harness.settle();
     let outcomes = harness.running.iter().map(|(fence, start)| {
         let fails = ["m.30.s", "m.31.s", "m.70.s"].contains(&&*start.name.path);
-        let ending =
-            if fails { TrialStatus::Failed(ExitReason::Code(1)) } else { TrialStatus::Succeeded };
+        let ending = if fails {
+            TrialStatus::Failed(ExitReason::Code(1))
+        } else {
+            TrialStatus::Succeeded
+        };
         outcome(*fence, ending, &[])
     });
     let outcomes: Vec<_> = outcomes.collect();
     assert_eq!(outcomes.len(), 100, "all run at once");
     harness.running.clear();
-    harness.apply(vec![Command::Outcomes { worker: WORKER, outcomes }]);
+    harness.apply(vec![Command::Outcomes {
+        worker: WORKER,
+        outcomes,
+    }]);
     harness.settle();
 
     let mut next = retried_with(&harness, &graph, &parameters, RetrySelection::Failed)
         .expect("some have failed");
     assert_eq!(next.running_paths(), ["m.30.s", "m.31.s"], "two at once");
     let run_log = next.state.node_records(RunNo(1)).expect("the run is live");
-    let repeated = run_log.filter(|entry| matches!(entry, RunLogEntry::Repeated(_))).count();
+    let repeated = run_log
+        .filter(|entry| matches!(entry, RunLogEntry::Repeated(_)))
+        .count();
     assert_eq!(repeated, 3, "before, between and behind them");
     next.run_to_end(&[], &[]);
     assert_eq!(next.ended[&RunNo(1)], RunStatus::Succeeded);
-    for (before, current) in records(&harness, RunNo(1)).iter().zip(records(&next, RunNo(1))) {
-        assert_eq!((&before.path, current.status), (&current.path, NodeStatus::Succeeded));
+    for (before, current) in records(&harness, RunNo(1))
+        .iter()
+        .zip(records(&next, RunNo(1)))
+    {
+        assert_eq!(
+            (&before.path, current.status),
+            (&current.path, NodeStatus::Succeeded)
+        );
         let is_reused = before.status == NodeStatus::Succeeded && before.path.starts_with("m.");
-        assert!(!is_reused || before.attempts == current.attempts, "{before:?} {current:?}");
+        assert!(
+            !is_reused || before.attempts == current.attempts,
+            "{before:?} {current:?}"
+        );
     }
 }

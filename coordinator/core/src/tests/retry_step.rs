@@ -31,7 +31,10 @@ fn assert_refused(harness: &mut Harness, path: &str, reason: &str) {
 
 #[test]
 fn a_failed_item_is_retried_while_others_run() {
-    let steps = [map("m", "xs", &[task("s").next("t"), task("t")]).next("z"), task("z")];
+    let steps = [
+        map("m", "xs", &[task("s").next("t"), task("t")]).next("z"),
+        task("z"),
+    ];
     let mut harness = setup(&steps, 3);
     harness.fail("m.0.s");
     assert_eq!(harness.retry(RUN, "m.0"), Ok(()));
@@ -41,8 +44,15 @@ fn a_failed_item_is_retried_while_others_run() {
     assert_eq!(harness.inputs["z"]["y"], "[2, 2, 2]");
     assert_eq!(harness.ended[&RUN], RunStatus::Succeeded);
     let records = records(&harness, RUN);
-    let retried = records.iter().find(|record| &*record.path == "m.0.s").expect("a step");
-    let attempts: Vec<u32> = retried.attempts.iter().map(|attempt| attempt.number).collect();
+    let retried = records
+        .iter()
+        .find(|record| &*record.path == "m.0.s")
+        .expect("a step");
+    let attempts: Vec<u32> = retried
+        .attempts
+        .iter()
+        .map(|attempt| attempt.number)
+        .collect();
     assert_eq!(attempts, [1, 2]);
 }
 
@@ -53,7 +63,11 @@ fn a_retried_item_respects_max_parallel() {
     harness.fail("m.0.s");
     assert_eq!(harness.retry(RUN, "m.0.s"), Ok(()));
     assert_eq!(harness.running_paths(), ["m.1.s"]);
-    assert_refused(&mut harness, "m.0", "the step does not exist or has not been reached");
+    assert_refused(
+        &mut harness,
+        "m.0",
+        "the step does not exist or has not been reached",
+    );
     harness.succeed("m.1.s", &[]);
     assert_eq!(harness.running_paths(), ["m.0.s"], "before the next item");
     harness.run_to_end(&[], &[]);
@@ -64,12 +78,21 @@ fn a_retried_item_respects_max_parallel() {
 #[test]
 fn a_cancelled_run_reports_all_attempts_of_retried_steps() {
     let single_task = || [task("s")];
-    let nested = [composite("c", Mode::Nested { with: Vec::new() }, &[("dag", &single_task())])];
-    let handler =
-        [task("s").on_failure("h"), composite("h", Mode::Parallel, &[("b", &single_task())])];
-    for (part, steps) in
-        [("m.0", &single_task()[..]), ("m", &single_task()), ("m.0", &nested), ("m.0", &handler)]
-    {
+    let nested = [composite(
+        "c",
+        Mode::Nested { with: Vec::new() },
+        &[("dag", &single_task())],
+    )];
+    let handler = [
+        task("s").on_failure("h"),
+        composite("h", Mode::Parallel, &[("b", &single_task())]),
+    ];
+    for (part, steps) in [
+        ("m.0", &single_task()[..]),
+        ("m", &single_task()),
+        ("m.0", &nested),
+        ("m.0", &handler),
+    ] {
         for limit in [1, 3] {
             let mut harness = setup(&[map("m", "xs", steps).max_parallel(limit), task("o")], 4);
             let next = |harness: &Harness| {
@@ -98,13 +121,22 @@ fn a_cancelled_run_reports_all_attempts_of_retried_steps() {
 
 /// The number of attempts of each step that has started.
 fn attempts(harness: &Harness) -> BTreeMap<String, usize> {
-    let started = records(harness, RUN).into_iter().filter(|record| !record.attempts.is_empty());
-    started.map(|record| (record.path.to_string(), record.attempts.len())).collect()
+    let started = records(harness, RUN)
+        .into_iter()
+        .filter(|record| !record.attempts.is_empty());
+    started
+        .map(|record| (record.path.to_string(), record.attempts.len()))
+        .collect()
 }
 
 #[test]
 fn a_failed_step_is_retried_with_its_downstream_steps() {
-    let steps = [task("a").next("b"), task("b"), task("c").needs(&["b", "o"]), task("o")];
+    let steps = [
+        task("a").next("b"),
+        task("b"),
+        task("c").needs(&["b", "o"]),
+        task("o"),
+    ];
     let mut harness = setup(&steps, 2);
     harness.fail("a");
     assert_eq!(harness.status_line(RUN), "a✗ b– ol");
@@ -118,7 +150,11 @@ fn a_failed_step_is_retried_with_its_downstream_steps() {
 
 #[test]
 fn succeeded_steps_of_a_retried_item_are_reused() {
-    let steps = [map("m", "xs", &[task("s").next("t"), task("t")]).next("z"), task("z"), task("o")];
+    let steps = [
+        map("m", "xs", &[task("s").next("t"), task("t")]).next("z"),
+        task("z"),
+        task("o"),
+    ];
     for all_ended in [false, true] {
         let mut harness = setup(&steps, 4);
         harness.succeed("m.0.s", &[("y", "1")]);
@@ -144,7 +180,10 @@ fn a_cancel_after_a_retry_loses_no_result() {
     let map = || map("m", "xs", &[task("s").next("t"), task("t")]);
     for map in [map(), map().when("yes")] {
         let mut harness = Harness::new(4);
-        harness.submit(&graph(&[map, task("o")]), &[("xs", "[1, 2, 3]"), ("yes", "true")]);
+        harness.submit(
+            &graph(&[map, task("o")]),
+            &[("xs", "[1, 2, 3]"), ("yes", "true")],
+        );
         harness.settle();
         for path in ["m.0.s", "m.1.s", "m.2.s"] {
             harness.succeed(path, &[]);
@@ -182,8 +221,15 @@ fn a_cancel_after_a_retry_loses_no_result() {
 
 #[test]
 fn nested_composites_with_results_cannot_be_retried() {
-    let inner = composite("c", Mode::Nested { with: Vec::new() }, &[("dag", &[task("s")])]);
-    let mut harness = setup(&[map("m", "xs", &[inner.next("t"), task("t")]), task("o")], 4);
+    let inner = composite(
+        "c",
+        Mode::Nested { with: Vec::new() },
+        &[("dag", &[task("s")])],
+    );
+    let mut harness = setup(
+        &[map("m", "xs", &[inner.next("t"), task("t")]), task("o")],
+        4,
+    );
     harness.succeed("m.0.c.dag.s", &[]);
     harness.fail("m.0.t");
     assert_refused(
@@ -198,14 +244,21 @@ fn a_failure_with_consequences_cannot_be_retried() {
     let handler_started = "the failure has already started h";
     let mut harness = setup(&[task("a").on_failure("h"), task("h"), task("o")], 2);
     assert_refused(&mut harness, "a", "the step has not ended");
-    assert_refused(&mut harness, "x", "the step does not exist or has not been reached");
+    assert_refused(
+        &mut harness,
+        "x",
+        "the step does not exist or has not been reached",
+    );
     harness.fail("a");
     assert_refused(&mut harness, "a", handler_started);
     harness.succeed("h", &[]);
     assert_refused(&mut harness, "a", handler_started);
     assert_refused(&mut harness, "h", "the step has not failed");
 
-    let mode = Mode::Loop { max_iterations: 3, break_on: "out".into() };
+    let mode = Mode::Loop {
+        max_iterations: 3,
+        break_on: "out".into(),
+    };
     let looping = composite("l", mode, &[("", &[task("s").on_failure("t"), stub("t")])]);
     let mut harness = setup(&[looping, task("o")], 2);
     harness.fail("l.0.s");
@@ -214,17 +267,32 @@ fn a_failure_with_consequences_cannot_be_retried() {
     let with_finalizer = [task("a"), task("clean").when("always()")];
     let mut harness = setup(&with_finalizer, 2);
     harness.fail("a");
-    assert_refused(&mut harness, "a", "the final steps of its section have already started");
+    assert_refused(
+        &mut harness,
+        "a",
+        "the final steps of its section have already started",
+    );
     harness.cancel(RUN);
     assert_refused(&mut harness, "a", "the run is stopping");
 
-    let mut harness = setup(&[map("m", "xs", &[task("s")]).with_fail_fast(), task("o")], 1);
+    let mut harness = setup(
+        &[map("m", "xs", &[task("s")]).with_fail_fast(), task("o")],
+        1,
+    );
     harness.fail("m.0.s");
-    assert_refused(&mut harness, "m.0", "the pipeline has `fail_fast`, which stops other steps");
+    assert_refused(
+        &mut harness,
+        "m.0",
+        "the pipeline has `fail_fast`, which stops other steps",
+    );
 
     let mut harness = setup(&[map("m", "xs", &[task("pay").non_idempotent()])], 3);
     harness.lose_trial("m.1.pay");
-    assert_eq!(harness.retry(RUN, "m.1.pay"), Ok(()), "it is selected by name");
+    assert_eq!(
+        harness.retry(RUN, "m.1.pay"),
+        Ok(()),
+        "it is selected by name"
+    );
 }
 
 /// Retries steps as soon as they fail, and the rest after the run has ended.
@@ -250,19 +318,28 @@ fn failures_that_are_retried_at_once_leave_no_trace() {
                     retried += 1;
                     // Handlers may have run that do not run any more.
                     let part = failed.path.split('.').next().unwrap_or_default();
-                    harness.inputs.retain(|path, _| path.split('.').next() != Some(part));
+                    harness
+                        .inputs
+                        .retain(|path, _| path.split('.').next() != Some(part));
                 }
             }
             if !records(&harness, RUN).iter().any(has_failed) {
                 break;
             }
-            let next =
-                retried_with(&harness, &graph, &random::PARAMETERS, RetrySelection::AllFailed);
+            let next = retried_with(
+                &harness,
+                &graph,
+                &random::PARAMETERS,
+                RetrySelection::AllFailed,
+            );
             harness = next.unwrap_or_else(|reason| panic!("seed {seed}: {reason:?}"));
         }
         random::with_model_result(&graph, seed, true, |succeeds, outputs, model| {
             random::check_against_model(&harness, RUN, seed, succeeds, outputs, &model);
         });
     }
-    assert!(retried > seeds() / 4 && refused > 0, "{retried} steps ran again, {refused} did not");
+    assert!(
+        retried > seeds() / 4 && refused > 0,
+        "{retried} steps ran again, {refused} did not"
+    );
 }

@@ -44,9 +44,17 @@ impl UncheckedHarness {
     /// A state with a leader and one ready worker.
     fn new(cpus: u32) -> Self {
         let (state, applied) = (State::new(), ApplyOutput::default());
-        let mut harness =
-            UncheckedHarness { state, applied, time: 0, entries: 0, has_chain: false };
-        harness.apply(vec![Command::leader_up(), Command::Hello(hello(WORKER, 1, cpus))]);
+        let mut harness = UncheckedHarness {
+            state,
+            applied,
+            time: 0,
+            entries: 0,
+            has_chain: false,
+        };
+        harness.apply(vec![
+            Command::leader_up(),
+            Command::Hello(hello(WORKER, 1, cpus)),
+        ]);
         harness
     }
 
@@ -54,16 +62,37 @@ impl UncheckedHarness {
     fn apply(&mut self, mut commands: Vec<Command>) -> Vec<Reply> {
         self.entries += 1;
         let (term, at) = (Term(1), LogTime(self.time));
-        let position = LogPosition { index: LogIndex(self.entries), term };
+        let position = LogPosition {
+            index: LogIndex(self.entries),
+            term,
+        };
         let command_count = commands.len();
         commands.extend(self.hop());
-        let batch = CommandBatch { term, at, wall: WallTime(0), commands };
+        let batch = CommandBatch {
+            term,
+            at,
+            wall: WallTime(0),
+            commands,
+        };
         self.state.apply(position, batch, &mut self.applied);
-        let changes = self.applied.effects.iter().filter(|effect| is_change(effect)).count();
-        assert!(changes <= CHANGES_MAX, "entry {} changes {changes} nodes", self.entries);
+        let changes = self
+            .applied
+            .effects
+            .iter()
+            .filter(|effect| is_change(effect))
+            .count();
+        assert!(
+            changes <= CHANGES_MAX,
+            "entry {} changes {changes} nodes",
+            self.entries
+        );
         if self.has_chain {
             assert!(self.hop().is_some(), "no hop in entry {}", self.entries);
-            assert!(changes <= CONCURRENT_CHANGES_MAX, "entry {}: {changes} changes", self.entries);
+            assert!(
+                changes <= CONCURRENT_CHANGES_MAX,
+                "entry {}: {changes} changes",
+                self.entries
+            );
         }
         let mut replies = self.applied.replies.clone();
         replies.truncate(command_count);
@@ -77,9 +106,17 @@ impl UncheckedHarness {
             Effect::Start { fence, .. } => Some(*fence),
             _ => None,
         };
-        let fence = self.applied.effects.iter().find_map(start).filter(|_| self.has_chain)?;
+        let fence = self
+            .applied
+            .effects
+            .iter()
+            .find_map(start)
+            .filter(|_| self.has_chain)?;
         let outcomes = vec![outcome(fence, TrialStatus::Succeeded, &[])];
-        Some(Command::Outcomes { worker: WORKER, outcomes })
+        Some(Command::Outcomes {
+            worker: WORKER,
+            outcomes,
+        })
     }
 
     /// Adds a chain of tasks that makes one hop in every entry from here on.
@@ -123,12 +160,17 @@ impl UncheckedHarness {
     }
 
     fn is_running(&self, run: RunNo) -> bool {
-        self.state.run(run).is_some_and(|run| run.status() == RunStatus::Running)
+        self.state
+            .run(run)
+            .is_some_and(|run| run.status() == RunStatus::Running)
     }
 
     fn run_to_end(&mut self, run: RunNo) {
         while self.is_running(run) {
-            assert!(self.state.has_agenda(), "nothing is left to do, and {run} has not ended");
+            assert!(
+                self.state.has_agenda(),
+                "nothing is left to do, and {run} has not ended"
+            );
             self.apply(vec![Command::Continue]);
         }
     }
@@ -150,7 +192,11 @@ fn build_graph(fill: impl FnOnce(&mut SectionBuilder)) -> Graph {
         mutex: None,
         ..Task::default()
     };
-    let mut graph = Graph { name: "scale".into(), tasks: vec![task], ..Graph::default() };
+    let mut graph = Graph {
+        name: "scale".into(),
+        tasks: vec![task],
+        ..Graph::default()
+    };
     let mut section = SectionBuilder::default();
     fill(&mut section);
     graph.sections.push(section.finish());
@@ -207,7 +253,11 @@ fn check_with_concurrent_chain(graph: &Graph) {
     let large = harness.submit("large", graph);
     assert!(harness.is_running(large), "it takes more than one entry");
     harness.run_to_end(large);
-    let counts = harness.state.run(large).map(|run| run.counts()).unwrap_or_default();
+    let counts = harness
+        .state
+        .run(large)
+        .map(|run| run.counts())
+        .unwrap_or_default();
     assert_eq!(counts.succeeded, u64::from(LARGE_GRAPH_NODES));
 }
 
@@ -235,7 +285,11 @@ fn a_run_of_many_tasks_is_cancelled_incrementally() {
     }]);
     assert!(harness.is_running(large), "it takes more than one entry");
     harness.run_to_end(large);
-    let counts = harness.state.run(large).map(|run| run.counts()).unwrap_or_default();
+    let counts = harness
+        .state
+        .run(large)
+        .map(|run| run.counts())
+        .unwrap_or_default();
     assert_eq!(counts.cancelled, u64::from(LARGE_GRAPH_NODES));
 }
 
@@ -247,16 +301,34 @@ fn no_trial_of_a_run_that_is_being_stopped_is_granted() {
     while harness.state.has_agenda() {
         harness.apply(vec![Command::Continue]);
     }
-    let fence = harness.state.leases_of(WorkerNo(0)).next().expect("one trial runs");
+    let fence = harness
+        .state
+        .leases_of(WorkerNo(0))
+        .next()
+        .expect("one trial runs");
     let (request, run) = (RequestId(9), RunId::new("large"));
-    let cancel =
-        Command::Cancel { namespace: Namespace::DEFAULT, request, run, reason: "enough".into() };
+    let cancel = Command::Cancel {
+        namespace: Namespace::DEFAULT,
+        request,
+        run,
+        reason: "enough".into(),
+    };
     let outcomes = vec![outcome(fence, TrialStatus::Cancelled, &[])];
-    harness.apply(vec![cancel, Command::Outcomes { worker: WORKER, outcomes }]);
+    harness.apply(vec![
+        cancel,
+        Command::Outcomes {
+            worker: WORKER,
+            outcomes,
+        },
+    ]);
     assert!(harness.is_running(large), "it takes more than one entry");
     while harness.is_running(large) {
         let is_start = |effect: &Effect| matches!(effect, Effect::Start { .. });
-        assert!(!harness.applied.effects.iter().any(is_start), "entry {}", harness.entries);
+        assert!(
+            !harness.applied.effects.iter().any(is_start),
+            "entry {}",
+            harness.entries
+        );
         harness.apply(vec![Command::Continue]);
     }
 }
@@ -266,19 +338,29 @@ fn all_leases_of_a_worker_can_expire_in_one_entry() {
     let workers: Vec<_> = (1..=25).map(WorkerId).collect();
     let mut harness = UncheckedHarness::new(0);
     harness.submit("large", &wide(LARGE_GRAPH_NODES));
-    let hellos = workers.iter().map(|worker| Command::Hello(hello(*worker, 1, 100_000)));
+    let hellos = workers
+        .iter()
+        .map(|worker| Command::Hello(hello(*worker, 1, 100_000)));
     harness.apply(hellos.collect());
     while harness.state.has_agenda() {
         harness.apply(vec![Command::Continue]);
     }
-    let held = harness.state.workers().map(|worker| worker.leases).sum::<u32>();
+    let held = harness
+        .state
+        .workers()
+        .map(|worker| worker.leases)
+        .sum::<u32>();
     assert_eq!(held, 25 * WORKER_LEASES_MAX, "more than 100,000");
 
     let session = Session(1);
     let suspended = |worker| Command::WorkerSuspended { worker, session };
     harness.apply(workers.iter().map(|worker| suspended(*worker)).collect());
     harness.time = LOST_AFTER.0;
-    let lost = |worker| Command::WorkerLost { worker, started: Vec::new(), unsent: Vec::new() };
+    let lost = |worker| Command::WorkerLost {
+        worker,
+        started: Vec::new(),
+        unsent: Vec::new(),
+    };
     let mut remaining = workers;
     while !remaining.is_empty() {
         let replies = harness.apply(remaining.iter().map(|worker| lost(*worker)).collect());
@@ -297,7 +379,9 @@ fn graph_validation_resumes_from_a_snapshot() {
     let mut harness = UncheckedHarness::new(1);
     let graph = layers(100_000);
     let bytes = graph::encode(&graph);
-    let Payload::Staged(digest) = harness.stage(&graph) else { unreachable!("it was staged") };
+    let Payload::Staged(digest) = harness.stage(&graph) else {
+        unreachable!("it was staged")
+    };
     assert!(
         harness.state.staging[&Namespace::DEFAULT].has_pending_validation(),
         "its checks take more than one entry"
@@ -308,18 +392,30 @@ fn graph_validation_resumes_from_a_snapshot() {
     for round in 0.. {
         let chunks = snapshot(&mut harness.state);
         restored.state = State::restore(&chunks).expect("a snapshot can be restored");
-        assert!(snapshot(&mut restored.state) == chunks, "the snapshot round-trips");
+        assert!(
+            snapshot(&mut restored.state) == chunks,
+            "the snapshot round-trips"
+        );
         restored.entries = harness.entries;
         let replies = harness.apply(vec![Command::Submit(submit.clone())]);
-        assert_eq!(restored.apply(vec![Command::Submit(submit.clone())]), replies);
+        assert_eq!(
+            restored.apply(vec![Command::Submit(submit.clone())]),
+            replies
+        );
         assert_eq!(restored.applied.effects, harness.applied.effects);
         if replies != [Reply::RetryLater] {
             assert!(round > 1, "{round} rounds");
             break;
         }
     }
-    let run = harness.state.within_default().find_run(&RunId::new("large"));
-    assert_eq!(run.map(|run| graph::encode(run.graph()) == bytes), Some(true));
+    let run = harness
+        .state
+        .within_default()
+        .find_run(&RunId::new("large"));
+    assert_eq!(
+        run.map(|run| graph::encode(run.graph()) == bytes),
+        Some(true)
+    );
 }
 
 #[test]
@@ -336,7 +432,11 @@ fn an_invalid_staged_graph_is_refused_and_discarded() {
         panic!("{replies:?}")
     };
     assert!(reason.contains("has the same name as another"), "{reason}");
-    assert!(harness.state.staging[&Namespace::DEFAULT].payloads.is_empty());
+    assert!(
+        harness.state.staging[&Namespace::DEFAULT]
+            .payloads
+            .is_empty()
+    );
 }
 
 #[test]
@@ -351,11 +451,20 @@ fn a_first_step_gets_the_next_slot_while_another_namespace_has_100_000_queued() 
     (submit.request, submit.context) = (RequestId(u128::MAX), context_in("ml"));
     let change = NamespaceChange::Create(Vec::new());
     harness.apply(vec![
-        Command::Namespace { namespace: named("ml"), change },
+        Command::Namespace {
+            namespace: named("ml"),
+            change,
+        },
         Command::Submit(submit),
     ]);
     let oldest = |state: &State| state.leases_of(WorkerNo(0)).next().unwrap();
     let outcomes = vec![outcome(oldest(&harness.state), TrialStatus::Succeeded, &[])];
-    harness.apply(vec![Command::Outcomes { worker: WORKER, outcomes }]);
-    assert_eq!(harness.state.lease(oldest(&harness.state)).unwrap().run, RunNo(2));
+    harness.apply(vec![Command::Outcomes {
+        worker: WORKER,
+        outcomes,
+    }]);
+    assert_eq!(
+        harness.state.lease(oldest(&harness.state)).unwrap().run,
+        RunNo(2)
+    );
 }

@@ -24,18 +24,33 @@ fn advance(harness: &mut Harness, seconds: u64) {
 }
 
 fn record(harness: &Harness, run: RunNo, path: &str) -> NodeRecord {
-    records(harness, run).into_iter().find(|node| &*node.path == path).unwrap()
+    records(harness, run)
+        .into_iter()
+        .find(|node| &*node.path == path)
+        .unwrap()
 }
 
 fn polled(timeout: Option<Span>) -> Graph {
     let mut graph = graph(&[task("p")]);
-    graph.tasks[0].poll = Some(PollPolicy { every: MINUTE, timeout });
+    graph.tasks[0].poll = Some(PollPolicy {
+        every: MINUTE,
+        timeout,
+    });
     graph
 }
 
 pub fn child_step() -> Step {
-    let arguments = vec![StepArgument::Parameter { name: "to".into(), from: "target".into() }];
-    wait("c", Wait::Run { pipeline: "report".to_owned(), arguments })
+    let arguments = vec![StepArgument::Parameter {
+        name: "to".into(),
+        from: "target".into(),
+    }];
+    wait(
+        "c",
+        Wait::Run {
+            pipeline: "report".to_owned(),
+            arguments,
+        },
+    )
 }
 
 pub fn child_request(harness: &Harness, run: RunNo) -> Option<ChildRequest> {
@@ -61,8 +76,19 @@ fn submit_with(harness: &mut Harness, graph: &Graph, context: &RunContext) -> Op
 
 pub fn submit_child(harness: &mut Harness, graph: &Graph, parent: &ParentRun) -> Option<RunNo> {
     let (pipeline, parent) = ("report".to_owned(), Some(parent.clone()));
-    let deployment = Some(RunDeployment { pipeline, parent, ..RunDeployment::default() });
-    submit_with(harness, graph, &RunContext { deployment, ..RunContext::default() })
+    let deployment = Some(RunDeployment {
+        pipeline,
+        parent,
+        ..RunDeployment::default()
+    });
+    submit_with(
+        harness,
+        graph,
+        &RunContext {
+            deployment,
+            ..RunContext::default()
+        },
+    )
 }
 
 /// A parent with the step `c`, and its child with the task `x`.
@@ -77,17 +103,25 @@ fn family() -> (Harness, RunNo, RunNo) {
 #[test]
 fn a_duration_ends_on_time_and_holds_no_worker() {
     let mut harness = Harness::new(1);
-    let run =
-        harness.submit(&graph(&[wait("w", Wait::Duration(MINUTE)).next("a"), task("a")]), &[]);
+    let run = harness.submit(
+        &graph(&[wait("w", Wait::Duration(MINUTE)).next("a"), task("a")]),
+        &[],
+    );
     advance(&mut harness, 59);
     assert!(harness.running.is_empty());
     let description = "waiting until 2023-11-14T22:14:20Z".into();
-    assert_eq!(harness.wait_reasons(run, Some("w")), [WaitReason::Waiting { description }]);
+    assert_eq!(
+        harness.wait_reasons(run, Some("w")),
+        [WaitReason::Waiting { description }]
+    );
     advance(&mut harness, 1);
     assert_eq!(harness.running_paths(), ["a"]);
     let ended = record(&harness, run, "w");
     assert_eq!(&*ended.reason, "waited 1m");
-    assert_eq!(ended.wait_ended_at.unwrap().rfc3339_seconds(), "2023-11-14T22:14:20Z");
+    assert_eq!(
+        ended.wait_ended_at.unwrap().rfc3339_seconds(),
+        "2023-11-14T22:14:20Z"
+    );
 }
 
 #[test]
@@ -124,7 +158,11 @@ fn a_time_follows_the_wall_clock() {
 
     let run = harness.submit(&graph, &[("day", "soon")]);
     assert_eq!(harness.run_result(run), "run ✗");
-    assert!(record(&harness, run, "w").reason.ends_with("found `soonT22:14:20Z`"));
+    assert!(
+        record(&harness, run, "w")
+            .reason
+            .ends_with("found `soonT22:14:20Z`")
+    );
 }
 
 #[test]
@@ -139,7 +177,10 @@ fn an_approval_times_out() {
     let run = harness.submit(&graph(&[wait("ok", approval)]), &[]);
     advance(&mut harness, 60);
     assert_eq!(harness.run_result(run), "run ✗");
-    assert_eq!(&*record(&harness, run, "ok").reason, "timed out: not approved within 1m");
+    assert_eq!(
+        &*record(&harness, run, "ok").reason,
+        "timed out: not approved within 1m"
+    );
 }
 
 #[test]
@@ -149,7 +190,11 @@ fn polls_use_no_attempts_and_no_memory() {
     for _ in 0..300 {
         harness.fail("p");
         assert!(!harness.state.has_leases());
-        assert!(record(&harness, run, "p").reason.starts_with("not ready (exit 1); next poll at"));
+        assert!(
+            record(&harness, run, "p")
+                .reason
+                .starts_with("not ready (exit 1); next poll at")
+        );
         advance(&mut harness, 60);
     }
     harness.succeed("p", &[]);
@@ -164,7 +209,11 @@ fn polls_use_no_attempts_and_no_memory() {
 fn a_poll_that_cannot_run_fails_at_once() {
     let mut harness = Harness::new(1);
     let run = harness.submit(&polled(Some(MINUTE)), &[]);
-    harness.finish(harness.fence("p"), TrialStatus::Failed(ExitReason::Code(127)), &[]);
+    harness.finish(
+        harness.fence("p"),
+        TrialStatus::Failed(ExitReason::Code(127)),
+        &[],
+    );
     assert_eq!(harness.run_result(run), "run ✗");
 }
 
@@ -195,7 +244,10 @@ fn polls_time_out_in_every_state() {
         end(&mut harness);
         assert_eq!(harness.run_result(run), "run ✗");
         let reason = record(&harness, run, "p").reason;
-        assert_eq!(&*reason, "timed out: the command did not succeed within 30s");
+        assert_eq!(
+            &*reason,
+            "timed out: the command did not succeed within 30s"
+        );
     }
 }
 
@@ -208,14 +260,26 @@ fn a_step_gets_one_child_and_ends_with_it() {
     harness.decision_requests.clear();
     harness.pause(parent, None);
     assert_eq!(harness.decision_requests, [(parent, 0)]);
-    let ChildRequest { parameters, parent: link, .. } = child_request(&harness, parent).unwrap();
-    assert_eq!((&*parameters[0].0, parameters[0].1.raw_json()), ("to", "\"prod\""));
+    let ChildRequest {
+        parameters,
+        parent: link,
+        ..
+    } = child_request(&harness, parent).unwrap();
+    assert_eq!(
+        (&*parameters[0].0, parameters[0].1.raw_json()),
+        ("to", "\"prod\"")
+    );
 
     let child = graph(&[task("x")]);
     assert!(submit_child(&mut harness, &child, &link).is_some());
     assert_eq!(submit_child(&mut harness, &child, &link), None);
     let decision = NodeDecision::Error("refused".into());
-    let late = Command::Decided { run: parent, node: link.row, ticket: link.ticket, decision };
+    let late = Command::Decided {
+        run: parent,
+        node: link.row,
+        ticket: link.ticket,
+        decision,
+    };
     assert_eq!(harness.apply(vec![late]), [Reply::Dropped]);
     harness.restart_worker(4);
     assert!(child_request(&harness, parent).is_none());
@@ -231,7 +295,10 @@ fn a_child_is_cancelled_with_its_parent() {
     harness.cancel(parent);
     assert_eq!(harness.cancels, [harness.fence("x")]);
     harness.finish(harness.fence("x"), TrialStatus::Cancelled, &[]);
-    assert_eq!([harness.run_result(parent), harness.run_result(child)], ["run ⊘"; 2]);
+    assert_eq!(
+        [harness.run_result(parent), harness.run_result(child)],
+        ["run ⊘"; 2]
+    );
 }
 
 #[test]
@@ -239,7 +306,12 @@ fn a_parent_learns_of_a_child_that_ended_after_the_backup() {
     let mut harness = Harness::new(4);
     let parent = harness.submit(&graph(&[child_step()]), &[("target", "prod")]);
     let link = child_request(&harness, parent).unwrap().parent;
-    submit_child(&mut harness, &graph(&[wait("w", Wait::Duration(MINUTE))]), &link).unwrap();
+    submit_child(
+        &mut harness,
+        &graph(&[wait("w", Wait::Duration(MINUTE))]),
+        &link,
+    )
+    .unwrap();
     for state in [&mut harness.state, &mut harness.replica] {
         state.mark_archived_after_backup(
             &Namespace::DEFAULT,
@@ -267,8 +339,14 @@ fn the_nesting_of_runs_is_bounded() {
 #[test]
 fn a_mocked_run_starts_no_children() {
     let mut harness = Harness::new(1);
-    let executor = Some(ExecutorConfig { kind: "mocked".to_owned(), ..ExecutorConfig::default() });
-    let context = RunContext { executor, ..RunContext::default() };
+    let executor = Some(ExecutorConfig {
+        kind: "mocked".to_owned(),
+        ..ExecutorConfig::default()
+    });
+    let context = RunContext {
+        executor,
+        ..RunContext::default()
+    };
     let run = submit_with(&mut harness, &graph(&[child_step()]), &context).unwrap();
     assert_eq!(harness.run_result(run), "run ✓");
 }

@@ -67,7 +67,10 @@ impl Member {
         Member {
             id,
             disks,
-            disk: Disk { log, snapshots: BTreeMap::new() },
+            disk: Disk {
+                log,
+                snapshots: BTreeMap::new(),
+            },
             unsynced: Vec::new(),
             process: None,
             restarts_at: rng.below(50),
@@ -97,7 +100,9 @@ impl Member {
     }
 
     pub fn crash(&mut self, restart: u64, rng: &mut Rng) -> bool {
-        let Some(process) = self.process.take() else { return false };
+        let Some(process) = self.process.take() else {
+            return false;
+        };
         // A crash during a write leaves it on the disk, or not.
         if let Some((persist, _)) = process.in_flight
             && rng.one_in(2)
@@ -142,13 +147,19 @@ impl Member {
         bytes: &[u8],
         chunks: Option<State>,
     ) -> Result<bool, String> {
-        let Some(process) = &mut self.process else { return Ok(false) };
+        let Some(process) = &mut self.process else {
+            return Ok(false);
+        };
         let received = match dagmar_replica::announced_snapshot(bytes) {
             None => process.replica.receive(from, bytes),
             Some(meta) => {
                 // The chunks are durable before raft receives the snapshot.
-                let Some(chunks) = chunks else { return Ok(false) };
-                self.disk.snapshots.insert(meta.index, (meta.clone(), chunks));
+                let Some(chunks) = chunks else {
+                    return Ok(false);
+                };
+                self.disk
+                    .snapshots
+                    .insert(meta.index, (meta.clone(), chunks));
                 process.replica.receive_snapshot(from, bytes, &meta)
             }
         };
@@ -164,8 +175,12 @@ impl Member {
 
     pub fn turn(&mut self, now: u64, rng: &mut Rng) -> Result<TurnOutput, String> {
         let mut output = TurnOutput::default();
-        let Some(mut process) = self.process.take() else { return Ok(output) };
-        if let Some((persist, _)) = process.in_flight.take_if(|(_, durable_at)| *durable_at <= now)
+        let Some(mut process) = self.process.take() else {
+            return Ok(output);
+        };
+        if let Some((persist, _)) = process
+            .in_flight
+            .take_if(|(_, durable_at)| *durable_at <= now)
         {
             self.complete_write(&mut process, persist, &mut output);
         }
@@ -185,8 +200,11 @@ impl Member {
         if let Some((meta, _)) = newest {
             log.base = meta.clone();
         }
-        let config =
-            ReplicaConfig { id: self.id, seed: rng.below(1 << 40), boot_nonce: self.boots };
+        let config = ReplicaConfig {
+            id: self.id,
+            seed: rng.below(1 << 40),
+            boot_nonce: self.boots,
+        };
         let applied = (log.base.index, log.base.term);
         let membership = log.base.membership.clone();
         let replica = Replica::new(config, log).expect("a durable disk holds a consistent log");
@@ -272,7 +290,10 @@ impl Member {
         }
         process.replica.on_applied(process.applied.0);
         for read in work.reads {
-            let min_index = process.reads.remove(&read.id).ok_or("a result for an unknown read")?;
+            let min_index = process
+                .reads
+                .remove(&read.id)
+                .ok_or("a result for an unknown read")?;
             if let ReadResult::Released { .. } = read.result {
                 if process.applied.0 < min_index {
                     return Err(format!(
@@ -287,12 +308,14 @@ impl Member {
     }
 
     fn snapshot(&mut self, process: &mut Process) {
-        let newest = self
-            .disk
-            .log
-            .base
-            .index
-            .max(self.disk.snapshots.keys().next_back().copied().unwrap_or_default());
+        let newest = self.disk.log.base.index.max(
+            self.disk
+                .snapshots
+                .keys()
+                .next_back()
+                .copied()
+                .unwrap_or_default(),
+        );
         let (index, term) = process.applied;
         if index.0 < newest.0 + SNAPSHOT_EVERY
             || process.in_flight.is_some()
@@ -300,8 +323,14 @@ impl Member {
         {
             return;
         }
-        let meta = SnapshotMeta { index, term, membership: process.membership.clone() };
-        self.disk.snapshots.insert(index, (meta.clone(), process.state.clone()));
+        let meta = SnapshotMeta {
+            index,
+            term,
+            membership: process.membership.clone(),
+        };
+        self.disk
+            .snapshots
+            .insert(index, (meta.clone(), process.state.clone()));
         while self.disk.snapshots.len() > 2 {
             self.disk.snapshots.pop_first();
         }

@@ -99,7 +99,11 @@ impl Checker {
 
     fn check_acknowledged_are_applied(&self) -> Result<(), String> {
         let applied: BTreeSet<_> = self.applied.values().map(|(_, data)| data).collect();
-        match self.acknowledged.iter().find(|data| !applied.contains(data)) {
+        match self
+            .acknowledged
+            .iter()
+            .find(|data| !applied.contains(data))
+        {
             Some(lost) => Err(format!("{lost:?} was acknowledged and is lost")),
             None => Ok(()),
         }
@@ -127,7 +131,10 @@ impl Simulation {
     pub fn new(seed: u64, members: u64, disks: DiskMode) -> Self {
         let mut rng = Rng(seed);
         let ids: Vec<_> = (1..=members).map(ReplicaId).collect();
-        let members = ids.iter().map(|id| Member::new(*id, &ids, disks, &mut rng)).collect();
+        let members = ids
+            .iter()
+            .map(|id| Member::new(*id, &ids, disks, &mut rng))
+            .collect();
         Simulation {
             now: 0,
             members,
@@ -159,7 +166,10 @@ impl Simulation {
         let goal = self.totals.acknowledged + 20;
         for _ in 0..6_000 {
             self.step()?;
-            let applied = self.members.iter().map(|member| member.applied().unwrap_or_default());
+            let applied = self
+                .members
+                .iter()
+                .map(|member| member.applied().unwrap_or_default());
             let last = self.checker.applied.keys().next_back().copied();
             let agreed = applied.min() >= last;
             if agreed && self.totals.acknowledged >= goal {
@@ -171,7 +181,12 @@ impl Simulation {
 
     #[allow(dead_code)]
     pub fn digest(&self) -> String {
-        format!("{} {} {:?}", self.now, self.sent, self.checker.applied.iter().next_back())
+        format!(
+            "{} {} {:?}",
+            self.now,
+            self.sent,
+            self.checker.applied.iter().next_back()
+        )
     }
 
     fn step(&mut self) -> Result<(), String> {
@@ -261,12 +276,17 @@ impl Simulation {
         let output = self.members[member_index].turn(now, &mut self.rng)?;
         for outgoing in output.sent {
             let (from, loss_percent) = (self.members[member_index].id, self.loss_percent);
-            let copies = if self.has_faults && self.rng.one_in(20) { 2 } else { 1 };
+            let copies = if self.has_faults && self.rng.one_in(20) {
+                2
+            } else {
+                1
+            };
             for _ in 0..copies {
                 if self.rng.below(100) >= loss_percent {
                     let arrives_at = now + 1 + self.rng.below(self.delay_max);
                     self.sent += 1;
-                    self.network.insert((arrives_at, self.sent), (from, outgoing.clone()));
+                    self.network
+                        .insert((arrives_at, self.sent), (from, outgoing.clone()));
                 } else if outgoing.snapshot.is_some() {
                     self.members[member_index].report_snapshot(outgoing.to, false);
                 }
@@ -274,8 +294,9 @@ impl Simulation {
         }
         for role_state in output.role_states {
             if role_state.role == RaftRole::Leader {
-                let new =
-                    self.checker.record_leader(role_state.term, self.members[member_index].id)?;
+                let new = self
+                    .checker
+                    .record_leader(role_state.term, self.members[member_index].id)?;
                 self.totals.elections += u64::from(new);
             }
         }

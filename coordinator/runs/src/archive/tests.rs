@@ -14,7 +14,10 @@ fn history_with_logs(dir: &tempfile::TempDir) -> ArchiveDirectory {
 
 fn write_one(history: &ArchiveDirectory, entries: Vec<RunLogEntry>) -> ArchiveManifest {
     let logs = history.runs_dir().with_file_name("logs-of-the-worker");
-    let extras = ArchiveExtras { pipeline: "hello.yaml", logs: Some(&logs) };
+    let extras = ArchiveExtras {
+        pipeline: "hello.yaml",
+        logs: Some(&logs),
+    };
     write(history, testing::run_log_of(entries), extras).unwrap()
 }
 
@@ -31,8 +34,11 @@ fn read_all(history: &ArchiveDirectory) -> Result<Vec<RunLogEntry>, Error> {
 fn files_of(history: &ArchiveDirectory) -> Vec<PathBuf> {
     let run_dir = history.runs_dir().join("greedy-yonath-1608/0");
     let mut files = vec![run_dir.join("manifest"), run_dir.join("graph")];
-    files
-        .extend(fs::read_dir(run_dir.join("segments")).unwrap().map(|entry| entry.unwrap().path()));
+    files.extend(
+        fs::read_dir(run_dir.join("segments"))
+            .unwrap()
+            .map(|entry| entry.unwrap().path()),
+    );
     files
 }
 
@@ -46,9 +52,16 @@ fn an_archive_round_trips() {
     assert_eq!(archive.manifest.record, testing::record());
     assert_eq!(archive.graph().unwrap(), testing::GRAPH);
     assert_eq!(read_all(&history).unwrap(), testing::entries());
-    assert_eq!(fs::read(archive.logs().join("0")).unwrap(), b"what a step wrote");
+    assert_eq!(
+        fs::read(archive.logs().join("0")).unwrap(),
+        b"what a step wrote"
+    );
     let run_dir = history.runs_dir().join("greedy-yonath-1608");
-    assert_eq!(fs::read_dir(run_dir).unwrap().count(), 1, "no staging directory remains");
+    assert_eq!(
+        fs::read_dir(run_dir).unwrap().count(),
+        1,
+        "no staging directory remains"
+    );
 }
 
 #[test]
@@ -61,7 +74,12 @@ fn every_flipped_bit_and_truncation_is_detected() {
         let refused = |damaged: &[u8], case: &str| {
             fs::write(&path, damaged).unwrap();
             let refused = read_all(&history).unwrap_err();
-            assert_eq!(refused.code, Code::Damaged, "{case} of {}: {refused}", path.display());
+            assert_eq!(
+                refused.code,
+                Code::Damaged,
+                "{case} of {}: {refused}",
+                path.display()
+            );
             let is_named = refused.message.contains(path.to_str().unwrap());
             assert!(is_named, "{case} of {}: {refused}", path.display());
         };
@@ -86,7 +104,10 @@ fn a_long_run_log_is_split_into_segments() {
     let entries: Vec<RunLogEntry> = (0..300)
         .map(|number| {
             let node = testing::node(&format!("s{number}"), NodeStatus::Succeeded);
-            RunLogEntry::Node(NodeRecord { reason: text.as_str().into(), ..node })
+            RunLogEntry::Node(NodeRecord {
+                reason: text.as_str().into(),
+                ..node
+            })
         })
         .collect();
     let manifest = write_one(&history, entries.clone());
@@ -98,10 +119,16 @@ fn a_long_run_log_is_split_into_segments() {
 fn partial_archives_are_ignored_and_complete_ones_kept() {
     let dir = history_dir();
     let history = history_with_logs(&dir);
-    let staging = history.runs_dir().join("greedy-yonath-1608/.0.new/segments");
+    let staging = history
+        .runs_dir()
+        .join("greedy-yonath-1608/.0.new/segments");
     fs::create_dir_all(&staging).unwrap();
     fs::write(staging.join("rest"), b"of a writer that died").unwrap();
-    assert!(Archive::newest(&history, &RunId::new(testing::RUN)).unwrap().is_none());
+    assert!(
+        Archive::newest(&history, &RunId::new(testing::RUN))
+            .unwrap()
+            .is_none()
+    );
     let first = write_one(&history, testing::entries());
     let second = write_one(&history, Vec::new());
     assert_eq!(first, second);

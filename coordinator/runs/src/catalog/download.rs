@@ -48,7 +48,10 @@ pub fn download(
     into: &Path,
     overwrite: bool,
 ) -> Result<DownloadReport, Error> {
-    let request = v1::ListArtifactsRequest { selector: Some(selector.clone()), recursive: true };
+    let request = v1::ListArtifactsRequest {
+        selector: Some(selector.clone()),
+        recursive: true,
+    };
     let mut entries = Vec::new();
     for page in service.list_artifacts(request)? {
         for artifact in page?.artifacts {
@@ -67,7 +70,10 @@ pub fn download_reference(
 ) -> Result<PathBuf, Error> {
     files::create_dir_all(into)?;
     let (source, name) = (ServiceBlobs::new(service, into), data.name());
-    let layer = Layer { path: name.unwrap_or(Path::new("object")).into(), content: data.into() };
+    let layer = Layer {
+        path: name.unwrap_or(Path::new("object")).into(),
+        content: data.into(),
+    };
     let path = into.join(&layer.path);
     let mut overlay = Overlay::new(&source, std::iter::once(layer), Path::new(""))?;
     let entries = std::iter::from_fn(|| overlay.next(&source).transpose());
@@ -114,14 +120,24 @@ fn replace_dangling_links(
     entries: &mut [Entry],
 ) -> Result<(), Error> {
     for index in 0..entries.len() {
-        let Entry { path, kind: EntryKind::Link(target) } = &entries[index] else { continue };
+        let Entry {
+            path,
+            kind: EntryKind::Link(target),
+        } = &entries[index]
+        else {
+            continue;
+        };
         let target = tree::through_link(path, path, target);
         let next = entries.get(entries.partition_point(|entry| *entry.path < *target));
         if next.is_some_and(|next| next.path.starts_with(&target)) {
             continue;
         }
         let (path, raw_path) = artifacts::path_to_wire(path);
-        match service.artifact(v1::ArtifactSelector { path, raw_path, ..selector.clone() }) {
+        match service.artifact(v1::ArtifactSelector {
+            path,
+            raw_path,
+            ..selector.clone()
+        }) {
             Ok(file) if file.kind() == v1::ArtifactKind::File => {
                 entries[index].kind = artifacts::to_entry(&file)?.kind;
             }
@@ -142,7 +158,9 @@ fn write(
     let (mut report, mut target) = (DownloadReport::default(), Destination::new(into, overwrite));
     entries.retain(|entry| {
         let is_present = target.has(entry);
-        let Some(content) = entry.content() else { return !is_present && target.admit(entry) };
+        let Some(content) = entry.content() else {
+            return !is_present && target.admit(entry);
+        };
         if is_present {
             report.unchanged += 1;
             return false;
@@ -159,13 +177,20 @@ fn write(
         target.admit(entry)
     });
     target.check()?;
-    if let Some(reason) = report.skip_reason.take_if(|_| report.files + report.unchanged == 0) {
+    if let Some(reason) = report
+        .skip_reason
+        .take_if(|_| report.files + report.unchanged == 0)
+    {
         return Err(reason);
     }
 
     // Each pack is downloaded once. Links come last, so that nothing is written through them.
     entries.sort_unstable_by_key(|it| (it.content().is_none(), blob_of(it)));
-    let existing = if overwrite { Existing::ReplaceFiles } else { Existing::Keep };
+    let existing = if overwrite {
+        Existing::ReplaceFiles
+    } else {
+        Existing::Keep
+    };
     let mut entries = entries.into_iter();
     while entries.len() > 0 {
         let length = batch_length(entries.as_slice());
@@ -182,11 +207,17 @@ fn check_listing(entries: &mut [Entry]) -> Result<(), Error> {
         let path = &entries[index].path;
         is_plain_path(path) && (index == 0 || !path.starts_with(&entries[index - 1].path))
     };
-    let Some(index) = (0..entries.len()).find(|index| !is_valid(*index)) else { return Ok(()) };
+    let Some(index) = (0..entries.len()).find(|index| !is_valid(*index)) else {
+        return Ok(());
+    };
     let path = display_path(&entries[index].path);
-    Err(Error::new(Code::BadProject, "nothing was downloaded: the listing is invalid").with_detail(
-        format!("`{path}` is not a plain path, is repeated, or is below a file or link"),
-    ))
+    Err(Error::new(
+        Code::BadProject,
+        "nothing was downloaded: the listing is invalid",
+    )
+    .with_detail(format!(
+        "`{path}` is not a plain path, is repeated, or is below a file or link"
+    )))
 }
 
 fn blob_of(entry: &Entry) -> Option<Digest> {
@@ -195,13 +226,18 @@ fn blob_of(entry: &Entry) -> Option<Digest> {
 
 fn batch_length(entries: &[Entry]) -> usize {
     let (mut length, mut bytes) = (0, 0_u64);
-    for files in entries.chunk_by(|a, b| blob_of(a) == blob_of(b)).take(BATCH_BLOBS_MAX) {
+    for files in entries
+        .chunk_by(|a, b| blob_of(a) == blob_of(b))
+        .take(BATCH_BLOBS_MAX)
+    {
         length += files.len();
-        bytes =
-            bytes.saturating_add(files[0].content().map_or(0, |content| match &content.location {
+        bytes = bytes.saturating_add(files[0].content().map_or(
+            0,
+            |content| match &content.location {
                 FileLocation::Packed { pack, .. } => pack.size.into(),
                 _ => content.size,
-            }));
+            },
+        ));
         if bytes >= BATCH_BYTES_MAX {
             break;
         }
@@ -238,7 +274,9 @@ impl Destination {
         match kind {
             EntryKind::File(content) => {
                 fs::symlink_metadata(&path).is_ok_and(|it| it.is_file() && it.len() == content.size)
-                    && regular_file::open(&path).and_then(hash).is_ok_and(|it| it == content.hash)
+                    && regular_file::open(&path)
+                        .and_then(hash)
+                        .is_ok_and(|it| it == content.hash)
             }
             EntryKind::Link(target) => fs::read_link(path).is_ok_and(|found| *found == **target),
             EntryKind::EmptyDir => path.is_dir(),
@@ -247,10 +285,13 @@ impl Destination {
 
     /// Whether an entry that is not there yet can be written. If not, records the conflict.
     fn admit(&mut self, entry: &Entry) -> bool {
-        let Some(reason) = self.obstacle(entry) else { return true };
+        let Some(reason) = self.obstacle(entry) else {
+            return true;
+        };
         self.conflicts += 1;
         if self.examples.len() < LISTED_CONFLICTS_MAX {
-            self.examples.push(format!("{}: {reason}", display_path(&entry.path)));
+            self.examples
+                .push(format!("{}: {reason}", display_path(&entry.path)));
         }
         false
     }
@@ -300,8 +341,14 @@ impl Destination {
         if self.conflicts == 0 {
             return Ok(());
         }
-        let (count, root) = (format_count(self.conflicts, "conflict"), display_path(&self.root));
-        let error = Error::new(Code::Usage, format!("nothing was downloaded: {count} in {root}"));
+        let (count, root) = (
+            format_count(self.conflicts, "conflict"),
+            display_path(&self.root),
+        );
+        let error = Error::new(
+            Code::Usage,
+            format!("nothing was downloaded: {count} in {root}"),
+        );
         let error = self.examples.into_iter().fold(error, Error::with_detail);
         let error = error.with_help("rerun with --to DIR    downloads to another directory");
         Err(if self.has_differing_file {
@@ -321,7 +368,11 @@ struct ServiceBlobs<'a> {
 
 impl<'a> ServiceBlobs<'a> {
     fn new(service: &'a dyn RunService, spool_dir: &'a Path) -> Self {
-        ServiceBlobs { service, spool_dir, prefetched: RefCell::default() }
+        ServiceBlobs {
+            service,
+            spool_dir,
+            prefetched: RefCell::default(),
+        }
     }
 }
 
@@ -339,7 +390,8 @@ impl BlobSource for ServiceBlobs<'_> {
         let blobs = &blobs[..blobs.len().min(BATCH_BLOBS_MAX)];
         if !blobs.is_empty() {
             let files = self.service.open_blobs(blobs, self.spool_dir)?;
-            self.prefetched.replace(blobs.iter().copied().zip(files).collect());
+            self.prefetched
+                .replace(blobs.iter().copied().zip(files).collect());
         }
         Ok(())
     }
@@ -371,7 +423,13 @@ mod tests {
         assert!(admits("new/deep/a", false) && admits("dir/a", false));
         assert!(admits("new/.git/config", false) && !admits("dir/.git/hooks/pre-commit", true));
         assert!(!admits("file", false) && admits("file", true));
-        for path in ["dir", "file/a/b", "up/a", ".dagmar/a", "alias/hooks/pre-commit"] {
+        for path in [
+            "dir",
+            "file/a/b",
+            "up/a",
+            ".dagmar/a",
+            "alias/hooks/pre-commit",
+        ] {
             assert!(!admits(path, true), "{path}");
         }
     }
@@ -380,7 +438,10 @@ mod tests {
     fn a_listing_cannot_lead_through_its_own_link() {
         let is_valid = |paths: [&str; 3]| {
             let kind = EntryKind::Link(Path::new(".git").into());
-            let link = |path| Entry { path: Path::new(path).into(), kind: kind.clone() };
+            let link = |path| Entry {
+                path: Path::new(path).into(),
+                kind: kind.clone(),
+            };
             check_listing(&mut paths.map(link)).is_ok()
         };
         assert!(is_valid(["x", "x.y", "a/x"]));

@@ -43,7 +43,9 @@ impl PathFilter {
         if !entry.starts_with(self.base()) {
             return None;
         }
-        let below = entry.ancestors().take_while(|ancestor| *ancestor != self.base());
+        let below = entry
+            .ancestors()
+            .take_while(|ancestor| *ancestor != self.base());
         match self {
             PathFilter::Literal(_) => Some(below.last().unwrap_or(entry)),
             PathFilter::Glob(pattern) => below.filter(|path| pattern.matches(path)).last(),
@@ -71,7 +73,14 @@ impl Listing {
     ) -> Result<Listing, Error> {
         let overlay = Overlay::new(source, namespace.layers.iter().cloned(), filter.base())?;
         let objects = namespace.objects.clone();
-        Ok(Listing { overlay, filter, is_recursive, objects, peeked: None, open_row: None })
+        Ok(Listing {
+            overlay,
+            filter,
+            is_recursive,
+            objects,
+            peeked: None,
+            open_row: None,
+        })
     }
 
     /// Reads up to the first match.
@@ -107,7 +116,9 @@ impl Listing {
     }
 
     fn next_entry(&mut self, source: &dyn BlobSource) -> Result<Option<Entry>, Error> {
-        self.peeked.take().map_or_else(|| self.overlay.next(source), |entry| Ok(Some(entry)))
+        self.peeked
+            .take()
+            .map_or_else(|| self.overlay.next(source), |entry| Ok(Some(entry)))
     }
 
     /// Returns the previous row if the entry starts a new one.
@@ -115,12 +126,17 @@ impl Listing {
         let row = self.filter.row_of(&entry.path)?;
         if self.is_recursive || *row == *entry.path {
             let mut artifact = describe_entry(entry);
-            if entry.content().is_some_and(|content| self.objects.contains(&content.hash)) {
+            if entry
+                .content()
+                .is_some_and(|content| self.objects.contains(&content.hash))
+            {
                 artifact.set_kind(v1::ArtifactKind::Object);
             }
             return self.open_row.replace(artifact);
         }
-        let complete = self.open_row.take_if(|it| path_from_wire(&it.path, &it.raw_path) != row);
+        let complete = self
+            .open_row
+            .take_if(|it| path_from_wire(&it.path, &it.raw_path) != row);
         let directory = self.open_row.get_or_insert_with(|| describe_directory(row));
         if let Some(content) = entry.content() {
             directory.file_count += 1;
@@ -143,28 +159,49 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = BlobStore::open(dir.path()).unwrap();
         let (hash, location) = (Digest::of(b"xy"), FileLocation::Blob);
-        let content = FileContent { hash, size: 2, is_executable: false, location };
+        let content = FileContent {
+            hash,
+            size: 2,
+            is_executable: false,
+            location,
+        };
         let entries =
             (0..6_000).map(|n| Entry::file(format!("{}/{n}.csv", n % 2), content.clone()));
         let mut writer = store.writer().unwrap();
-        let tree = Tree::new(entries.collect()).unwrap().store_listing(&mut writer).unwrap();
+        let tree = Tree::new(entries.collect())
+            .unwrap()
+            .store_listing(&mut writer)
+            .unwrap();
         writer.commit().unwrap();
         let layers = vec![
-            Layer { path: "out".into(), content: LayerContent::Tree(tree.reference) },
-            Layer { path: "out/1/extra.txt".into(), content: LayerContent::File(content) },
+            Layer {
+                path: "out".into(),
+                content: LayerContent::Tree(tree.reference),
+            },
+            Layer {
+                path: "out/1/extra.txt".into(),
+                content: LayerContent::File(content),
+            },
         ];
-        let namespace = Namespace { layers, ..Namespace::default() };
+        let namespace = Namespace {
+            layers,
+            ..Namespace::default()
+        };
         let list = |filter, is_recursive| {
             let mut listing = Listing::new(&store, &namespace, filter, is_recursive).unwrap();
             let pages = std::iter::from_fn(|| listing.next_page(&store).unwrap());
             let rows = pages.flat_map(|page| page.artifacts);
-            rows.map(|it| format!("{} {} {}", it.path, it.file_count, it.size)).collect::<Vec<_>>()
+            rows.map(|it| format!("{} {} {}", it.path, it.file_count, it.size))
+                .collect::<Vec<_>>()
         };
         let literal = |path: &str| PathFilter::Literal(path.into());
         let glob = |text: &str| PathFilter::glob(Path::new(text)).unwrap();
 
         assert_eq!(list(literal(""), false), ["out 6001 12002"]);
-        assert_eq!(list(literal("out"), false), ["out/0 3000 6000", "out/1 3001 6002"]);
+        assert_eq!(
+            list(literal("out"), false),
+            ["out/0 3000 6000", "out/1 3001 6002"]
+        );
         assert_eq!(list(literal("out/0/8.csv"), false), ["out/0/8.csv 0 2"]);
         assert_eq!(list(literal("out"), true).len(), 6_001);
         assert_eq!(list(glob("**/*.txt"), false), ["out/1/extra.txt 0 2"]);

@@ -46,10 +46,15 @@ pub(crate) fn list<B: RunBackend>(
     runs: &Runs<B>,
     request: v1::ListArtifactsRequest,
 ) -> Result<ArtifactPages, Error> {
-    let (selection, source) = (Selection::parse(&request.selector.unwrap_or_default())?, &runs.0);
+    let (selection, source) = (
+        Selection::parse(&request.selector.unwrap_or_default())?,
+        &runs.0,
+    );
     let glob = PathFilter::glob(&selection.path);
-    let namespace =
-        selection.load(runs, glob.as_ref().map_or(&selection.path, PathFilter::base))?;
+    let namespace = selection.load(
+        runs,
+        glob.as_ref().map_or(&selection.path, PathFilter::base),
+    )?;
     // A name that looks like a pattern is taken literally if it exists.
     for filter in std::iter::once(PathFilter::Literal(selection.path.clone())).chain(glob) {
         let mut listing = Listing::new(source, &namespace, filter, request.recursive)?;
@@ -68,14 +73,18 @@ pub(crate) fn find<B: RunBackend>(
     selector: &v1::ArtifactSelector,
 ) -> Result<v1::Artifact, Error> {
     let selection = Selection::parse(selector)?;
-    let (mut namespace, mut path) =
-        (selection.load(runs, &selection.path)?, selection.path.clone());
+    let (mut namespace, mut path) = (
+        selection.load(runs, &selection.path)?,
+        selection.path.clone(),
+    );
     if let Some(file) = namespace.file_parameters.get(&path) {
         path.clone_from(file);
     }
     for links in 0..tree::LINKS_MAX {
         let mut overlay = Overlay::new(&runs.0, namespace.layers.iter().cloned(), &path)?;
-        let Some(entry) = overlay.next(&runs.0)? else { break };
+        let Some(entry) = overlay.next(&runs.0)? else {
+            break;
+        };
         match &entry.kind {
             EntryKind::Link(target) if path.starts_with(&entry.path) => {
                 path = tree::through_link(&path, &entry.path, target);
@@ -86,11 +95,16 @@ pub(crate) fn find<B: RunBackend>(
             EntryKind::File(_) if *entry.path == *path => {
                 // A file that was reached through a link has the name that the user asked for.
                 let path = if links == 0 { path } else { selection.path };
-                return Ok(artifacts::describe_entry(&Entry { path: path.into(), ..entry }));
+                return Ok(artifacts::describe_entry(&Entry {
+                    path: path.into(),
+                    ..entry
+                }));
             }
             _ if entry.path.starts_with(&path) => {
                 let top = namespace.layers.iter().rfind(|layer| layer.overlaps(&path));
-                let whole = top.filter(|layer| layer.path == path).map(artifacts::describe_layer);
+                let whole = top
+                    .filter(|layer| layer.path == path)
+                    .map(artifacts::describe_layer);
                 return Ok(whole.unwrap_or_else(|| artifacts::describe_directory(&path)));
             }
             _ => break,
@@ -104,13 +118,21 @@ pub(crate) fn read<B: RunBackend>(
     request: v1::ReadArtifactRequest,
 ) -> Result<ArtifactChunks, Error> {
     let artifact = find(runs, &request.selector.unwrap_or_default())?;
-    let (content, path) = (artifacts::stored_content(&artifact)?, PathBuf::from(&artifact.path));
+    let (content, path) = (
+        artifacts::stored_content(&artifact)?,
+        PathBuf::from(&artifact.path),
+    );
     let start = request.offset.min(content.size);
     let length = request.length.unwrap_or(u64::MAX).min(content.size - start);
     let is_large =
         matches!(content.location, FileLocation::Blob) && content.size > VERIFIED_BYTES_MAX;
     if is_large && (1..content.size).contains(&length) {
-        return Ok(read_range(runs.0.clone(), artifact, content.hash, start..start + length));
+        return Ok(read_range(
+            runs.0.clone(),
+            artifact,
+            content.hash,
+            start..start + length,
+        ));
     }
     let to_error = move |error| Error::storage("read", &path, &error);
     let mut file = ContentReader::new(&runs.0).open(&content)?;
@@ -135,7 +157,10 @@ fn read_range(
     let (mut artifact, end) = (Some(artifact), range.end);
     Box::new(range.step_by(PART_BYTES as usize).flat_map(move |start| {
         let message = |data: &[u8]| {
-            Ok(v1::ReadArtifactResponse { artifact: artifact.take(), data: data.to_vec() })
+            Ok(v1::ReadArtifactResponse {
+                artifact: artifact.take(),
+                data: data.to_vec(),
+            })
         };
         match source.read_part(blob, start..end.min(start.saturating_add(PART_BYTES))) {
             Ok(part) => part.chunks(CHUNK_BYTES as usize).map(message).collect(),
@@ -146,15 +171,27 @@ fn read_range(
 
 impl Selection {
     fn parse(selector: &v1::ArtifactSelector) -> Result<Selection, Error> {
-        let (run, step) = (check_run_id(&selector.run_id)?, parse_step_path(&selector.step)?);
+        let (run, step) = (
+            check_run_id(&selector.run_id)?,
+            parse_step_path(&selector.step)?,
+        );
         let given = artifacts::path_from_wire(&selector.path, &selector.raw_path);
-        let names = given.components().filter(|component| *component != Component::CurDir);
+        let names = given
+            .components()
+            .filter(|component| *component != Component::CurDir);
         let path: PathBuf = names.collect();
         if !path.as_os_str().is_empty() && !is_plain_path(&path) {
-            return Err(Error::new(Code::Usage, format!("invalid path `{}`", display_path(given)))
-                .with_detail("the path of an artifact is relative, and does not contain `..`"));
+            return Err(Error::new(
+                Code::Usage,
+                format!("invalid path `{}`", display_path(given)),
+            )
+            .with_detail("the path of an artifact is relative, and does not contain `..`"));
         }
-        Ok(Selection { run, step: (!step.is_empty()).then_some(step), path })
+        Ok(Selection {
+            run,
+            step: (!step.is_empty()).then_some(step),
+            path,
+        })
     }
 
     fn load<B: RunBackend>(&self, runs: &Runs<B>, path: &Path) -> Result<Namespace, Error> {
@@ -163,7 +200,12 @@ impl Selection {
         {
             return Ok(Namespace::of_shown_files(files));
         }
-        Namespace::load(&runs.0, runs.run_log(&self.run)?, self.step.as_deref(), path)
+        Namespace::load(
+            &runs.0,
+            runs.run_log(&self.run)?,
+            self.step.as_deref(),
+            path,
+        )
     }
 
     fn not_found<B: RunBackend>(&self, runs: &Runs<B>) -> Error {
@@ -174,11 +216,16 @@ impl Selection {
         let message = format!("{owner} has no artifact `{}`", display_path(&self.path));
         let namespace = self.load(runs, Path::new(""));
         let similar = namespace.and_then(|it| similar_path(&runs.0, &it, &self.path));
-        let hint =
-            similar.ok().flatten().map(|it| format!("did you mean `{}`?", display_path(&it)));
+        let hint = similar
+            .ok()
+            .flatten()
+            .map(|it| format!("did you mean `{}`?", display_path(&it)));
         hint.into_iter()
             .fold(Error::new(Code::NotFound, message), Error::with_detail)
-            .with_help(format!("dagmar catalog ls {}    lists its artifacts", shell_quote(&owner)))
+            .with_help(format!(
+                "dagmar catalog ls {}    lists its artifacts",
+                shell_quote(&owner)
+            ))
     }
 }
 
@@ -212,10 +259,14 @@ fn similar_path(
     };
     let layers = &namespace.layers;
     let roots = layers.iter().take(SUGGESTION_CANDIDATES_MAX);
-    roots.flat_map(|layer| layer.path.ancestors()).for_each(&mut consider);
+    roots
+        .flat_map(|layer| layer.path.ancestors())
+        .for_each(&mut consider);
     let mut overlay = Overlay::new(source, layers.iter().cloned(), Path::new(""))?;
     for _ in 0..SUGGESTION_CANDIDATES_MAX {
-        let Some(entry) = overlay.next(source)? else { break };
+        let Some(entry) = overlay.next(source)? else {
+            break;
+        };
         entry.path.ancestors().for_each(&mut consider);
     }
     Ok(best.map(|(_, path)| path))

@@ -74,7 +74,10 @@ impl Namespace {
         let mut steps = Vec::new();
         if step.is_none() {
             let outputs = run_log.record.initial_parameters.clone();
-            steps.push(StepData { place: StepPlace::default(), outputs });
+            steps.push(StepData {
+                place: StepPlace::default(),
+                outputs,
+            });
         }
         steps.extend(steps_with_data(run_log, step)?);
         steps.sort_by(|a, b| a.place.order.cmp(&b.place.order));
@@ -96,7 +99,9 @@ impl Namespace {
             for (items, value) in parameter.values {
                 let place: PathBuf = directory_name(&name).iter().chain(&items).collect();
                 if place.starts_with(path) || path.starts_with(&place) {
-                    finder.visit(place, &value, &mut |place, data| namespace.add(place, &data))?;
+                    finder.visit(place, &value, &mut |place, data| {
+                        namespace.add(place, &data)
+                    })?;
                 }
             }
         }
@@ -111,13 +116,18 @@ impl Namespace {
         scope: &Scope,
         paths: &[&Path],
     ) -> Result<Namespace, Error> {
-        let is_wanted =
-            |place: &Path| paths.iter().any(|it| place.starts_with(it) || it.starts_with(place));
+        let is_wanted = |place: &Path| {
+            paths
+                .iter()
+                .any(|it| place.starts_with(it) || it.starts_with(place))
+        };
         let (mut namespace, mut finder) = (Namespace::default(), DataFinder::new(source));
         for (name, value) in scope.flatten() {
             let place = directory_name(&name);
             if is_wanted(&place) && may_hold_data(&name, &value) {
-                finder.visit(place, &value, &mut |place, data| namespace.add(place, &data))?;
+                finder.visit(place, &value, &mut |place, data| {
+                    namespace.add(place, &data)
+                })?;
             }
         }
         let artifacts = scope.artifacts_where(&|path| is_wanted(Path::new(path)));
@@ -127,9 +137,17 @@ impl Namespace {
 
     pub fn of_shown_files(files: Vec<ShownFile>) -> Namespace {
         let mut namespace = Namespace::default();
-        for ShownFile { path, content, is_object } in files {
+        for ShownFile {
+            path,
+            content,
+            is_object,
+        } in files
+        {
             namespace.objects.extend(is_object.then_some(content.hash));
-            namespace.layers.push(Layer { path, content: LayerContent::File(content) });
+            namespace.layers.push(Layer {
+                path,
+                content: LayerContent::File(content),
+            });
         }
         namespace
     }
@@ -159,14 +177,29 @@ impl Namespace {
 impl Parameter {
     fn write(&mut self, place: &StepPlace, value: Value) {
         let is_item = !place.items.as_os_str().is_empty();
-        let shared = if is_item { &place.order[..place.shared] } else { &place.order };
+        let shared = if is_item {
+            &place.order[..place.shared]
+        } else {
+            &place.order
+        };
         if (&*self.writer.0, self.writer.1) != (shared, is_item) {
-            *self = Parameter { writer: (shared.to_vec(), is_item), values: BTreeMap::new() };
+            *self = Parameter {
+                writer: (shared.to_vec(), is_item),
+                values: BTreeMap::new(),
+            };
         }
         // An inner map comes before its items, which replace its list.
-        place.items.ancestors().for_each(|above| _ = self.values.remove(above));
-        let below = self.values.range(place.items.clone()..).map(|(items, _)| items.clone());
-        let below: Vec<PathBuf> = below.take_while(|it| it.starts_with(&place.items)).collect();
+        place
+            .items
+            .ancestors()
+            .for_each(|above| _ = self.values.remove(above));
+        let below = self
+            .values
+            .range(place.items.clone()..)
+            .map(|(items, _)| items.clone());
+        let below: Vec<PathBuf> = below
+            .take_while(|it| it.starts_with(&place.items))
+            .collect();
         below.iter().for_each(|items| _ = self.values.remove(items));
         self.values.insert(place.items.clone(), value);
     }
@@ -179,10 +212,15 @@ fn steps_with_data(run_log: RunLog, selected: Option<&str>) -> Result<Vec<StepDa
     let mut filter = StepFilter::new(selected.map(str::to_owned), None);
     // The items on the selected path itself get no directories.
     let depth = selected.map_or(0, |path| path.split('.').count() / 2);
-    let mut add = |NodeRecord { path, mut outputs, .. }| {
+    let mut add = |NodeRecord {
+                       path, mut outputs, ..
+                   }| {
         outputs.retain(|(key, value)| OutputKind::File.matches(key) || may_hold_data(key, value));
         if !outputs.is_empty() && selected.is_none_or(|selected| is_inside(&path, selected)) {
-            steps.push(StepData { place: StepPlace::of(&graph, &path, depth), outputs });
+            steps.push(StepData {
+                place: StepPlace::of(&graph, &path, depth),
+                outputs,
+            });
         }
     };
     for entry in run_log.entries {
@@ -192,7 +230,10 @@ fn steps_with_data(run_log: RunLog, selected: Option<&str>) -> Result<Vec<StepDa
                 RunLogEntry::Repeated(folded)
                     if folded.nodes.iter().any(|node| !node.outputs.is_empty()) =>
                 {
-                    folded.unfold().flat_map(|(_, nodes)| nodes).for_each(&mut add);
+                    folded
+                        .unfold()
+                        .flat_map(|(_, nodes)| nodes)
+                        .for_each(&mut add);
                 }
                 RunLogEntry::Repeated(_) | RunLogEntry::Frame(_) => {}
             }
@@ -206,14 +247,22 @@ fn steps_with_data(run_log: RunLog, selected: Option<&str>) -> Result<Vec<StepDa
 impl StepPlace {
     fn of(graph: &Graph, path: &str, skipped_depth: usize) -> StepPlace {
         // A generated step may resolve only as far as its composite.
-        let ends = path.match_indices('.').map(|(end, _)| end).chain([path.len()]);
+        let ends = path
+            .match_indices('.')
+            .map(|(end, _)| end)
+            .chain([path.len()]);
         let ends: Vec<usize> = ends.collect();
-        let components = ends.iter().rev().find_map(|end| graph.resolve_path(&path[..*end]));
+        let components = ends
+            .iter()
+            .rev()
+            .find_map(|end| graph.resolve_path(&path[..*end]));
         let (components, mut place) = (components.unwrap_or_default(), StepPlace::default());
         for (depth, component) in components.iter().enumerate() {
             let section = graph.section(component.section);
             place.order.push(section.rank(component.node));
-            let NodeKind::Composite(composite) = section.kind(component.node) else { break };
+            let NodeKind::Composite(composite) = section.kind(component.node) else {
+                break;
+            };
             if depth + 1 == components.len() {
                 break;
             }
@@ -251,7 +300,10 @@ pub(super) fn layer_at(place: &Path, data: &DataRef) -> Layer {
         DataRef::File { name, .. } => place.join(name),
         DataRef::Dir { .. } | DataRef::Object { .. } => place.to_owned(),
     };
-    Layer { path, content: data.into() }
+    Layer {
+        path,
+        content: data.into(),
+    }
 }
 
 /// Finds the references in values, also behind large values.
@@ -264,7 +316,11 @@ pub(super) struct DataFinder<'a> {
 
 impl<'a> DataFinder<'a> {
     pub fn new(source: &'a dyn BlobSource) -> Self {
-        DataFinder { source, plain: HashSet::new(), expanded_bytes: 0 }
+        DataFinder {
+            source,
+            plain: HashSet::new(),
+            expanded_bytes: 0,
+        }
     }
 
     /// Visits each reference with its place, which starts with that of the value.
@@ -357,7 +413,9 @@ fn for_each_reference(
         let prefixes = [data::REFERENCE_PREFIX, large_value::REFERENCE_PREFIX];
         match (token, positions.last_mut()) {
             (Token::ObjectStart, _) if prefixes.iter().any(|prefix| rest.starts_with(prefix)) => {
-                let Some(length) = json_scan::collection_length(rest) else { break };
+                let Some(length) = json_scan::collection_length(rest) else {
+                    break;
+                };
                 visited_end = range.start + length;
                 if let Some(place) = place_of(root, &positions) {
                     visit(place, &rest[..length])?;
@@ -412,7 +470,11 @@ mod tests {
     fn references_are_placed_by_index_and_key_also_behind_large_values() {
         let dir = tempfile::tempdir().unwrap();
         let store = BlobStore::open(dir.path()).unwrap();
-        let object = DataRef::Object { type_name: "set".into(), blob: Digest::of(b"x"), size: 1 };
+        let object = DataRef::Object {
+            type_name: "set".into(),
+            blob: Digest::of(b"x"),
+            size: 1,
+        };
         let object = object.to_value().to_json();
         let text = Value::from_json(&json!([1, object])).raw_json().to_owned();
         let (blob, mut writer) = (Digest::of(text.as_bytes()), store.writer().unwrap());
@@ -423,7 +485,9 @@ mod tests {
 
         let mut places = Vec::new();
         let mut finder = DataFinder::new(&store);
-        finder.visit("x".into(), &value, &mut |place, _| places.push(place)).unwrap();
+        finder
+            .visit("x".into(), &value, &mut |place, _| places.push(place))
+            .unwrap();
         assert_eq!(places, ["x/0", "x/1/_..", "x/1/a_b/1"].map(PathBuf::from));
     }
 
@@ -431,9 +495,17 @@ mod tests {
     fn items_of_a_map_add_to_a_parameter_and_other_writers_replace_it() {
         let mut parameter = Parameter::default();
         let mut write = |order: &[u32], items: &str| {
-            let place = StepPlace { order: order.to_vec(), items: items.into(), shared: 1 };
+            let place = StepPlace {
+                order: order.to_vec(),
+                items: items.into(),
+                shared: 1,
+            };
             parameter.write(&place, Value::text(""));
-            parameter.values.keys().map(|it| data::display_path(it)).collect::<Vec<_>>()
+            parameter
+                .values
+                .keys()
+                .map(|it| data::display_path(it))
+                .collect::<Vec<_>>()
         };
         assert_eq!(write(&[1], ""), [""]);
         assert_eq!(write(&[1, 0, 1], "0"), ["0"]);

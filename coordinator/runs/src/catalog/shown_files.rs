@@ -30,10 +30,17 @@ struct Matches {
 /// Finds the files of an approval's prompt, unless the process that owns the run has done so. A
 /// failure becomes a detail, because the question matters even without its files.
 pub(crate) fn resolve(source: &dyn BlobSource, explanation: &mut Explanation) {
-    let Some(prompt) = &mut explanation.approval else { return };
-    let Some(request) = prompt.request.take() else { return };
+    let Some(prompt) = &mut explanation.approval else {
+        return;
+    };
+    let Some(request) = prompt.request.take() else {
+        return;
+    };
     if let Err(error) = add_files(source, &request, prompt) {
-        explanation.details.push(format!("cannot list the files to review: {}", error.message));
+        explanation.details.push(format!(
+            "cannot list the files to review: {}",
+            error.message
+        ));
         prompt.missing = request.patterns;
     }
 }
@@ -48,7 +55,10 @@ pub(super) fn of_step<B: RunBackend>(
     if runs.summary(run)?.status != RunStatus::Running {
         return Ok(None);
     }
-    let prompt = runs.explain(run, Some(step))?.into_iter().find_map(|it| it.approval);
+    let prompt = runs
+        .explain(run, Some(step))?
+        .into_iter()
+        .find_map(|it| it.approval);
     Ok(prompt.map(|prompt| prompt.files))
 }
 
@@ -57,14 +67,25 @@ fn add_files(
     request: &ShowRequest,
     prompt: &mut ApprovalPrompt,
 ) -> Result<(), Error> {
-    let patterns: Vec<_> = request.patterns.iter().map(|it| PathPattern::new(it).ok()).collect();
-    let bases: Vec<&Path> = patterns.iter().flatten().map(|it| Path::new(it.base())).collect();
+    let patterns: Vec<_> = request
+        .patterns
+        .iter()
+        .map(|it| PathPattern::new(it).ok())
+        .collect();
+    let bases: Vec<&Path> = patterns
+        .iter()
+        .flatten()
+        .map(|it| Path::new(it.base()))
+        .collect();
     let namespace = Namespace::of_scope(source, &request.scope, &bases)?;
     let (budget, mut lists) = (SEARCHED_ENTRIES_MAX / patterns.len().max(1), Vec::new());
     for (text, pattern) in request.patterns.iter().zip(&patterns) {
         let Matches { files, is_complete } = match pattern {
             Some(pattern) => search(source, &namespace, pattern, budget)?,
-            None => Matches { files: Vec::new(), is_complete: true },
+            None => Matches {
+                files: Vec::new(),
+                is_complete: true,
+            },
         };
         if files.is_empty() && is_complete {
             prompt.missing.push(text.clone());
@@ -83,7 +104,11 @@ fn add_files(
             prompt.is_truncated |= !chosen.contains(&file.path);
         }
     }
-    prompt.files = lists.into_iter().flatten().filter(|file| chosen.remove(&file.path)).collect();
+    prompt.files = lists
+        .into_iter()
+        .flatten()
+        .filter(|file| chosen.remove(&file.path))
+        .collect();
     Ok(())
 }
 
@@ -98,22 +123,37 @@ fn search(
     let (mut overlay, mut files) = (Overlay::new(source, layers, base)?, Vec::new());
     for _ in 0..entries_max {
         let Some(entry) = overlay.next(source)? else {
-            return Ok(Matches { files, is_complete: true });
+            return Ok(Matches {
+                files,
+                is_complete: true,
+            });
         };
         // A directory that matches shows its files.
-        let mut paths = entry.path.ancestors().filter(|path| !path.as_os_str().is_empty());
+        let mut paths = entry
+            .path
+            .ancestors()
+            .filter(|path| !path.as_os_str().is_empty());
         if let Some(content) = entry.content()
             && paths.any(|path| pattern.matches(path))
         {
             if files.len() == SHOWN_FILES_MAX {
                 break;
             }
-            let (path, is_object) =
-                (entry.path.to_path_buf(), namespace.objects.contains(&content.hash));
-            files.push(ShownFile { path, content: content.clone(), is_object });
+            let (path, is_object) = (
+                entry.path.to_path_buf(),
+                namespace.objects.contains(&content.hash),
+            );
+            files.push(ShownFile {
+                path,
+                content: content.clone(),
+                is_object,
+            });
         }
     }
-    Ok(Matches { files, is_complete: false })
+    Ok(Matches {
+        files,
+        is_complete: false,
+    })
 }
 
 #[cfg(test)]
@@ -128,30 +168,58 @@ mod tests {
 
     fn file(path: &str) -> ArtifactFile {
         let blob = Digest::of(path.as_bytes());
-        ArtifactFile { path: path.into(), blob, size: 1, is_executable: false, is_stored: true }
+        ArtifactFile {
+            path: path.into(),
+            blob,
+            size: 1,
+            is_executable: false,
+            is_stored: true,
+        }
     }
 
     /// The step sees 30 files in `many`, two in `out`, and one in the parameter `model`.
     fn show(patterns: &[&str]) -> (Vec<String>, ApprovalPrompt) {
-        let model = DataRef::File { name: Path::new("a.bin").into(), content: file("a").content() };
+        let model = DataRef::File {
+            name: Path::new("a.bin").into(),
+            content: file("a").content(),
+        };
         let mut overlay = ValueView::default().with(&"model".into(), 0, model.to_value());
         let many = (10..40).map(|number| format!("many/{number}.png"));
         for path in many.chain(["out/a.png".to_owned(), "out/b/c.csv".to_owned()]) {
             let output = file(&path).to_output();
             overlay = overlay.with(&output.key, 0, output.value);
         }
-        let patterns = patterns.iter().map(|pattern| (*pattern).to_owned()).collect();
-        let request = ShowRequest { patterns, scope: Scope { overlay, base: None } };
+        let patterns = patterns
+            .iter()
+            .map(|pattern| (*pattern).to_owned())
+            .collect();
+        let request = ShowRequest {
+            patterns,
+            scope: Scope {
+                overlay,
+                base: None,
+            },
+        };
         let (dir, mut prompt) = (tempfile::tempdir().unwrap(), ApprovalPrompt::default());
         add_files(&BlobStore::open(dir.path()).unwrap(), &request, &mut prompt).unwrap();
-        (prompt.files.iter().map(|file| display_path(&file.path)).collect(), prompt)
+        (
+            prompt
+                .files
+                .iter()
+                .map(|file| display_path(&file.path))
+                .collect(),
+            prompt,
+        )
     }
 
     #[test]
     fn each_file_is_shown_once_in_the_order_of_the_entries() {
         let (paths, prompt) = show(&["o*/b", "model", "out", "out/*.jpg"]);
         assert_eq!(paths, ["out/b/c.csv", "model/a.bin", "out/a.png"]);
-        assert_eq!((prompt.missing, prompt.is_truncated), (vec!["out/*.jpg".to_owned()], false));
+        assert_eq!(
+            (prompt.missing, prompt.is_truncated),
+            (vec!["out/*.jpg".to_owned()], false)
+        );
     }
 
     #[test]

@@ -72,11 +72,21 @@ pub(super) fn explain(
         None => search.steps_with_same_results()?,
     }
     search.whole_runs()?;
-    let Search { causes: CauseList { mut all, omitted, .. }, untraced_steps, .. } = search;
+    let Search {
+        causes: CauseList {
+            mut all, omitted, ..
+        },
+        untraced_steps,
+        ..
+    } = search;
     all.sort_by_key(|cause| cause.relevance);
     let omitted_causes = (omitted + all.len().saturating_sub(ITEMS_MAX)) as u64;
     all.truncate(ITEMS_MAX);
-    Ok(Explanation { causes: all, omitted_causes, untraced_steps })
+    Ok(Explanation {
+        causes: all,
+        omitted_causes,
+        untraced_steps,
+    })
 }
 
 /// Each cause once, with the highest relevance that it has for any step.
@@ -114,7 +124,11 @@ impl CauseList {
         name: &str,
         difference: Difference,
     ) -> Option<&mut v1::Cause> {
-        let relevance = if self.is_all_unrelated { Relevance::Unrelated } else { blame.relevance };
+        let relevance = if self.is_all_unrelated {
+            Relevance::Unrelated
+        } else {
+            blame.relevance
+        };
         self.explanations += usize::from(relevance != Relevance::Unrelated);
         if let Some(index) = self.by_subject.get(&difference.name) {
             let known = &mut self.all[*index];
@@ -127,7 +141,8 @@ impl CauseList {
             return None;
         }
         *count += 1;
-        self.by_subject.insert(difference.name.clone(), self.all.len());
+        self.by_subject
+            .insert(difference.name.clone(), self.all.len());
         self.all.push(v1::Cause {
             kind: kind.into(),
             relevance: relevance.into(),
@@ -142,17 +157,41 @@ impl CauseList {
     /// Adds `NOUN NAME` if its values differ.
     fn compare(&mut self, blame: Blame<'_>, kind: CauseKind, name: &str, values: Texts) {
         if values[0] != values[1] {
-            self.add(blame, kind, name, Difference { name: subject(kind, name), values });
+            self.add(
+                blame,
+                kind,
+                name,
+                Difference {
+                    name: subject(kind, name),
+                    values,
+                },
+            );
         }
     }
 
     /// Adds something that differs, and whose values are unknown or secret.
     fn changed(&mut self, blame: Blame<'_>, kind: CauseKind, name: &str) {
-        self.add(blame, kind, name, Difference { name: subject(kind, name), values: [None, None] });
+        self.add(
+            blame,
+            kind,
+            name,
+            Difference {
+                name: subject(kind, name),
+                values: [None, None],
+            },
+        );
     }
 
     fn note(&mut self, blame: Blame<'_>, kind: CauseKind, name: &str, sentence: String) {
-        self.add(blame, kind, name, Difference { name: sentence, values: [None, None] });
+        self.add(
+            blame,
+            kind,
+            name,
+            Difference {
+                name: sentence,
+                values: [None, None],
+            },
+        );
     }
 }
 
@@ -209,11 +248,18 @@ impl<'a> Search<'a> {
         if self.examined.len() == EXAMINED_STEPS_MAX || !self.examined.insert(index) {
             return Ok(());
         }
-        let Some(steps) = self.executions(index) else { return self.step_that_did_not_run(index) };
+        let Some(steps) = self.executions(index) else {
+            return self.step_that_did_not_run(index);
+        };
         match [self.load(steps[0])?, self.load(steps[1])?] {
             [Some(left), Some(right)] => {
                 let (traces, reads) = ([&left.0, &right.0], [&left.1, &right.1]);
-                self.traced_step(&Traced { index, steps, traces, reads })
+                self.traced_step(&Traced {
+                    index,
+                    steps,
+                    traces,
+                    reads,
+                })
             }
             [left, right] => {
                 self.untraced_step(steps, left.or(right).as_ref().map(|(_, reads)| reads))?;
@@ -234,21 +280,34 @@ impl<'a> Search<'a> {
     }
 
     fn load(&self, step: &NodeRecord) -> Result<Option<(Trace, Reads)>, Error> {
-        let Some(mut trace) = complete_trace(self.blobs, step)? else { return Ok(None) };
+        let Some(mut trace) = complete_trace(self.blobs, step)? else {
+            return Ok(None);
+        };
         let Some(shared) = if_available(trace.load_shared_inputs(self.blobs))? else {
             return Ok(None);
         };
-        let reads = Reads::new(shared.0.into_iter().chain(std::mem::take(&mut trace.inputs)));
+        let reads = Reads::new(
+            shared
+                .0
+                .into_iter()
+                .chain(std::mem::take(&mut trace.inputs)),
+        );
         Ok(Some((trace, reads)))
     }
 
     /// Only the pipeline and the parameters decide whether a step runs.
     fn step_that_did_not_run(&mut self, index: usize) -> Result<(), Error> {
         let path = &**self.pairs[index].0;
-        let blame = Blame { step: path, relevance: Relevance::Input };
+        let blame = Blame {
+            step: path,
+            relevance: Relevance::Input,
+        };
         self.definitions_of(blame, |change| !change.is_policy() && !change.is_order());
         let composites = self.sides[1].graph.composites_around(path);
-        for name in composites.iter().flat_map(|composite| composite.referenced_names()) {
+        for name in composites
+            .iter()
+            .flat_map(|composite| composite.referenced_names())
+        {
             self.initial_parameter(blame, name)?;
         }
         self.initial_parameters(blame.with(Relevance::Candidate))?;
@@ -264,7 +323,10 @@ impl<'a> Search<'a> {
     ) -> Result<(), Error> {
         let path = &*steps[0].path;
         self.untraced_steps.push(format_step_path(path));
-        let blame = Blame { step: path, relevance: Relevance::Candidate };
+        let blame = Blame {
+            step: path,
+            relevance: Relevance::Candidate,
+        };
         self.definitions_of(blame, |change| !change.is_policy());
         self.given_parameters(blame, steps, &|_| true)?;
         self.collections(blame, &|_| true)?;
@@ -272,7 +334,8 @@ impl<'a> Search<'a> {
         self.image(blame, steps);
         let environments = self.environments(steps)?;
         for (name, values) in package_versions(&environments, None) {
-            self.causes.compare(blame, CauseKind::Package, &name, values);
+            self.causes
+                .compare(blame, CauseKind::Package, &name, values);
         }
         self.snapshots(blame, steps.map(Some), reads)?;
         self.platform(blame, blame, &environments);
@@ -286,8 +349,12 @@ impl<'a> Search<'a> {
         let (graph, path) = (&self.sides[1].graph, self.pairs[index].0);
         let mut seen = HashSet::new();
         for earlier in (0..index).rev().take(PREDECESSORS_MAX) {
-            let Some(steps) = self.executions(earlier) else { continue };
-            if steps.iter().any(|step| Trace::named_in(&step.outputs).is_none())
+            let Some(steps) = self.executions(earlier) else {
+                continue;
+            };
+            if steps
+                .iter()
+                .any(|step| Trace::named_in(&step.outputs).is_none())
                 && self.examined.len() < EXAMINED_STEPS_MAX
                 && graph.precedes(&steps[0].path, path)
                 && seen.insert(wildcard_path(&steps[0].path))
@@ -301,11 +368,16 @@ impl<'a> Search<'a> {
 
     /// Adds the most specific causes first: a step is given all variables, but uses few.
     fn traced_step(&mut self, step: &Traced<'_>) -> Result<(), Error> {
-        let blame = Blame { step: &step.steps[0].path, relevance: Relevance::Input };
+        let blame = Blame {
+            step: &step.steps[0].path,
+            relevance: Relevance::Input,
+        };
         let (candidate, before) = (blame.with(Relevance::Candidate), self.causes.explanations);
         let keys = step.traces.map(|trace| &trace.key);
         let parts: BTreeSet<&KeyPart> = keys[0].differences(keys[1]).collect();
-        let sees_all = keys.iter().all(|key| key.parts.contains_key(&KeyPart::ValueNames));
+        let sees_all = keys
+            .iter()
+            .all(|key| key.parts.contains_key(&KeyPart::ValueNames));
 
         self.definitions_of(blame, |change| !change.is_policy() && !change.is_order());
         let has_new_definition = self.causes.explanations > before;
@@ -315,11 +387,16 @@ impl<'a> Search<'a> {
         let environments = self.environments(step.steps)?;
         let mut changes = reads::changed_files(step.reads);
         changes.retain(|change| {
-            let [left, right] = step.traces.map(|trace| trace.code.fingerprint(&change.path));
+            let [left, right] = step
+                .traces
+                .map(|trace| trace.code.fingerprint(&change.path));
             left.is_none() || left != right
         });
         let (own, software): (Vec<_>, Vec<_>) = changes.into_iter().partition(|change| {
-            matches!(PathOwner::of(change.path.as_path()), PathOwner::Project | PathOwner::External)
+            matches!(
+                PathOwner::of(change.path.as_path()),
+                PathOwner::Project | PathOwner::External
+            )
         });
         self.traced_files(blame, step, own)?;
         self.traced_packages(blame, step, &environments);
@@ -346,7 +423,8 @@ impl<'a> Search<'a> {
                         && keys.iter().all(|key| key.parts.contains_key(part)) =>
                 {
                     let subject = format!("{name} of {}", format_step_path(blame.step));
-                    self.causes.note(candidate, CauseKind::Definition, name, subject);
+                    self.causes
+                        .note(candidate, CauseKind::Definition, name, subject);
                 }
                 _ => {}
             }
@@ -363,10 +441,14 @@ impl<'a> Search<'a> {
         let candidate = blame.with(Relevance::Candidate);
         let addresses = BTreeSet::from_iter(step.traces.iter().flat_map(|it| &it.connections));
         if !addresses.is_empty() {
-            let addresses = addresses.into_iter().take(ADDRESSES_MAX).map(String::as_str);
+            let addresses = addresses
+                .into_iter()
+                .take(ADDRESSES_MAX)
+                .map(String::as_str);
             let addresses = Vec::from_iter(addresses).join(", ");
             let sentence = format!("the step used the network ({addresses})");
-            self.causes.note(candidate, CauseKind::Network, &addresses, sentence);
+            self.causes
+                .note(candidate, CauseKind::Network, &addresses, sentence);
         }
         if step.steps[0].status != step.steps[1].status {
             self.definitions_of(candidate, DefinitionChange::is_policy);
@@ -381,17 +463,24 @@ impl<'a> Search<'a> {
                 | Doubt::ReadSpecialFile(path) => path.to_string(),
                 Doubt::UnrestorableWrite(_) | Doubt::NotTraced(_) => continue,
             };
-            self.causes.note(candidate, CauseKind::NotComparable, &path, doubt.to_string());
+            self.causes.note(
+                candidate,
+                CauseKind::NotComparable,
+                &path,
+                doubt.to_string(),
+            );
         }
         if step.traces[0].key.salt != step.traces[1].key.salt {
             let sentence = "variables, secrets and credential files cannot be compared: the runs \
                             hashed them with different salts";
-            self.causes.note(candidate, CauseKind::NotComparable, "", sentence.to_owned());
+            self.causes
+                .note(candidate, CauseKind::NotComparable, "", sentence.to_owned());
         }
         if self.causes.explanations == before {
             let sentence = "no recorded input differs: the step is not deterministic (clock, \
                             randomness, network)";
-            self.causes.note(blame, CauseKind::NotDeterministic, "", sentence.to_owned());
+            self.causes
+                .note(blame, CauseKind::NotDeterministic, "", sentence.to_owned());
         }
     }
 
@@ -400,17 +489,23 @@ impl<'a> Search<'a> {
         self.causes.is_all_unrelated = true;
         let mut seen = HashSet::new();
         for (index, pair) in self.pairs.iter().enumerate() {
-            let Some(steps) = self.executions(index) else { continue };
+            let Some(steps) = self.executions(index) else {
+                continue;
+            };
             if seen.len() == EXAMINED_STEPS_MAX || !seen.insert(wildcard_path(pair.0)) {
                 continue;
             }
             if has_distinct_traces(pair) {
                 self.step(index)?;
             } else {
-                let blame = Blame { step: pair.0, relevance: Relevance::Unrelated };
+                let blame = Blame {
+                    step: pair.0,
+                    relevance: Relevance::Unrelated,
+                };
                 let environments = self.environments(steps)?;
                 for (name, values) in package_versions(&environments, None) {
-                    self.causes.compare(blame, CauseKind::Package, &name, values);
+                    self.causes
+                        .compare(blame, CauseKind::Package, &name, values);
                 }
                 self.platform(blame, blame, &environments);
                 self.image(blame, steps);
@@ -422,9 +517,14 @@ impl<'a> Search<'a> {
 
     /// Adds the remaining differences.
     fn whole_runs(&mut self) -> Result<(), Error> {
-        let blame = Blame { step: "", relevance: Relevance::Unrelated };
+        let blame = Blame {
+            step: "",
+            relevance: Relevance::Unrelated,
+        };
         self.initial_parameters(blame)?;
-        self.definitions.iter().for_each(|change| self.definition(blame, change));
+        self.definitions
+            .iter()
+            .for_each(|change| self.definition(blame, change));
         self.snapshots(blame, [None, None], None)?;
         self.commit(blame, [None, None]);
         Ok(())
@@ -438,19 +538,40 @@ impl<'a> Search<'a> {
     ) {
         let path = wildcard_path(blame.step);
         let applies = |it: &&DefinitionChange| it.step.is_empty() || is_inside(&path, &it.step);
-        let changes = self.definitions.iter().filter(applies).filter(|it| is_selected(it));
+        let changes = self
+            .definitions
+            .iter()
+            .filter(applies)
+            .filter(|it| is_selected(it));
         let mut changes = Vec::from_iter(changes);
         changes.sort_by_key(|change| std::cmp::Reverse(change.step.len()));
-        changes.into_iter().for_each(|change| self.definition(blame, change));
+        changes
+            .into_iter()
+            .for_each(|change| self.definition(blame, change));
     }
 
     fn definition(&mut self, blame: Blame<'_>, change: &DefinitionChange) {
-        let difference = Difference { name: change.subject(), values: change.values.clone() };
-        let (blame, name) = (Blame { step: &change.step, ..blame }, change.key.as_deref());
-        let cause =
-            self.causes.add(blame, CauseKind::Definition, name.unwrap_or_default(), difference);
+        let difference = Difference {
+            name: change.subject(),
+            values: change.values.clone(),
+        };
+        let (blame, name) = (
+            Blame {
+                step: &change.step,
+                ..blame
+            },
+            change.key.as_deref(),
+        );
+        let cause = self.causes.add(
+            blame,
+            CauseKind::Definition,
+            name.unwrap_or_default(),
+            difference,
+        );
         if let (Some(cause), [Some(left), Some(right)]) = (cause, &change.values)
-            && [left, right].iter().any(|text| text.trim_end().contains('\n'))
+            && [left, right]
+                .iter()
+                .any(|text| text.trim_end().contains('\n'))
             && self.text_diffs < TEXT_DIFFS_MAX
         {
             self.text_diffs += 1;
@@ -459,13 +580,22 @@ impl<'a> Search<'a> {
     }
 
     fn initial_parameters(&mut self, blame: Blame<'_>) -> Result<(), Error> {
-        let all = self.sides.into_iter().flat_map(|side| &side.record.initial_parameters);
+        let all = self
+            .sides
+            .into_iter()
+            .flat_map(|side| &side.record.initial_parameters);
         let names = BTreeSet::from_iter(all.map(|(name, _)| name));
-        names.into_iter().try_for_each(|name| self.initial_parameter(blame, name))
+        names
+            .into_iter()
+            .try_for_each(|name| self.initial_parameter(blame, name))
     }
 
     fn initial_parameter(&mut self, blame: Blame<'_>, name: &str) -> Result<(), Error> {
-        self.parameter(blame, name, self.sides.map(|side| initial_value(&side.record, name)))
+        self.parameter(
+            blame,
+            name,
+            self.sides.map(|side| initial_value(&side.record, name)),
+        )
     }
 
     /// The values that the keys show to differ.
@@ -476,25 +606,39 @@ impl<'a> Search<'a> {
         parts: &BTreeSet<&KeyPart>,
     ) -> Result<(), Error> {
         let differs = |name: &str| parts.contains(&KeyPart::Value(name.to_owned()));
-        let (before, task) = (self.causes.explanations, self.sides[1].graph.task_at(blame.step));
+        let (before, task) = (
+            self.causes.explanations,
+            self.sides[1].graph.task_at(blame.step),
+        );
         let sources = |name: &str| {
-            let arguments = task.into_iter().flat_map(|task| task.arguments.iter().flatten());
+            let arguments = task
+                .into_iter()
+                .flat_map(|task| task.arguments.iter().flatten());
             differs(name)
-                || arguments.into_iter().any(|it| it.source() == Some(name) && differs(it.name()))
+                || arguments
+                    .into_iter()
+                    .any(|it| it.source() == Some(name) && differs(it.name()))
         };
         self.collections(blame, &sources)?;
         // Placeholders reach the key as part of the definition.
         let is_substituted =
             |name: &str| task.is_some_and(|it| it.substituted_names().any(|other| other == name));
-        self.given_parameters(blame, step.steps, &|name| differs(name) || is_substituted(name))?;
+        self.given_parameters(blame, step.steps, &|name| {
+            differs(name) || is_substituted(name)
+        })?;
         if self.causes.explanations > before {
             return Ok(());
         }
         // The record of an attempt leaves out values that are too many.
         for part in parts {
             if let KeyPart::Value(name) = part
-                && step.traces.iter().all(|trace| trace.key.parts.contains_key(part))
-                && task.and_then(|task| task.argument(name)).is_none_or(|it| it.source().is_some())
+                && step
+                    .traces
+                    .iter()
+                    .all(|trace| trace.key.parts.contains_key(part))
+                && task
+                    .and_then(|task| task.argument(name))
+                    .is_none_or(|it| it.source().is_some())
             {
                 self.causes.changed(blame, CauseKind::Parameter, name);
             }
@@ -509,13 +653,23 @@ impl<'a> Search<'a> {
         is_selected: &dyn Fn(&str) -> bool,
     ) -> Result<(), Error> {
         let given = [0, 1].map(|side| {
-            given_values(&self.sides[side].graph, &self.sides[side].record, steps[side])
+            given_values(
+                &self.sides[side].graph,
+                &self.sides[side].record,
+                steps[side],
+            )
         });
         let all = BTreeMap::from_iter(given.iter().flatten().map(|(name, it)| (name, &it.source)));
         let (mut common, mut one_sided) = (Vec::new(), Vec::new());
         for (name, source) in all.into_iter().filter(|(name, _)| is_selected(name)) {
-            let values = given.each_ref().map(|side| side.get(name).map(|it| &it.value));
-            let list = if values.contains(&None) { &mut one_sided } else { &mut common };
+            let values = given
+                .each_ref()
+                .map(|side| side.get(name).map(|it| &it.value));
+            let list = if values.contains(&None) {
+                &mut one_sided
+            } else {
+                &mut common
+            };
             list.push((source, values));
         }
         for (source, values) in common.into_iter().chain(one_sided) {
@@ -539,7 +693,9 @@ impl<'a> Search<'a> {
             if let Some(items) = composite.items()
                 && items.item_names().any(is_selected)
             {
-                items.source_names().try_for_each(|name| self.initial_parameter(blame, name))?;
+                items
+                    .source_names()
+                    .try_for_each(|name| self.initial_parameter(blame, name))?;
             }
         }
         Ok(())
@@ -568,7 +724,8 @@ impl<'a> Search<'a> {
             }
         } else {
             let texts = values.map(|value| value.map(describe_value));
-            self.causes.compare(blame, CauseKind::Parameter, name, texts);
+            self.causes
+                .compare(blame, CauseKind::Parameter, name, texts);
         }
         Ok(())
     }
@@ -585,7 +742,9 @@ impl<'a> Search<'a> {
 
     /// Earlier steps have the same results, so these are artifacts that are declared to vary.
     fn artifacts(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
-        let [Some(left), Some(right)] = steps.map(|step| step.attempts.last()) else { return };
+        let [Some(left), Some(right)] = steps.map(|step| step.attempts.last()) else {
+            return;
+        };
         let mut hashes = BTreeMap::<String, Texts>::new();
         for (side, attempt) in [left, right].into_iter().enumerate() {
             for artifact in artifacts_in(&attempt.parameters) {
@@ -594,7 +753,8 @@ impl<'a> Search<'a> {
             }
         }
         for (path, values) in hashes {
-            self.causes.compare(blame, CauseKind::Artifact, &path, values);
+            self.causes
+                .compare(blame, CauseKind::Artifact, &path, values);
         }
     }
 
@@ -635,7 +795,13 @@ impl<'a> Search<'a> {
             (!is_read, entries.contains(&None))
         });
         for (path, entries) in changes {
-            self.stored_file(blame, CauseKind::ProjectFile, &display_path(path), path, entries)?;
+            self.stored_file(
+                blame,
+                CauseKind::ProjectFile,
+                &display_path(path),
+                path,
+                entries,
+            )?;
         }
         Ok(())
     }
@@ -643,9 +809,16 @@ impl<'a> Search<'a> {
     /// The patterns of `put`, each with the directory of its step.
     fn declared_outputs(&self) -> Vec<(PathBuf, PathPattern)> {
         let (graph, mut outputs) = (&self.sides[0].graph, Vec::new());
-        for (path, task) in graph.steps().filter(|(_, task)| !task.catalog.put.is_empty()) {
+        for (path, task) in graph
+            .steps()
+            .filter(|(_, task)| !task.catalog.put.is_empty())
+        {
             let dir = working_dir(graph, &path.replace(".*.", ".0."));
-            let patterns = task.catalog.put.iter().filter_map(|text| PathPattern::new(text).ok());
+            let patterns = task
+                .catalog
+                .put
+                .iter()
+                .filter_map(|text| PathPattern::new(text).ok());
             // A pattern such as `*` also matches the project's own files.
             let patterns = patterns.filter(|pattern| !pattern.base().is_empty());
             outputs.extend(patterns.map(|pattern| (dir.clone(), pattern)));
@@ -655,10 +828,13 @@ impl<'a> Search<'a> {
 
     /// The changes of these files are reported by key.
     fn is_pipeline_file(&self, path: &Path) -> bool {
-        self.sides.iter().map(|side| &side.record.context).any(|context| {
-            let mut files = context.definition_files();
-            files.any(|file| Path::new(file.trim_start_matches("./")) == path)
-        })
+        self.sides
+            .iter()
+            .map(|side| &side.record.context)
+            .any(|context| {
+                let mut files = context.definition_files();
+                files.any(|file| Path::new(file.trim_start_matches("./")) == path)
+            })
     }
 
     fn stored_file(
@@ -675,7 +851,16 @@ impl<'a> Search<'a> {
             Some(content) => text::read(blobs, content),
             None => Ok(None),
         };
-        self.file(blame, kind, name, &FileChange { path: TracedPath::new(path), states }, &read)
+        self.file(
+            blame,
+            kind,
+            name,
+            &FileChange {
+                path: TracedPath::new(path),
+                states,
+            },
+            &read,
+        )
     }
 
     /// `read` returns the text with a hash on one side.
@@ -688,7 +873,9 @@ impl<'a> Search<'a> {
         read: &dyn Fn(usize, Digest) -> Result<Option<String>, Error>,
     ) -> Result<(), Error> {
         let mut is_credential = self.credentials.contains(path.as_path())
-            || states.iter().any(|state| matches!(state, Some(FileState::Credential(_))));
+            || states
+                .iter()
+                .any(|state| matches!(state, Some(FileState::Credential(_))));
         let is_shown = blame.relevance != Relevance::Unrelated || self.causes.is_all_unrelated;
         let mut texts: Texts = [None, None];
         if is_shown && !is_credential && self.text_diffs < TEXT_DIFFS_MAX {
@@ -699,8 +886,10 @@ impl<'a> Search<'a> {
                     _ => None,
                 };
             }
-            is_credential =
-                texts.iter().flatten().any(|text| text::has_credential(path.as_path(), text));
+            is_credential = texts
+                .iter()
+                .flatten()
+                .any(|text| text::has_credential(path.as_path(), text));
         }
         if is_credential {
             self.causes.changed(blame, CauseKind::CredentialFile, name);
@@ -710,7 +899,10 @@ impl<'a> Search<'a> {
             Some(state) => describe_state(state, false),
             None => Some("present".to_owned()),
         });
-        let difference = Difference { name: subject(kind, name), values };
+        let difference = Difference {
+            name: subject(kind, name),
+            values,
+        };
         if let Some(cause) = self.causes.add(blame, kind, name, difference)
             && let [Some(left), Some(right)] = &texts
         {
@@ -729,7 +921,10 @@ impl<'a> Search<'a> {
     ) -> Result<(), Error> {
         if step.traces[0].key.salt != step.traces[1].key.salt {
             changes.retain(|change| {
-                !change.states.iter().all(|state| matches!(state, Some(FileState::Credential(_))))
+                !change
+                    .states
+                    .iter()
+                    .all(|state| matches!(state, Some(FileState::Credential(_))))
             });
         }
         // What the step wrote in the other run is more likely a consequence than a cause.
@@ -737,16 +932,24 @@ impl<'a> Search<'a> {
             let is_directory = change.states.contains(&Some(FileState::Directory));
             (self.results.written.contains(&change.path), is_directory)
         });
-        let writers = changes.iter().filter_map(|change| self.results.writers.get(&change.path));
+        let writers = changes
+            .iter()
+            .filter_map(|change| self.results.writers.get(&change.path));
         for writer in BTreeSet::from_iter(writers.copied().filter(|it| *it < step.index)) {
             self.step(writer)?;
         }
         let snapshots = self.snapshots_of(step.steps.map(Some));
         let mut has_unknown_origin = false;
         for (number, change) in changes.iter().enumerate() {
-            let (path, writer) = (change.path.as_path(), self.results.writers.get(&change.path));
+            let (path, writer) = (
+                change.path.as_path(),
+                self.results.writers.get(&change.path),
+            );
             let mut locations: Locations = [0, 1].map(|side| {
-                snapshots[side].into_iter().chain(step.traces[side].input_files).collect()
+                snapshots[side]
+                    .into_iter()
+                    .chain(step.traces[side].input_files)
+                    .collect()
             });
             if number < TEXT_DIFFS_MAX {
                 match writer {
@@ -766,7 +969,9 @@ impl<'a> Search<'a> {
 
     fn add_written_files(&self, writer: usize, locations: &mut Locations) -> Result<(), Error> {
         for (trees, step) in locations.iter_mut().zip(self.pairs[writer].1) {
-            let trace = step.map(|step| complete_trace(self.blobs, step)).transpose()?;
+            let trace = step
+                .map(|step| complete_trace(self.blobs, step))
+                .transpose()?;
             trees.extend(trace.flatten().and_then(|trace| trace.written_files));
         }
         Ok(())
@@ -779,7 +984,9 @@ impl<'a> Search<'a> {
         snapshots: [Option<Digest>; 2],
     ) -> Result<bool, Error> {
         for (state, snapshot) in change.states.iter().zip(snapshots) {
-            let Some(hash) = state.as_ref().and_then(FileState::hash) else { continue };
+            let Some(hash) = state.as_ref().and_then(FileState::hash) else {
+                continue;
+            };
             let Some(root) = snapshot.filter(|_| change.path.is_in_project()) else {
                 return Ok(false);
             };
@@ -809,8 +1016,13 @@ impl<'a> Search<'a> {
             _ => Relevance::Candidate,
         };
         for (name, values) in versions {
-            let blame = if is_used(&name) { blame } else { blame.with(others) };
-            self.causes.compare(blame, CauseKind::Package, &name, values);
+            let blame = if is_used(&name) {
+                blame
+            } else {
+                blame.with(others)
+            };
+            self.causes
+                .compare(blame, CauseKind::Package, &name, values);
         }
         for name in unattributed {
             self.causes.changed(blame, CauseKind::Package, name);
@@ -826,7 +1038,11 @@ impl<'a> Search<'a> {
         mut changes: Vec<FileChange>,
     ) -> Result<(), Error> {
         let uses_python = step.reads.iter().any(|reads| reads.uses_python);
-        let python = if uses_python { blame } else { blame.with(Relevance::Unrelated) };
+        let python = if uses_python {
+            blame
+        } else {
+            blame.with(Relevance::Unrelated)
+        };
         let (has_new_python, has_new_system) = self.platform(python, blame, environments);
         changes.retain(|change| match PathOwner::of(change.path.as_path()) {
             PathOwner::Python => !has_new_python && !has_new_system,
@@ -857,24 +1073,33 @@ impl<'a> Search<'a> {
         let versions = both.map(|it| Some(it.python.as_ref()?.version.clone()));
         let has_new_python = matches!(&versions, [Some(left), Some(right)] if left != right);
         if has_new_python {
-            self.causes.compare(python, CauseKind::Python, "Python", versions);
+            self.causes
+                .compare(python, CauseKind::Python, "Python", versions);
         }
         let names = both.map(|it| Some(it.os.clone()));
         let architectures = both.map(|it| Some(it.architecture.clone()));
         let has_new_system = names[0] != names[1] || architectures[0] != architectures[1];
-        self.causes.compare(system, CauseKind::System, "operating system", names);
-        self.causes.compare(system, CauseKind::System, "architecture", architectures);
+        self.causes
+            .compare(system, CauseKind::System, "operating system", names);
+        self.causes
+            .compare(system, CauseKind::System, "architecture", architectures);
         (has_new_python, has_new_system)
     }
 
     fn image(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
-        self.causes.compare(blame, CauseKind::Image, "container image", steps.map(image_of));
+        self.causes.compare(
+            blame,
+            CauseKind::Image,
+            "container image",
+            steps.map(image_of),
+        );
     }
 
     fn worker(&mut self, blame: Blame<'_>, steps: [&NodeRecord; 2]) {
         let workers = steps.map(|step| Some(step.attempts.last()?.worker.to_string()));
         if workers.iter().all(Option::is_some) && !self.causes.is_all_unrelated {
-            self.causes.compare(blame, CauseKind::Worker, "worker", workers);
+            self.causes
+                .compare(blame, CauseKind::Worker, "worker", workers);
         }
     }
 
@@ -883,7 +1108,8 @@ impl<'a> Search<'a> {
             let commit = recorded_inputs::commit(&self.sides[side].record, steps[side])?;
             Some(format!("{:.12}", commit.identifier))
         });
-        self.causes.compare(blame, CauseKind::Commit, "commit", commits);
+        self.causes
+            .compare(blame, CauseKind::Commit, "commit", commits);
     }
 }
 
@@ -898,7 +1124,10 @@ fn package_versions(
 ) -> BTreeMap<String, Texts> {
     let listed = reads.map(|reads| reads.map(|it| &it.versions));
     let recorded = environments.as_ref().and_then(|[left, right]| {
-        Some([&left.python.as_ref()?.packages, &right.python.as_ref()?.packages])
+        Some([
+            &left.python.as_ref()?.packages,
+            &right.python.as_ref()?.packages,
+        ])
     });
     let listed = listed.filter(|both| both.iter().all(|versions| !versions.is_empty()));
     let mut changed = BTreeMap::new();
@@ -914,9 +1143,19 @@ fn package_versions(
 }
 
 fn file_kind(FileChange { path, states }: &FileChange) -> CauseKind {
-    let is_executable =
-        states.iter().any(|it| matches!(it, Some(FileState::File { is_executable: true, .. })));
-    let is_library = path.as_path().iter().any(|name| name == "lib" || name == "lib64");
+    let is_executable = states.iter().any(|it| {
+        matches!(
+            it,
+            Some(FileState::File {
+                is_executable: true,
+                ..
+            })
+        )
+    });
+    let is_library = path
+        .as_path()
+        .iter()
+        .any(|name| name == "lib" || name == "lib64");
     if path.is_in_project() {
         CauseKind::ProjectFile
     } else if is_executable && !is_library {
@@ -928,9 +1167,16 @@ fn file_kind(FileChange { path, states }: &FileChange) -> CauseKind {
 
 fn state_of_entry(entry: &Entry) -> FileState {
     match &entry.kind {
-        EntryKind::File(FileContent { hash, size, is_executable, .. }) => {
-            FileState::File { hash: *hash, size: *size, is_executable: *is_executable }
-        }
+        EntryKind::File(FileContent {
+            hash,
+            size,
+            is_executable,
+            ..
+        }) => FileState::File {
+            hash: *hash,
+            size: *size,
+            is_executable: *is_executable,
+        },
         EntryKind::Link(target) => FileState::Link(target.as_os_str().as_encoded_bytes().to_vec()),
         EntryKind::EmptyDir => FileState::Directory,
     }
@@ -938,11 +1184,16 @@ fn state_of_entry(entry: &Entry) -> FileState {
 
 /// The files and links that differ between two trees, sorted by path.
 pub(super) fn changed_entries([left, right]: [&Tree; 2]) -> Vec<(&Path, [Option<&Entry>; 2])> {
-    let added = right.entries().iter().filter(|entry| left.get(&entry.path).is_none());
+    let added = right
+        .entries()
+        .iter()
+        .filter(|entry| left.get(&entry.path).is_none());
     let paths = left.entries().iter().chain(added).map(|entry| &*entry.path);
     let pairs = paths.map(|path| (path, [left.get(path), right.get(path)]));
     let state = |entry: Option<&Entry>| {
-        entry.map(state_of_entry).filter(|state| *state != FileState::Directory)
+        entry
+            .map(state_of_entry)
+            .filter(|state| *state != FileState::Directory)
     };
     let mut changes = Vec::from_iter(pairs.filter(|(_, [old, new])| state(*old) != state(*new)));
     changes.sort_by_key(|(path, _)| *path);

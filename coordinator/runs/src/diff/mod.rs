@@ -46,10 +46,17 @@ pub(crate) fn diff(
     let (sides, pairs) = ([&left, &right], pair_steps(&left, &right));
     let results = results::compare(&runs.0, sides, &pairs, max_steps)?;
     let explanation = causes::explain(&runs.0, sides, &pairs, &results)?;
-    let steps = results.steps.into_iter().map(|(index, differences)| v1::StepDifference {
-        path: format_step_path(pairs[index].0),
-        differences: differences.into_iter().take(ITEMS_MAX).map(to_message).collect(),
-    });
+    let steps = results
+        .steps
+        .into_iter()
+        .map(|(index, differences)| v1::StepDifference {
+            path: format_step_path(pairs[index].0),
+            differences: differences
+                .into_iter()
+                .take(ITEMS_MAX)
+                .map(to_message)
+                .collect(),
+        });
     Ok(v1::DiffRunsResponse {
         causes: explanation.causes,
         steps: steps.collect(),
@@ -66,7 +73,10 @@ pub fn outputs(
     [left, right]: &[ComparedRun; 2],
 ) -> Result<Vec<(Arc<str>, Outputs)>, Error> {
     let temp = files::private_temp_dir()?;
-    let listings = ServiceBlobs { service, cache: &BlobStore::open(temp.path())? };
+    let listings = ServiceBlobs {
+        service,
+        cache: &BlobStore::open(temp.path())?,
+    };
     compare_outputs(left, right, &StoreLister::new(&listings))
 }
 
@@ -78,9 +88,13 @@ pub fn load_side(run_log: RunLog) -> Result<ComparedRun, Error> {
     for_each_step(run_log.entries, |step| {
         if side.steps.len() >= RUN_STEPS_MAX {
             let run = &side.record.run_id;
-            return Err(Error::new(Code::Usage, format!("{run} is too large to compare"))
-                .with_detail(format!("the limit is {RUN_STEPS_MAX} steps"))
-                .with_help(format!("dagmar show {run} -o json    streams a run of any size")));
+            return Err(
+                Error::new(Code::Usage, format!("{run} is too large to compare"))
+                    .with_detail(format!("the limit is {RUN_STEPS_MAX} steps"))
+                    .with_help(format!(
+                        "dagmar show {run} -o json    streams a run of any size"
+                    )),
+            );
         }
         side.steps.insert(step.path.clone(), step);
         Ok(())
@@ -89,8 +103,17 @@ pub fn load_side(run_log: RunLog) -> Result<ComparedRun, Error> {
 }
 
 /// Converts a difference for a response, with its values truncated.
-pub fn to_message(Difference { name: subject, values }: Difference) -> v1::Difference {
+pub fn to_message(
+    Difference {
+        name: subject,
+        values,
+    }: Difference,
+) -> v1::Difference {
     let truncated = |text: String| text.chars().take(VALUE_CHARS_MAX).collect();
     let [left, right] = values.map(|text| text.map(truncated));
-    v1::Difference { subject, left, right }
+    v1::Difference {
+        subject,
+        left,
+        right,
+    }
 }

@@ -28,9 +28,13 @@ pub fn project_files(
         Some(root) => if_available(Tree::load_root(blobs, root)),
         None => Ok(None),
     };
-    let (Some(left), Some(right)) = (load(left)?, load(right)?) else { return Ok(Vec::new()) };
+    let (Some(left), Some(right)) = (load(left)?, load(right)?) else {
+        return Ok(Vec::new());
+    };
     let changes = changed_entries([&left, &right]).into_iter().take(FILES_MAX);
-    changes.map(|(path, entries)| compare(blobs, &credentials, path, entries)).collect()
+    changes
+        .map(|(path, entries)| compare(blobs, &credentials, path, entries))
+        .collect()
 }
 
 fn compare(
@@ -40,19 +44,31 @@ fn compare(
     entries: [Option<&Entry>; 2],
 ) -> Result<v1::Cause, Error> {
     let read = |entry: Option<&Entry>| match entry {
-        Some(entry) => entry.content().map_or(Ok(None), |content| text::read(blobs, content)),
+        Some(entry) => entry
+            .content()
+            .map_or(Ok(None), |content| text::read(blobs, content)),
         None => Ok(Some(String::new())),
     };
     let texts = [read(entries[0])?, read(entries[1])?];
     let is_credential = credentials.contains(path)
-        || texts.iter().flatten().any(|text| text::has_credential(path, text));
-    let kind = if is_credential { CauseKind::CredentialFile } else { CauseKind::ProjectFile };
+        || texts
+            .iter()
+            .flatten()
+            .any(|text| text::has_credential(path, text));
+    let kind = if is_credential {
+        CauseKind::CredentialFile
+    } else {
+        CauseKind::ProjectFile
+    };
     let values =
         entries.map(|entry| describe_state(&state_of(entry.filter(|_| !is_credential)?), false));
     let name = display_path(path);
     Ok(v1::Cause {
         kind: kind.into(),
-        difference: Some(to_message(Difference { name: subject(kind, &name), values })),
+        difference: Some(to_message(Difference {
+            name: subject(kind, &name),
+            values,
+        })),
         text_diff: match &texts {
             [Some(left), Some(right)] if !is_credential => text::unified_diff(left, right),
             _ => String::new(),

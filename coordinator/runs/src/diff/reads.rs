@@ -36,7 +36,10 @@ impl Reads {
         for Input { path, observed } in inputs {
             match (PathOwner::of(path.as_path()), observed) {
                 (PathOwner::PackageIndex, Observation::Listing(listing)) => {
-                    let names = listing.names.iter().filter_map(|name| name.as_os_str().to_str());
+                    let names = listing
+                        .names
+                        .iter()
+                        .filter_map(|name| name.as_os_str().to_str());
                     reads.versions.extend(names.filter_map(installed_version));
                 }
                 (PathOwner::PackageIndex, _)
@@ -45,8 +48,12 @@ impl Reads {
                     let state = state_of(&observed);
                     if state == FileState::Absent || state.hash().is_some() {
                         reads.uses_python = true;
-                        let known =
-                            reads.modules.entry(name).or_default().entry(inner).or_default();
+                        let known = reads
+                            .modules
+                            .entry(name)
+                            .or_default()
+                            .entry(inner)
+                            .or_default();
                         *known = known.or(state.hash());
                     }
                 }
@@ -66,7 +73,9 @@ impl Reads {
 
     /// Whether the step has read a file of a package.
     pub fn uses_package(&self, name: &str) -> bool {
-        self.modules.get(name).is_some_and(|files| files.values().any(Option::is_some))
+        self.modules
+            .get(name)
+            .is_some_and(|files| files.values().any(Option::is_some))
     }
 
     /// What the step found at a path, if it has looked there or found a parent to be missing.
@@ -81,7 +90,11 @@ impl Reads {
             self.states.get(&TracedPath::new(parent))
                 == Some(&Observation::State(FileState::Absent))
         };
-        path.as_path().ancestors().skip(1).any(is_absent).then_some(FileState::Absent)
+        path.as_path()
+            .ancestors()
+            .skip(1)
+            .any(is_absent)
+            .then_some(FileState::Absent)
     }
 }
 
@@ -90,7 +103,11 @@ fn state_of(observed: &Observation) -> FileState {
         Observation::State(state) => state.clone(),
         Observation::AbsentOrEmpty | Observation::AbsentOrOwn(_) => FileState::Absent,
         Observation::Listing(_) => FileState::Directory,
-        Observation::Module(hash) => FileState::File { hash: *hash, size: 0, is_executable: false },
+        Observation::Module(hash) => FileState::File {
+            hash: *hash,
+            size: 0,
+            is_executable: false,
+        },
     }
 }
 
@@ -98,7 +115,9 @@ fn state_of(observed: &Observation) -> FileState {
 pub(super) fn changed_files(sides: [&Reads; 2]) -> Vec<FileChange> {
     let mut changes = BTreeMap::new();
     for (path, left) in &sides[0].listings {
-        let Some(right) = sides[1].listings.get(path) else { continue };
+        let Some(right) = sides[1].listings.get(path) else {
+            continue;
+        };
         for (side, listing, other) in [(0, left, right), (1, right, left)] {
             let names = listing.names.iter().filter(|name| other.counts(name));
             for name in names.filter(|name| other.names.binary_search(name).is_err()) {
@@ -111,9 +130,14 @@ pub(super) fn changed_files(sides: [&Reads; 2]) -> Vec<FileChange> {
         }
     }
     for path in sides.iter().flat_map(|side| side.states.keys()) {
-        let [Some(left), Some(right)] = sides.map(|side| side.state(path)) else { continue };
+        let [Some(left), Some(right)] = sides.map(|side| side.state(path)) else {
+            continue;
+        };
         let observed = sides.map(|side| side.states.get(path));
-        let is_same = if observed.iter().any(|it| matches!(it, Some(Observation::Module(_)))) {
+        let is_same = if observed
+            .iter()
+            .any(|it| matches!(it, Some(Observation::Module(_))))
+        {
             left.hash() == right.hash()
         } else if observed.contains(&Some(&Observation::AbsentOrEmpty)) {
             let is_empty =
@@ -126,7 +150,10 @@ pub(super) fn changed_files(sides: [&Reads; 2]) -> Vec<FileChange> {
             changes.insert(path.clone(), [Some(left), Some(right)]);
         }
     }
-    changes.into_iter().map(|(path, states)| FileChange { path, states }).collect()
+    changes
+        .into_iter()
+        .map(|(path, states)| FileChange { path, states })
+        .collect()
 }
 
 /// The packages of which a file differs, or which one step imported and the other did not find.
@@ -134,7 +161,9 @@ pub(super) fn changed_packages([left, right]: [&Reads; 2]) -> BTreeSet<&str> {
     let changed = left.modules.iter().filter(|(name, files)| {
         right.modules.get(*name).is_some_and(|others| {
             left.uses_package(name) != right.uses_package(name)
-                || files.iter().any(|(path, hash)| others.get(path).is_some_and(|it| it != hash))
+                || files
+                    .iter()
+                    .any(|(path, hash)| others.get(path).is_some_and(|it| it != hash))
         })
     });
     changed.map(|(name, _)| name.as_str()).collect()
@@ -146,7 +175,11 @@ pub(super) fn describe_state(state: &FileState, is_credential: bool) -> Option<S
         FileState::Absent => return None,
         FileState::Credential(_) => "hidden".to_owned(),
         FileState::File { .. } if is_credential => "hidden".to_owned(),
-        FileState::File { hash, is_executable: true, .. } => format!("{hash:.12}, executable"),
+        FileState::File {
+            hash,
+            is_executable: true,
+            ..
+        } => format!("{hash:.12}, executable"),
         FileState::File { hash, .. } => format!("{hash:.12}"),
         FileState::Directory => "directory".to_owned(),
         FileState::Link(target) => format!("link to {}", String::from_utf8_lossy(target)),
@@ -163,18 +196,32 @@ mod tests {
 
     fn file(text: &str) -> Observation {
         let (hash, size) = (Digest::of(text.as_bytes()), text.len() as u64);
-        Observation::State(FileState::File { hash, size, is_executable: false })
+        Observation::State(FileState::File {
+            hash,
+            size,
+            is_executable: false,
+        })
     }
 
     fn listing(names: &[&str], ignored: &[&str]) -> Observation {
-        let entries =
-            |all: &[&str]| all.iter().map(|it| EntryName::new(it.as_ref(), false)).collect();
+        let entries = |all: &[&str]| {
+            all.iter()
+                .map(|it| EntryName::new(it.as_ref(), false))
+                .collect()
+        };
         let (names, ignored) = (entries(names), entries(ignored));
-        Observation::Listing(Listing { names, ignored, ..Listing::default() })
+        Observation::Listing(Listing {
+            names,
+            ignored,
+            ..Listing::default()
+        })
     }
 
     fn reads<const N: usize>(inputs: [(&str, Observation); N]) -> Reads {
-        Reads::new(inputs.map(|(path, observed)| Input { path: TracedPath::new(path), observed }))
+        Reads::new(inputs.map(|(path, observed)| Input {
+            path: TracedPath::new(path),
+            observed,
+        }))
     }
 
     #[test]
@@ -204,8 +251,14 @@ mod tests {
     #[test]
     fn packages_are_compared_across_environments() {
         let left = reads([
-            ("/a/site-packages", listing(&["pandas-2.2.1.dist-info"], &[])),
-            ("/a/site-packages/numba", Observation::State(FileState::Absent)),
+            (
+                "/a/site-packages",
+                listing(&["pandas-2.2.1.dist-info"], &[]),
+            ),
+            (
+                "/a/site-packages/numba",
+                Observation::State(FileState::Absent),
+            ),
             ("/a/site-packages/pandas/core.py", file("old")),
             ("/a/site-packages/six.py", file("same")),
         ]);
@@ -214,7 +267,10 @@ mod tests {
             ("/b/site-packages/pandas/core.py", file("new")),
             ("/b/site-packages/six.py", file("same")),
         ]);
-        assert_eq!(changed_packages([&left, &right]), BTreeSet::from(["numba", "pandas"]));
+        assert_eq!(
+            changed_packages([&left, &right]),
+            BTreeSet::from(["numba", "pandas"])
+        );
         assert_eq!(changed_files([&left, &right]), []);
         assert_eq!(left.versions["pandas"], "2.2.1");
     }

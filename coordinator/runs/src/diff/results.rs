@@ -57,7 +57,11 @@ pub(super) fn compare(
             } else if let Some(left) = complete_trace(blobs, left)?
                 && let Some(right) = complete_trace(blobs, right)?
             {
-                let step = TracedStep { index, path: pair.0, traces: [&left, &right] };
+                let step = TracedStep {
+                    index,
+                    path: pair.0,
+                    traces: [&left, &right],
+                };
                 results.add_writes(sides, &step, &credentials, &mut differences);
             }
         }
@@ -91,7 +95,11 @@ impl Results {
         let writes = step.traces.iter().flat_map(|trace| &trace.writes);
         let paths: BTreeSet<&TracedPath> = writes.map(|write| &write.path).collect();
         let remembered = paths.iter().take(REMEMBERED_PATHS_MAX - self.written.len());
-        self.written.extend(remembered.filter(|it| it.is_in_project()).map(|it| (*it).clone()));
+        self.written.extend(
+            remembered
+                .filter(|it| it.is_in_project())
+                .map(|it| (*it).clone()),
+        );
         let changed = Vec::from_iter(paths.into_iter().filter_map(|path| {
             let states = step.traces.map(|trace| final_file(trace, path));
             let is_comparable = step.traces[0].key.salt == step.traces[1].key.salt
@@ -101,7 +109,9 @@ impl Results {
         if changed.is_empty() {
             return;
         }
-        let varies = sides.map(|side| varying_outputs(&side.graph, step.path)).concat();
+        let varies = sides
+            .map(|side| varying_outputs(&side.graph, step.path))
+            .concat();
         let dir = working_dir(&sides[1].graph, step.path);
         let (mut named, mut unnamed) = (0, [0, 0]);
         for (path, states) in changed {
@@ -120,13 +130,19 @@ impl Results {
                 if differences.iter().all(|listed| listed.name != as_artifact) {
                     let is_credential = credentials.contains(path.as_path());
                     let values = states.map(|state| describe_state(state?, is_credential));
-                    differences.push(Difference { name: format!("file {path}"), values });
+                    differences.push(Difference {
+                        name: format!("file {path}"),
+                        values,
+                    });
                 }
             }
         }
         if unnamed != [0, 0] {
             let values = unnamed.map(|count| (count > 0).then(|| format_count(count, "file")));
-            differences.push(Difference { name: "other written files that differ".into(), values });
+            differences.push(Difference {
+                name: "other written files that differ".into(),
+                values,
+            });
         }
     }
 }
@@ -134,13 +150,18 @@ impl Results {
 /// The file or link that a step left at a path. A step that finds its output up to date only reads
 /// it, and one that finds a directory does not create it, so neither makes a difference.
 fn final_file<'t>(trace: &'t Trace, path: &TracedPath) -> Option<&'t FileState> {
-    let written = trace.writes.binary_search_by(|write| write.path.cmp(path)).ok();
+    let written = trace
+        .writes
+        .binary_search_by(|write| write.path.cmp(path))
+        .ok();
     let state = written.map(|index| &trace.writes[index].state).or_else(|| {
         let rest = &trace.inputs[trace.inputs.partition_point(|input| input.path < *path)..];
-        rest.iter().take_while(|input| input.path == *path).find_map(|it| match &it.observed {
-            Observation::State(state) => Some(state),
-            _ => None,
-        })
+        rest.iter()
+            .take_while(|input| input.path == *path)
+            .find_map(|it| match &it.observed {
+                Observation::State(state) => Some(state),
+                _ => None,
+            })
     });
     state.filter(|state| !matches!(state, FileState::Absent | FileState::Directory))
 }

@@ -55,7 +55,9 @@ pub(super) fn find(
         }
     }
     let file = if_available(blobs.open_blob(hash))?;
-    Ok(file.and_then(|file| regular_file::read(file, TEXT_BYTES_MAX).ok()).and_then(decode))
+    Ok(file
+        .and_then(|file| regular_file::read(file, TEXT_BYTES_MAX).ok())
+        .and_then(decode))
 }
 
 pub(super) fn read(blobs: &dyn BlobSource, content: &FileContent) -> Result<Option<String>, Error> {
@@ -66,7 +68,9 @@ pub(super) fn read(blobs: &dyn BlobSource, content: &FileContent) -> Result<Opti
 }
 
 fn decode(bytes: Vec<u8>) -> Option<String> {
-    String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'))
+    String::from_utf8(bytes)
+        .ok()
+        .filter(|text| !text.contains('\0'))
 }
 
 /// Whether a text must not be shown, whatever the name of its file.
@@ -76,7 +80,9 @@ pub(super) fn has_credential(path: &Path, text: &str) -> bool {
 
 /// The hunks of a unified diff, shortened if they are long.
 pub(super) fn unified_diff(left: &str, right: &str) -> String {
-    let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(left, right);
+    let diff = TextDiff::configure()
+        .timeout(DIFF_TIMEOUT)
+        .diff_lines(left, right);
     // The hint is noise, unless the last newline is what differs.
     let has_hint =
         !left.is_empty() && !right.is_empty() && left.ends_with('\n') != right.ends_with('\n');
@@ -88,7 +94,11 @@ pub(super) fn unified_diff(left: &str, right: &str) -> String {
     let (mut lines, mut text) = (hunks.lines(), String::new());
     for line in lines.by_ref().take(DIFF_LINES_MAX) {
         text.extend(line.chars().take(LINE_CHARS_MAX));
-        text += if line.chars().count() > LINE_CHARS_MAX { "…\n" } else { "\n" };
+        text += if line.chars().count() > LINE_CHARS_MAX {
+            "…\n"
+        } else {
+            "\n"
+        };
     }
     if let omitted @ 1.. = lines.count() {
         text += &format!("\\ {omitted} more lines\n");
@@ -102,7 +112,10 @@ mod tests {
 
     #[test]
     fn a_diff_has_context_and_is_bounded() {
-        assert_eq!(unified_diff("a\nb\n", "a\nc\n"), "@@ -1,2 +1,2 @@\n a\n-b\n+c\n");
+        assert_eq!(
+            unified_diff("a\nb\n", "a\nc\n"),
+            "@@ -1,2 +1,2 @@\n a\n-b\n+c\n"
+        );
         let long = unified_diff("", &"x\n".repeat(500));
         assert!(long.ends_with("+x\n\\ 301 more lines\n"), "{long}");
     }

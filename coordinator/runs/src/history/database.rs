@@ -59,7 +59,11 @@ impl From<Error> for DatabaseError {
 impl Database {
     pub fn open(path: &Path, sharing: Sharing, schema: String) -> Result<Database, Error> {
         // Closing any descriptor of an existing file would release SQLite's locks on it.
-        let created = File::options().write(true).create_new(true).mode(0o600).open(path);
+        let created = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path);
         if let Err(error) = created
             && !path.exists()
         {
@@ -70,7 +74,12 @@ impl Database {
 
     pub fn in_memory(schema: String) -> Result<Database, Error> {
         let path = Path::new(":memory:");
-        Database::with_writer(Connection::open_in_memory(), path, Sharing::Processes, schema)
+        Database::with_writer(
+            Connection::open_in_memory(),
+            path,
+            Sharing::Processes,
+            schema,
+        )
     }
 
     fn with_writer(
@@ -81,7 +90,14 @@ impl Database {
     ) -> Result<Database, Error> {
         let writer = Mutex::new(writer.map_err(|error| storage_error(path, &error))?);
         let (path, readers, is_corrupt) = (path.to_owned(), Mutex::default(), false.into());
-        let database = Database { path, sharing, schema, writer, readers, is_corrupt };
+        let database = Database {
+            path,
+            sharing,
+            schema,
+            writer,
+            readers,
+            is_corrupt,
+        };
         let prepared = database.checked(database.prepare(&mut database.writer()));
         if !database.repair()? {
             prepared?;
@@ -187,7 +203,9 @@ impl Database {
 
     /// Empties the write-ahead log, which has earlier versions of pages.
     pub fn truncate_log(&self) -> Result<(), Error> {
-        let truncated = self.writer().execute_batch("PRAGMA wal_checkpoint(TRUNCATE)");
+        let truncated = self
+            .writer()
+            .execute_batch("PRAGMA wal_checkpoint(TRUNCATE)");
         self.checked(truncated.map_err(Into::into))
     }
 
@@ -196,10 +214,13 @@ impl Database {
             DatabaseError::Other(error) => error,
             DatabaseError::Sqlite(error) if indicates_corruption(&error) => {
                 self.invalidate();
-                Error::new(Code::Busy, "the index of finished runs is corrupt, and will be rebuilt")
-                    .at(self.path.display().to_string())
-                    .with_detail(error.to_string())
-                    .with_help("try again")
+                Error::new(
+                    Code::Busy,
+                    "the index of finished runs is corrupt, and will be rebuilt",
+                )
+                .at(self.path.display().to_string())
+                .with_detail(error.to_string())
+                .with_help("try again")
             }
             DatabaseError::Sqlite(error) => storage_error(&self.path, &error),
         })
@@ -239,9 +260,15 @@ fn connect(path: &Path) -> rusqlite::Result<Connection> {
 fn indicates_corruption(error: &rusqlite::Error) -> bool {
     use ErrorCode::{ConstraintViolation, DatabaseCorrupt, NotADatabase, Unknown};
     let code = error.sqlite_error_code();
-    matches!(code, None | Some(DatabaseCorrupt | NotADatabase | ConstraintViolation | Unknown))
+    matches!(
+        code,
+        None | Some(DatabaseCorrupt | NotADatabase | ConstraintViolation | Unknown)
+    )
 }
 
 fn storage_error(path: &Path, error: &rusqlite::Error) -> Error {
-    Error::new(Code::Storage, format!("cannot use {}: {error}", path.display()))
+    Error::new(
+        Code::Storage,
+        format!("cannot use {}: {error}", path.display()),
+    )
 }

@@ -22,7 +22,9 @@ pub struct ArchiveDirectory {
 
 impl ArchiveDirectory {
     pub fn at(directory: impl Into<PathBuf>) -> Self {
-        ArchiveDirectory { directory: directory.into() }
+        ArchiveDirectory {
+            directory: directory.into(),
+        }
     }
 
     /// The archives: a directory per run, with one per generation in it.
@@ -43,7 +45,9 @@ impl ArchiveDirectory {
     /// Whether a run has an archive, readable or not.
     pub fn contains(&self, run: &RunId) -> Result<bool, Error> {
         let directory = self.runs_dir().join(run.as_str());
-        directory.try_exists().map_err(|error| Error::storage("access", &directory, &error))
+        directory
+            .try_exists()
+            .map_err(|error| Error::storage("access", &directory, &error))
     }
 
     /// Indexes a new archive. A listing would find a run by itself, but not a later generation.
@@ -89,16 +93,23 @@ impl ArchiveDirectory {
     fn reconcile(&self, index: &RunIndex) -> Result<IndexedHistory, Error> {
         // In this order, a run that is archived meanwhile is not taken for a deleted one.
         let indexed = index.ids()?;
-        let directories = fs::read_dir(self.runs_dir()).into_iter().flatten().flatten();
-        let present: HashSet<RunId> =
-            directories.filter_map(|it| check_run_id(it.file_name().to_str()?).ok()).collect();
+        let directories = fs::read_dir(self.runs_dir())
+            .into_iter()
+            .flatten()
+            .flatten();
+        let present: HashSet<RunId> = directories
+            .filter_map(|it| check_run_id(it.file_name().to_str()?).ok())
+            .collect();
         let (mut found, mut unreadable) = (Vec::new(), Vec::new());
         for run in present.difference(&indexed) {
             match Archive::newest(self, run) {
                 Ok(archive) => found.extend(archive.map(|it| IndexedRun::of(&it.manifest))),
                 Err(error) => {
                     let run = Some(run.clone());
-                    unreadable.push(UnreadableArchive { run, message: error.message });
+                    unreadable.push(UnreadableArchive {
+                        run,
+                        message: error.message,
+                    });
                 }
             }
         }
@@ -109,7 +120,10 @@ impl ArchiveDirectory {
             index.remove(indexed.difference(&present))?;
         }
         unreadable.sort_by(|a, b| a.run.cmp(&b.run));
-        Ok(IndexedHistory { index: index.clone(), unreadable })
+        Ok(IndexedHistory {
+            index: index.clone(),
+            unreadable,
+        })
     }
 }
 
@@ -122,7 +136,9 @@ impl RunHistory for ArchiveDirectory {
             Err(error) => return Err(Error::storage("read", &directory, &error)),
         };
         let names = entries.flatten().map(|entry| entry.file_name());
-        let mut numbers: Vec<u32> = names.filter_map(|name| name.to_str()?.parse().ok()).collect();
+        let mut numbers: Vec<u32> = names
+            .filter_map(|name| name.to_str()?.parse().ok())
+            .collect();
         numbers.sort_unstable();
         Ok(numbers)
     }
@@ -139,7 +155,10 @@ impl RunHistory for ArchiveDirectory {
 
     /// A directory that is read-only, full or absent is indexed in memory.
     fn indexed(&self) -> Result<IndexedHistory, Error> {
-        let stored = self.runs_dir().is_dir().then(|| self.with_index(|it| self.reconcile(it)));
+        let stored = self
+            .runs_dir()
+            .is_dir()
+            .then(|| self.with_index(|it| self.reconcile(it)));
         match stored {
             Some(Ok(indexed)) => Ok(indexed),
             _ => self.reconcile(&RunIndex::in_memory()?),

@@ -58,8 +58,11 @@ pub(super) const SCHEMA: &str = "
 const ROW_VERSION: u16 = 1;
 /// The rows that one scan examines. A filter without an index can therefore yield a short page.
 const SCANNED_ROWS_MAX: usize = 10_000;
-const ENDED_STATUSES: [RunStatus; 3] =
-    [RunStatus::Succeeded, RunStatus::Failed, RunStatus::Cancelled];
+const ENDED_STATUSES: [RunStatus; 3] = [
+    RunStatus::Succeeded,
+    RunStatus::Failed,
+    RunStatus::Cancelled,
+];
 
 /// What the index knows of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -105,16 +108,21 @@ impl RunIndex {
     /// Opens or creates an index that several processes use.
     pub fn open(path: &Path) -> Result<RunIndex, Error> {
         let database = Database::open(path, Sharing::Processes, SCHEMA.to_owned())?;
-        Ok(RunIndex { database: Arc::new(database) })
+        Ok(RunIndex {
+            database: Arc::new(database),
+        })
     }
 
     pub fn in_memory() -> Result<RunIndex, Error> {
-        Ok(RunIndex { database: Arc::new(Database::in_memory(SCHEMA.to_owned())?) })
+        Ok(RunIndex {
+            database: Arc::new(Database::in_memory(SCHEMA.to_owned())?),
+        })
     }
 
     /// Adds runs, replacing those of the same ids.
     pub fn put(&self, runs: &[IndexedRun]) -> Result<(), Error> {
-        self.database.write(|it| runs.iter().try_for_each(|run| put(it, run)))
+        self.database
+            .write(|it| runs.iter().try_for_each(|run| put(it, run)))
     }
 
     pub(super) fn remove<'a>(
@@ -130,7 +138,8 @@ impl RunIndex {
     }
 
     pub(super) fn ids(&self) -> Result<HashSet<RunId>, Error> {
-        self.database.read(|it| query(it, "SELECT id FROM runs", [], |row| run_id(row, 0)))
+        self.database
+            .read(|it| query(it, "SELECT id FROM runs", [], |row| run_id(row, 0)))
     }
 
     pub fn get(&self, run: &RunId) -> Result<Option<RunSummary>, Error> {
@@ -194,7 +203,9 @@ impl RunIndex {
             let page = index.database.read(|connection| {
                 if database::instance(connection)? != instance.clone()? {
                     let message = "the index of finished runs was rebuilt during the scan";
-                    return Err(Error::new(Code::Busy, message).with_help("try again").into());
+                    return Err(Error::new(Code::Busy, message)
+                        .with_help("try again")
+                        .into());
                 }
                 query::<_, Vec<_>>(connection, sql, [after], |row| {
                     Ok((row.get(0)?, run_id(row, 1)?))
@@ -231,7 +242,11 @@ impl RunIndex {
         let (since, until) = (filter.since.map_or(i64::MIN, |it| it.0), filter.until);
         // A retried run also matches by its first submission, which is earlier than its place.
         let retried = until.map(|until| ("retried WHERE generation > 0", until.0, i64::MAX));
-        let rest = (source, since, until.map_or(i64::MAX, |until| until.0.saturating_sub(1)));
+        let rest = (
+            source,
+            since,
+            until.map_or(i64::MAX, |until| until.0.saturating_sub(1)),
+        );
         self.database.read(|connection| {
             for (source, from, to) in retried.into_iter().chain([rest]) {
                 let mut statement = connection.prepare_cached(&format!(
@@ -259,12 +274,14 @@ impl RunIndex {
     pub fn with_prefix(&self, prefix: &str, limit: u32) -> Result<Vec<RunSummary>, Error> {
         let sql = "SELECT data FROM runs WHERE id >= ?1 AND id < ?2 ORDER BY id DESC LIMIT ?3";
         let end = format!("{prefix}{}", char::MAX);
-        self.database.read(|it| query(it, sql, params![prefix, end, limit], summary))
+        self.database
+            .read(|it| query(it, sql, params![prefix, end, limit], summary))
     }
 
     /// The names of the pipelines that have runs.
     pub fn pipelines(&self) -> Result<Vec<String>, Error> {
-        self.database.read(|it| query(it, "SELECT name FROM pipelines", [], |row| row.get(0)))
+        self.database
+            .read(|it| query(it, "SELECT name FROM pipelines", [], |row| row.get(0)))
     }
 
     /// Runs of a pipeline that include the `count` that were first submitted last.
@@ -309,13 +326,18 @@ impl RunIndex {
             WHERE status IN (?, ?, ?) AND ended < ? LIMIT ?";
         let [first, second, third] = ENDED_STATUSES.map(|status| status as u8);
         let values = params![first, second, third, time.0, limit];
-        self.database.read(|it| query(it, sql, values, |row| run_id(row, 0)))
+        self.database
+            .read(|it| query(it, sql, values, |row| run_id(row, 0)))
     }
 }
 
 pub(super) fn put(connection: &Connection, run: &IndexedRun) -> DatabaseResult<()> {
     let (id, data) = (run.summary.run_id.as_str(), seal(run));
-    execute(connection, "DELETE FROM runs WHERE id = ? AND data != ?", params![id, data])?;
+    execute(
+        connection,
+        "DELETE FROM runs WHERE id = ? AND data != ?",
+        params![id, data],
+    )?;
     insert(connection, &run.summary, &data)
 }
 
@@ -326,7 +348,15 @@ pub(super) fn seal(run: &IndexedRun) -> Vec<u8> {
 }
 
 pub(super) fn insert(connection: &Connection, run: &RunSummary, data: &[u8]) -> DatabaseResult<()> {
-    let RunSummary { run_id, generation, pipeline, tag, partition, submitted_at, .. } = run;
+    let RunSummary {
+        run_id,
+        generation,
+        pipeline,
+        tag,
+        partition,
+        submitted_at,
+        ..
+    } = run;
     let (id, ended) = (run_id.as_str(), run.ended_at.unwrap_or(*submitted_at));
     let (stem, status) = (stem(pipeline), run.status as u8);
     execute(
@@ -355,7 +385,9 @@ pub(super) fn get(connection: &Connection, run: &RunId) -> DatabaseResult<Option
 /// What all names have in common that [`RunSummary::is_of_pipeline`] accepts for a pipeline.
 fn stem(pipeline: &str) -> &str {
     let file = pipeline.rsplit('/').next().unwrap_or_default();
-    file.strip_suffix(".yaml").or(file.strip_suffix(".yml")).map_or(file, stem)
+    file.strip_suffix(".yaml")
+        .or(file.strip_suffix(".yml"))
+        .map_or(file, stem)
 }
 
 pub(super) fn execute(
@@ -384,7 +416,9 @@ pub(super) fn run_id(row: &Row<'_>, column: usize) -> rusqlite::Result<RunId> {
 
 fn indexed_run(row: &Row<'_>) -> rusqlite::Result<IndexedRun> {
     let decode = |data| -> Result<IndexedRun, ArchiveDecodeError> {
-        Ok(encoding::decode(envelope::open(EnvelopeKind::IndexedRun, ROW_VERSION, data)?.1)?)
+        Ok(encoding::decode(
+            envelope::open(EnvelopeKind::IndexedRun, ROW_VERSION, data)?.1,
+        )?)
     };
     decode(row.get_ref(0)?.as_blob()?)
         .map_err(|error| rusqlite::Error::FromSqlConversionFailure(0, Type::Blob, error.into()))
@@ -403,22 +437,37 @@ mod tests {
 
     fn run(id: &str, status: RunStatus, time: i64) -> RunSummary {
         let time = WallTime(time);
-        RunSummary { submitted_at: time, ended_at: Some(time), ..summary(id, status) }
+        RunSummary {
+            submitted_at: time,
+            ended_at: Some(time),
+            ..summary(id, status)
+        }
     }
 
     fn ids(runs: &[RunSummary]) -> String {
-        runs.iter().map(|run| run.run_id.as_str()).collect::<Vec<_>>().join(" ")
+        runs.iter()
+            .map(|run| run.run_id.as_str())
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     /// Every combination of filters, against the definition of a match.
     #[test]
     fn a_scan_finds_exactly_the_matching_runs() {
-        let mut runs = Vec::from_iter((0..120).map(|number: usize| RunSummary {
-            pipeline: ["a", "a.yaml", "x/a.yml", "b", "a.yaml.yaml"][number % 5].into(),
-            tag: ["", "nightly"][number % 2].into(),
-            generation: u32::from(number.is_multiple_of(7)),
-            first_submitted_at: number.is_multiple_of(7).then_some(WallTime(number as i64 / 9)),
-            ..run(&format!("r{number}"), ENDED_STATUSES[number % 3], number as i64 / 3)
+        let mut runs = Vec::from_iter((0..120).map(|number: usize| {
+            RunSummary {
+                pipeline: ["a", "a.yaml", "x/a.yml", "b", "a.yaml.yaml"][number % 5].into(),
+                tag: ["", "nightly"][number % 2].into(),
+                generation: u32::from(number.is_multiple_of(7)),
+                first_submitted_at: number
+                    .is_multiple_of(7)
+                    .then_some(WallTime(number as i64 / 9)),
+                ..run(
+                    &format!("r{number}"),
+                    ENDED_STATUSES[number % 3],
+                    number as i64 / 3,
+                )
+            }
         }));
         let index = index_of(&runs);
         runs.sort_by_key(|run| std::cmp::Reverse(SortKey::of(run)));
@@ -435,7 +484,10 @@ mod tests {
             let mut scan = index.scan(&filter, None, 4).unwrap();
             while let Some(before) = scan.stopped_at.take() {
                 let next = index.scan(&filter, Some(&before), 4).unwrap();
-                scan = Scan { runs: [scan.runs, next.runs].concat(), ..next };
+                scan = Scan {
+                    runs: [scan.runs, next.runs].concat(),
+                    ..next
+                };
             }
             let expected = Vec::from_iter(runs.iter().filter(|run| filter.matches(run)).cloned());
             assert_eq!(ids(&scan.runs), ids(&expected), "{filter:?}");
@@ -448,15 +500,26 @@ mod tests {
         for (id, value) in [("number", "7"), ("text", r#""7""#), ("list", "[1,2]")] {
             let parameters = ParameterHashes::of(&[("n".into(), Value::infer(value))]);
             index
-                .put(&[IndexedRun { summary: run(id, RunStatus::Failed, 0), parameters }])
+                .put(&[IndexedRun {
+                    summary: run(id, RunStatus::Failed, 0),
+                    parameters,
+                }])
                 .unwrap();
         }
         let find = |name: &str, text: &str| {
             let parameters = [(name.to_owned(), text.to_owned())].into();
-            let filter = ListRunsQuery { parameters, ..ListRunsQuery::default() };
+            let filter = ListRunsQuery {
+                parameters,
+                ..ListRunsQuery::default()
+            };
             ids(&index.scan(&filter, None, 9).unwrap().runs)
         };
-        let found = [find("n", "7"), find("n", r#""7""#), find("n", "[1, 2]"), find("m", "7")];
+        let found = [
+            find("n", "7"),
+            find("n", r#""7""#),
+            find("n", "[1, 2]"),
+            find("m", "7"),
+        ];
         assert_eq!(found, ["text number", "text", "list", ""]);
     }
 
@@ -465,8 +528,16 @@ mod tests {
         for first in ["", "1"] {
             let index = index_of(&[]);
             let open_after = |id, status, partition: &str, time| {
-                let summary = RunSummary { partition: partition.into(), ..run(id, status, time) };
-                index.put(&[IndexedRun { summary, parameters: Default::default() }]).unwrap();
+                let summary = RunSummary {
+                    partition: partition.into(),
+                    ..run(id, status, time)
+                };
+                index
+                    .put(&[IndexedRun {
+                        summary,
+                        parameters: Default::default(),
+                    }])
+                    .unwrap();
                 ids(&index.open_failures(WallTime(2)).unwrap())
             };
             assert_eq!(open_after("old", RunStatus::Failed, "0", 1), "");
@@ -474,7 +545,10 @@ mod tests {
             assert_eq!(open_after("b", RunStatus::Failed, first, 12), "b");
             assert_eq!(open_after("c", RunStatus::Cancelled, first, 13), "b");
             assert_eq!(open_after("d", RunStatus::Failed, "2", 14), "b d");
-            assert_eq!(open_after("earlier", RunStatus::Succeeded, first, 10), "b d");
+            assert_eq!(
+                open_after("earlier", RunStatus::Succeeded, first, 10),
+                "b d"
+            );
             assert_eq!(open_after("e", RunStatus::Succeeded, first, 15), "d");
             assert_eq!(open_after("d", RunStatus::Cancelled, "2", 16), "");
         }
@@ -482,9 +556,16 @@ mod tests {
 
     #[test]
     fn pipelines_follow_renames_and_removals() {
-        let named =
-            |id, name: &str| RunSummary { pipeline: name.into(), ..run(id, RunStatus::Failed, 0) };
-        let index = index_of(&[named("1", "a"), named("2", "a"), named("3", "b"), named("3", "c")]);
+        let named = |id, name: &str| RunSummary {
+            pipeline: name.into(),
+            ..run(id, RunStatus::Failed, 0)
+        };
+        let index = index_of(&[
+            named("1", "a"),
+            named("2", "a"),
+            named("3", "b"),
+            named("3", "c"),
+        ]);
         assert_eq!(index.pipelines().unwrap(), ["a", "c"]);
         index.remove(&["1", "3"].map(RunId::new)).unwrap();
         assert_eq!(index.pipelines().unwrap(), ["a"]);

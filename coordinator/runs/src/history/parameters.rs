@@ -19,7 +19,10 @@ pub struct ParameterHashes(Vec<u64>);
 impl ParameterHashes {
     pub fn of(values: &[(Arc<str>, Value)]) -> Self {
         let mut hashes = Vec::new();
-        for (name, value) in values.iter().filter(|(name, _)| !parameter::is_hidden(name)) {
+        for (name, value) in values
+            .iter()
+            .filter(|(name, _)| !parameter::is_hidden(name))
+        {
             // A filter can also name a value as a list displays it, such as a file by its name.
             for value in [value, &for_display(value)] {
                 hashes.extend([hash(name, &value.unquoted()), hash(name, value.raw_json())]);
@@ -44,13 +47,20 @@ impl ParameterFilter {
     }
 
     pub fn matches(&self, hashes: &ParameterHashes) -> bool {
-        self.0.iter().all(|forms| forms.iter().any(|form| hashes.0.binary_search(form).is_ok()))
+        self.0.iter().all(|forms| {
+            forms
+                .iter()
+                .any(|form| hashes.0.binary_search(form).is_ok())
+        })
     }
 }
 
 fn hash(name: &str, text: &str) -> u64 {
     let Digest(bytes) = Digest::of(&[name.as_bytes(), b"\0", text.as_bytes()].concat());
-    bytes.into_iter().take(size_of::<u64>()).fold(0, |hash, byte| hash << 8 | u64::from(byte))
+    bytes
+        .into_iter()
+        .take(size_of::<u64>())
+        .fold(0, |hash, byte| hash << 8 | u64::from(byte))
 }
 
 pub(crate) fn for_display(value: &Value) -> Value {

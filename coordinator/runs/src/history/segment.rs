@@ -48,7 +48,10 @@ pub struct HistoryEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum EntryKind {
     /// `lacks_output`: the writer did not have the output of every attempt.
-    Archive { run: Box<IndexedRun>, lacks_output: bool },
+    Archive {
+        run: Box<IndexedRun>,
+        lacks_output: bool,
+    },
     /// The log chunks of the run's attempts in a range of fences.
     Output(RangeInclusive<Fence>),
     /// The output that the archive lacked has been added.
@@ -106,7 +109,11 @@ impl HistorySegmentWriter {
     pub fn new_in(directory: &Path) -> Result<Self, Error> {
         let file = NamedTempFile::new_in(directory);
         let file = file.map_err(|error| Error::storage("write to", directory, &error))?;
-        Ok(HistorySegmentWriter { file, length: 0, entries: Vec::new() })
+        Ok(HistorySegmentWriter {
+            file,
+            length: 0,
+            entries: Vec::new(),
+        })
     }
 
     pub fn is_empty(&self) -> bool {
@@ -129,7 +136,13 @@ impl HistorySegmentWriter {
         let mut body = self.next_body();
         body.write(bytes)?;
         let (body, checksum) = (body.range, body.checksum);
-        self.push(HistoryEntry { run: run.clone(), generation, kind, body, checksum });
+        self.push(HistoryEntry {
+            run: run.clone(),
+            generation,
+            kind,
+            body,
+            checksum,
+        });
         Ok(())
     }
 
@@ -146,9 +159,18 @@ impl HistorySegmentWriter {
         })?;
         body.write_table(EnvelopeKind::ArchiveListing, &listing)?;
         let (run, generation) = (manifest.record.run_id.clone(), manifest.record.generation);
-        let kind = EntryKind::Archive { run: Box::new(IndexedRun::of(&manifest)), lacks_output };
+        let kind = EntryKind::Archive {
+            run: Box::new(IndexedRun::of(&manifest)),
+            lacks_output,
+        };
         let (body, checksum) = (body.range, body.checksum);
-        self.push(HistoryEntry { run, generation, kind, body, checksum });
+        self.push(HistoryEntry {
+            run,
+            generation,
+            kind,
+            body,
+            checksum,
+        });
         Ok(manifest)
     }
 
@@ -168,11 +190,19 @@ impl HistorySegmentWriter {
         // Cuts off what a failed entry has left.
         let truncated = File::set_len(self.file.as_file(), bytes);
         truncated.map_err(|error| Error::storage("write", self.file.path(), &error))?;
-        Ok(FinishedSegment { file: self.file, bytes, entries: self.entries })
+        Ok(FinishedSegment {
+            file: self.file,
+            bytes,
+            entries: self.entries,
+        })
     }
 
     fn next_body(&self) -> Body<'_> {
-        Body { file: &self.file, range: self.length..self.length, checksum: 0 }
+        Body {
+            file: &self.file,
+            range: self.length..self.length,
+            checksum: 0,
+        }
     }
 
     fn push(&mut self, entry: HistoryEntry) {
@@ -197,8 +227,10 @@ pub fn read_verified(
         return Ok(());
     }
     let run = &entry.run;
-    Err(Error::new(Code::Damaged, format!("the archive of {run} is corrupt"))
-        .with_help(format!("dagmar rm {run}")))
+    Err(
+        Error::new(Code::Damaged, format!("the archive of {run} is corrupt"))
+            .with_help(format!("dagmar rm {run}")),
+    )
 }
 
 /// Reads the table of contents of a segment of `bytes` bytes. `name` is for messages.
@@ -209,7 +241,10 @@ pub fn read_contents(
 ) -> Result<Vec<HistoryEntry>, Error> {
     let (entries, _): (Vec<HistoryEntry>, _) =
         read_table(EnvelopeKind::HistoryContents, name, bytes, read)?;
-    if entries.iter().all(|entry| entry.body.start <= entry.body.end && entry.body.end <= bytes) {
+    if entries
+        .iter()
+        .all(|entry| entry.body.start <= entry.body.end && entry.body.end <= bytes)
+    {
         return Ok(entries);
     }
     Err(Error::new(Code::Damaged, format!("{name} is truncated")))
@@ -271,7 +306,14 @@ impl PackedArchive {
     /// `read` takes ranges of the entry's body, which has `bytes` bytes.
     pub fn open(name: String, bytes: u64, read: Box<ReadRange<'static>>) -> Result<Self, Error> {
         let (listing, tail) = read_table(EnvelopeKind::ArchiveListing, &name, bytes, &*read)?;
-        Ok(PackedArchive { name, bytes, listing, tail, read, on_damage: Box::new(|| ()) })
+        Ok(PackedArchive {
+            name,
+            bytes,
+            listing,
+            tail,
+            read,
+            on_damage: Box::new(|| ()),
+        })
     }
 
     pub fn read(&self, file: &str) -> Result<Vec<u8>, Error> {
@@ -286,7 +328,10 @@ impl PackedArchive {
             }
             start = end;
         }
-        Err(Error::new(Code::Damaged, format!("{} lacks its file {file}", self.name)))
+        Err(Error::new(
+            Code::Damaged,
+            format!("{} lacks its file {file}", self.name),
+        ))
     }
 }
 

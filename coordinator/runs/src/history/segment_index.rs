@@ -93,7 +93,11 @@ pub struct SegmentIndex {
 impl SegmentIndex {
     pub fn open(path: &Path) -> Result<SegmentIndex, Error> {
         let database = Database::open(path, Sharing::Threads, [index::SCHEMA, SCHEMA].concat())?;
-        Ok(SegmentIndex { runs: RunIndex { database: Arc::new(database) } })
+        Ok(SegmentIndex {
+            runs: RunIndex {
+                database: Arc::new(database),
+            },
+        })
     }
 
     pub fn runs(&self) -> &RunIndex {
@@ -116,7 +120,11 @@ impl SegmentIndex {
 
     /// The position up to which the index is known to be complete, if any.
     pub fn position(&self) -> Result<Option<HistoryPosition>, Error> {
-        if self.is_corrupt() { Ok(None) } else { self.read(position) }
+        if self.is_corrupt() {
+            Ok(None)
+        } else {
+            self.read(position)
+        }
     }
 
     /// Records that the index has everything that was committed up to a position.
@@ -126,7 +134,11 @@ impl SegmentIndex {
                 return Ok(());
             }
             execute(connection, "DELETE FROM position", [])?;
-            execute(connection, "INSERT INTO position VALUES (?)", [through.0.cast_signed()])
+            execute(
+                connection,
+                "INSERT INTO position VALUES (?)",
+                [through.0.cast_signed()],
+            )
         })
     }
 
@@ -134,7 +146,9 @@ impl SegmentIndex {
     /// an earlier one.
     pub fn advance_to(&self, position: HistoryPosition) -> Result<(), Error> {
         let sql = "UPDATE position SET value = ?1 WHERE value = ?1 - 1";
-        self.runs.database.write(|it| execute(it, sql, [position.0.cast_signed()]))
+        self.runs
+            .database
+            .write(|it| execute(it, sql, [position.0.cast_signed()]))
     }
 
     /// Drops and adds segments in one transaction, so that a run that moves is never missing.
@@ -144,7 +158,9 @@ impl SegmentIndex {
         added: impl IntoIterator<Item = Result<SegmentContents, Error>>,
     ) -> Result<(), Error> {
         self.runs.database.write(|connection| {
-            dropped.iter().try_for_each(|segment| drop_entries(connection, &segment.name))?;
+            dropped
+                .iter()
+                .try_for_each(|segment| drop_entries(connection, &segment.name))?;
             for contents in added {
                 let (segment, entries) = contents?;
                 add_segment(connection, &segment, &entries, |entry| {
@@ -245,13 +261,19 @@ impl SegmentIndex {
     /// The archived generations of a run, in ascending order.
     pub fn generations(&self, run: &RunId) -> Result<Vec<u32>, Error> {
         let known = self.read(|it| Known::of(it, run))?;
-        Ok(known.generations(ARCHIVE).filter(|generation| !known.removes(*generation)).collect())
+        Ok(known
+            .generations(ARCHIVE)
+            .filter(|generation| !known.removes(*generation))
+            .collect())
     }
 
     /// The last generation of a run that was archived, even if it has been removed since.
     pub fn last_generation(&self, run: &RunId) -> Result<Option<u32>, Error> {
         let known = self.read(|it| Known::of(it, run))?;
-        Ok(known.generations(ARCHIVE).chain(known.generations(REMOVAL)).max())
+        Ok(known
+            .generations(ARCHIVE)
+            .chain(known.generations(REMOVAL))
+            .max())
     }
 
     /// What a submission must say about its id. `is_generated`: the id may get a suffix.
@@ -274,7 +296,11 @@ impl SegmentIndex {
                 last_suffix = statement.query_row([format!("{run}-")], |row| unsigned(row, 0))?;
             }
             let position = position(connection)?.unwrap_or_default();
-            Ok(HistoryLookup { position, run: found, last_suffix })
+            Ok(HistoryLookup {
+                position,
+                run: found,
+                last_suffix,
+            })
         })
     }
 
@@ -283,7 +309,11 @@ impl SegmentIndex {
         let sql = "SELECT DISTINCT generation, first, last FROM entries WHERE run = ? AND kind = ?";
         let key = |row: &Row<'_>| {
             let part = BodyKind::Output(Fence(unsigned(row, 1)?)..=Fence(unsigned(row, 2)?));
-            Ok(BodyKey { run: run.clone(), generation: row.get(0)?, part })
+            Ok(BodyKey {
+                run: run.clone(),
+                generation: row.get(0)?,
+                part,
+            })
         };
         self.read(|it| query(it, sql, params![run.as_str(), OUTPUT], key))
     }
@@ -301,10 +331,15 @@ impl SegmentIndex {
         let (first, last) = fences.unzip();
         let location = |row: &Row<'_>| {
             let (start, length) = (unsigned(row, 2)?, unsigned(row, 3)?);
-            Ok(BodyLocation { segment: segment(row)?, range: start..start + length })
+            Ok(BodyLocation {
+                segment: segment(row)?,
+                range: start..start + length,
+            })
         };
         let values = params![key.run.as_str(), kind, key.generation, first, last];
-        Ok(self.read(|it| query::<_, Vec<_>>(it, sql, values, location))?.pop())
+        Ok(self
+            .read(|it| query::<_, Vec<_>>(it, sql, values, location))?
+            .pop())
     }
 
     /// The generations whose output is incomplete, of the runs that ended since a time, with the
@@ -323,7 +358,11 @@ impl SegmentIndex {
     pub fn pending_removals(&self, limit: u32) -> Result<Vec<BodyKey>, Error> {
         let sql = "SELECT run, generation FROM removals WHERE NOT is_applied LIMIT ?";
         let key = |row: &Row<'_>| {
-            Ok(BodyKey { run: run_id(row, 0)?, generation: row.get(1)?, part: BodyKind::Removal })
+            Ok(BodyKey {
+                run: run_id(row, 0)?,
+                generation: row.get(1)?,
+                part: BodyKind::Removal,
+            })
         };
         self.read(|it| query(it, sql, [limit], key))
     }
@@ -348,15 +387,21 @@ struct Known(BTreeSet<(u8, u32)>);
 impl Known {
     fn of(connection: &Connection, run: &RunId) -> DatabaseResult<Known> {
         let sql = "SELECT kind, generation FROM entries WHERE run = ?";
-        query(connection, sql, [run.as_str()], |row| Ok((row.get(0)?, row.get(1)?))).map(Known)
+        query(connection, sql, [run.as_str()], |row| {
+            Ok((row.get(0)?, row.get(1)?))
+        })
+        .map(Known)
     }
 
     fn generations(&self, kind: u8) -> impl Iterator<Item = u32> {
-        self.0.range((kind, 0)..=(kind, u32::MAX)).map(|(_, generation)| *generation)
+        self.0
+            .range((kind, 0)..=(kind, u32::MAX))
+            .map(|(_, generation)| *generation)
     }
 
     fn removes(&self, generation: u32) -> bool {
-        self.generations(REMOVAL).any(|removed| removed >= generation)
+        self.generations(REMOVAL)
+            .any(|removed| removed >= generation)
     }
 }
 
@@ -365,7 +410,11 @@ fn drop_indexes(connection: &Connection) -> DatabaseResult<Vec<String>> {
     let sql = "SELECT name, sql FROM sqlite_schema WHERE type = 'index' AND sql IS NOT NULL";
     let indexes: Vec<(String, String)> =
         query(connection, sql, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
-    let drop = |(name, sql)| connection.execute_batch(&format!("DROP INDEX {name}")).map(|()| sql);
+    let drop = |(name, sql)| {
+        connection
+            .execute_batch(&format!("DROP INDEX {name}"))
+            .map(|()| sql)
+    };
     Ok(indexes.into_iter().map(drop).collect::<Result<_, _>>()?)
 }
 
@@ -373,14 +422,18 @@ fn drop_indexes(connection: &Connection) -> DatabaseResult<Vec<String>> {
 fn create_indexes(connection: &Connection, statements: &[String]) -> DatabaseResult<()> {
     let (unique, others): (Vec<_>, Vec<_>) =
         statements.iter().partition(|it| it.contains("UNIQUE"));
-    others.into_iter().try_for_each(|sql| connection.execute_batch(sql))?;
+    others
+        .into_iter()
+        .try_for_each(|sql| connection.execute_batch(sql))?;
     connection.execute_batch(
         "WITH copies AS MATERIALIZED (SELECT number, id FROM runs WHERE id IN
             (SELECT run FROM entries INDEXED BY by_run WHERE kind = 0 GROUP BY run HAVING count(*) > 1))
          DELETE FROM runs WHERE number IN
             (SELECT number FROM copies EXCEPT SELECT min(number) FROM copies GROUP BY id)",
     )?;
-    Ok(unique.into_iter().try_for_each(|sql| connection.execute_batch(sql))?)
+    Ok(unique
+        .into_iter()
+        .try_for_each(|sql| connection.execute_batch(sql))?)
 }
 
 /// `derive` is called after each entry has been added.
@@ -391,7 +444,11 @@ fn add_segment(
     derive: impl Fn(&HistoryEntry) -> DatabaseResult<()>,
 ) -> DatabaseResult<()> {
     let sql = "INSERT OR IGNORE INTO segments (name, bytes) VALUES (?, ?)";
-    execute(connection, sql, params![segment.name, segment.bytes.cast_signed()])?;
+    execute(
+        connection,
+        sql,
+        params![segment.name, segment.bytes.cast_signed()],
+    )?;
     if connection.changes() == 0 {
         return Ok(());
     }
@@ -404,12 +461,25 @@ fn add_segment(
             EntryKind::Removal(time) => (REMOVAL, (time.0, 0)),
         };
         let Range { start, end } = entry.body;
-        let (run, start, length) =
-            (entry.run.as_str(), start.cast_signed(), (end - start).cast_signed());
+        let (run, start, length) = (
+            entry.run.as_str(),
+            start.cast_signed(),
+            (end - start).cast_signed(),
+        );
         execute(
             connection,
             "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
-            params![id, number, run, entry.generation, kind, start, length, first, last],
+            params![
+                id,
+                number,
+                run,
+                entry.generation,
+                kind,
+                start,
+                length,
+                first,
+                last
+            ],
         )?;
         derive(entry)?;
     }
@@ -458,14 +528,19 @@ fn drop_entries(connection: &Connection, segment: &str) -> DatabaseResult<()> {
         "DELETE FROM entries WHERE segment = (SELECT id FROM segments WHERE name = ?)",
         "DELETE FROM segments WHERE name = ?",
     ];
-    statements.into_iter().try_for_each(|sql| execute(connection, sql, [segment]))
+    statements
+        .into_iter()
+        .try_for_each(|sql| execute(connection, sql, [segment]))
 }
 
 /// Deletes the derived rows whose entries were dropped and have not come back. False if a run now
 /// lacks its row, which only the segment of an earlier generation has.
 fn drop_orphans(connection: &Connection) -> DatabaseResult<bool> {
-    let tables =
-        [("runs", "id", ARCHIVE), ("lacking_output", "run", ARCHIVE), ("removals", "run", REMOVAL)];
+    let tables = [
+        ("runs", "id", ARCHIVE),
+        ("lacking_output", "run", ARCHIVE),
+        ("removals", "run", REMOVAL),
+    ];
     for (table, run, kind) in tables {
         let sql = format!(
             "DELETE FROM {table} WHERE {run} IN (SELECT run FROM dropped) AND NOT EXISTS (
@@ -478,19 +553,25 @@ fn drop_orphans(connection: &Connection) -> DatabaseResult<bool> {
     let mut is_complete = true;
     for run in query::<_, Vec<_>>(connection, sql, [], |row| run_id(row, 0))? {
         let known = Known::of(connection, &run)?;
-        is_complete &= known.generations(ARCHIVE).all(|generation| known.removes(generation));
+        is_complete &= known
+            .generations(ARCHIVE)
+            .all(|generation| known.removes(generation));
     }
     execute(connection, "DELETE FROM dropped", []).map(|()| is_complete)
 }
 
 fn position(connection: &Connection) -> DatabaseResult<Option<HistoryPosition>> {
-    let mut values: Vec<u64> =
-        query(connection, "SELECT value FROM position", [], |row| unsigned(row, 0))?;
+    let mut values: Vec<u64> = query(connection, "SELECT value FROM position", [], |row| {
+        unsigned(row, 0)
+    })?;
     Ok(values.pop().map(HistoryPosition))
 }
 
 fn segment(row: &Row<'_>) -> rusqlite::Result<StoredSegment> {
-    Ok(StoredSegment { name: row.get(0)?, bytes: unsigned(row, 1)? })
+    Ok(StoredSegment {
+        name: row.get(0)?,
+        bytes: unsigned(row, 1)?,
+    })
 }
 
 /// SQLite has only signed integers.
@@ -512,13 +593,32 @@ mod tests {
     use crate::testing::summary;
 
     fn entry(run: &str, generation: u32, kind: EntryKind) -> HistoryEntry {
-        HistoryEntry { run: RunId::new(run), generation, kind, body: 0..1, checksum: 0 }
+        HistoryEntry {
+            run: RunId::new(run),
+            generation,
+            kind,
+            body: 0..1,
+            checksum: 0,
+        }
     }
 
     fn archive(id: &str, generation: u32) -> HistoryEntry {
-        let summary = RunSummary { generation, ..summary(id, RunStatus::Failed) };
-        let run = Box::new(IndexedRun { summary, parameters: Default::default() });
-        entry(id, generation, EntryKind::Archive { run, lacks_output: true })
+        let summary = RunSummary {
+            generation,
+            ..summary(id, RunStatus::Failed)
+        };
+        let run = Box::new(IndexedRun {
+            summary,
+            parameters: Default::default(),
+        });
+        entry(
+            id,
+            generation,
+            EntryKind::Archive {
+                run,
+                lacks_output: true,
+            },
+        )
     }
 
     fn removal(run: &str, generation: u32) -> HistoryEntry {
@@ -526,7 +626,10 @@ mod tests {
     }
 
     fn stored(name: &str) -> StoredSegment {
-        StoredSegment { name: name.to_owned(), bytes: 1 }
+        StoredSegment {
+            name: name.to_owned(),
+            bytes: 1,
+        }
     }
 
     fn open() -> (SegmentIndex, TempDir) {
@@ -536,7 +639,8 @@ mod tests {
 
     fn listed(index: &SegmentIndex) -> Vec<String> {
         let runs = index.runs().all(Default::default()).map(Result::unwrap);
-        runs.map(|run| format!("{}.{}", run.run_id, run.generation)).collect()
+        runs.map(|run| format!("{}.{}", run.run_id, run.generation))
+            .collect()
     }
 
     #[test]
@@ -544,7 +648,9 @@ mod tests {
         let (index, _dir) = open();
         let mut entries = vec![archive("a", 0), archive("b", 0)];
         for entry in &mut entries {
-            let EntryKind::Archive { lacks_output, .. } = &mut entry.kind else { unreachable!() };
+            let EntryKind::Archive { lacks_output, .. } = &mut entry.kind else {
+                unreachable!()
+            };
             *lacks_output = false;
         }
         let fetch = |names: &[StoredSegment]| vec![Ok((names[0].clone(), entries.clone()))];
@@ -555,7 +661,9 @@ mod tests {
     #[test]
     fn a_scan_fails_if_the_index_is_rebuilt_under_it() {
         let (index, _dir) = open();
-        index.update(&[], [Ok((stored("1"), vec![archive("a", 0)]))]).unwrap();
+        index
+            .update(&[], [Ok((stored("1"), vec![archive("a", 0)]))])
+            .unwrap();
         let mut ids = index.runs().all_ids();
         assert_eq!(ids.next(), Some(Ok(RunId::new("a"))));
         index.runs.database.invalidate();
@@ -566,10 +674,14 @@ mod tests {
     #[test]
     fn the_index_is_rebuilt_if_a_run_loses_only_its_last_generation() {
         let (index, _dir) = open();
-        for (name, entry) in
-            [("1", archive("a", 0)), ("2", archive("a", 1)), ("3", archive("b", 0))]
-        {
-            index.update(&[], [Ok((stored(name), vec![entry]))]).unwrap();
+        for (name, entry) in [
+            ("1", archive("a", 0)),
+            ("2", archive("a", 1)),
+            ("3", archive("b", 0)),
+        ] {
+            index
+                .update(&[], [Ok((stored(name), vec![entry]))])
+                .unwrap();
         }
         index.update(&[stored("3")], []).unwrap();
         assert_eq!(index.repair(), Ok(false));
@@ -581,16 +693,35 @@ mod tests {
     fn the_order_of_segments_does_not_matter() {
         let segments = [
             ("1", vec![archive("a", 0), archive("b", 0), archive("c", 0)]),
-            ("2", vec![archive("a", 1), archive("c", 1), entry("a", 0, EntryKind::OutputComplete)]),
+            (
+                "2",
+                vec![
+                    archive("a", 1),
+                    archive("c", 1),
+                    entry("a", 0, EntryKind::OutputComplete),
+                ],
+            ),
             ("3", vec![removal("b", 0), removal("c", 0)]),
         ];
         let fetch = |names: &[StoredSegment]| {
-            let found = segments.iter().filter(|(name, _)| names.contains(&stored(name)));
-            found.map(|(name, entries)| Ok((stored(name), entries.clone()))).collect()
+            let found = segments
+                .iter()
+                .filter(|(name, _)| names.contains(&stored(name)));
+            found
+                .map(|(name, entries)| Ok((stored(name), entries.clone())))
+                .collect()
         };
-        let orders = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
-        for (order, loaded_from) in
-            orders.into_iter().flat_map(|it| (0..=3).map(move |at| (it, at)))
+        let orders = [
+            [0, 1, 2],
+            [0, 2, 1],
+            [1, 0, 2],
+            [1, 2, 0],
+            [2, 0, 1],
+            [2, 1, 0],
+        ];
+        for (order, loaded_from) in orders
+            .into_iter()
+            .flat_map(|it| (0..=3).map(move |at| (it, at)))
         {
             let (index, _dir) = open();
             let names = order.map(|at| stored(segments[at].0));
@@ -605,7 +736,10 @@ mod tests {
             assert_eq!(listed(&index), ["c.1", "a.1"], "{order:?}");
             let generations = ["a", "b", "c"].map(|it| index.generations(&RunId::new(it)).unwrap());
             assert_eq!(generations, [vec![0, 1], vec![], vec![1]]);
-            assert_eq!(index.segments_with_removed_runs().unwrap(), [stored("1")].into());
+            assert_eq!(
+                index.segments_with_removed_runs().unwrap(),
+                [stored("1")].into()
+            );
             let lacking = Vec::from_iter(index.lacking_output(WallTime(0)).unwrap().into_keys());
             assert_eq!(lacking, ["a", "c"].map(|run| (RunId::new(run), 1)));
             assert_eq!(index.pending_removals(9).unwrap().len(), 2);
@@ -616,17 +750,34 @@ mod tests {
     fn a_merge_changes_nothing_and_an_expired_removal_frees_the_id() {
         let (index, _dir) = open();
         let entries = vec![archive("a", 0), archive("b", 2), removal("b", 2)];
-        index.update(&[], [Ok((stored("1"), entries.clone()))]).unwrap();
-        index.set_applied(&index.pending_removals(9).unwrap()).unwrap();
+        index
+            .update(&[], [Ok((stored("1"), entries.clone()))])
+            .unwrap();
+        index
+            .set_applied(&index.pending_removals(9).unwrap())
+            .unwrap();
         let kept = index.without_removed(entries).unwrap();
         assert_eq!(kept, [archive("a", 0), removal("b", 2)]);
-        index.update(&[stored("1")], [Ok((stored("2"), kept))]).unwrap();
-        assert_eq!((listed(&index), index.pending_removals(9)), (vec!["a.0".into()], Ok(vec![])));
+        index
+            .update(&[stored("1")], [Ok((stored("2"), kept))])
+            .unwrap();
+        assert_eq!(
+            (listed(&index), index.pending_removals(9)),
+            (vec!["a.0".into()], Ok(vec![]))
+        );
         assert!(index.segments_with_removed_runs().unwrap().is_empty());
         assert!(index.lookup(&RunId::new("b"), false).unwrap().run.is_some());
-        assert_eq!(index.segments_with_removals_before(WallTime(6)).unwrap().len(), 1);
+        assert_eq!(
+            index
+                .segments_with_removals_before(WallTime(6))
+                .unwrap()
+                .len(),
+            1
+        );
 
-        index.update(&[stored("2")], [Ok((stored("3"), vec![archive("b", 0)]))]).unwrap();
+        index
+            .update(&[stored("2")], [Ok((stored("3"), vec![archive("b", 0)]))])
+            .unwrap();
         assert_eq!(listed(&index), ["b.0"]);
         assert_eq!(index.lookup(&RunId::new("a"), false).unwrap().run, None);
     }
@@ -634,9 +785,22 @@ mod tests {
     #[test]
     fn a_lookup_has_the_last_suffix_and_the_position() {
         let (index, _dir) = open();
-        let ids = ["a-2", "a-10", "a-0300", "a-99x", "a-70-2", "ab-80", "a-99999999999999999999"];
-        let entries = ids.map(|id| archive(id, 0)).into_iter().chain([removal("a-11", 0)]);
-        index.update(&[], [Ok((stored("1"), entries.collect()))]).unwrap();
+        let ids = [
+            "a-2",
+            "a-10",
+            "a-0300",
+            "a-99x",
+            "a-70-2",
+            "ab-80",
+            "a-99999999999999999999",
+        ];
+        let entries = ids
+            .map(|id| archive(id, 0))
+            .into_iter()
+            .chain([removal("a-11", 0)]);
+        index
+            .update(&[], [Ok((stored("1"), entries.collect()))])
+            .unwrap();
         index.advance_to(HistoryPosition(1)).unwrap();
         assert_eq!(index.position(), Ok(None));
         index.set_complete(HistoryPosition(3)).unwrap();
@@ -644,7 +808,11 @@ mod tests {
         for position in [4, 6] {
             index.advance_to(HistoryPosition(position)).unwrap();
         }
-        let expected = HistoryLookup { position: HistoryPosition(4), run: None, last_suffix: 11 };
+        let expected = HistoryLookup {
+            position: HistoryPosition(4),
+            run: None,
+            last_suffix: 11,
+        };
         assert_eq!(index.lookup(&RunId::new("a"), true), Ok(expected));
     }
 }

@@ -32,12 +32,18 @@ pub(crate) struct Arguments<'a> {
 
 impl<'a> Arguments<'a> {
     pub fn new(graph: &'a Graph, record: &'a RunRecord) -> Self {
-        Arguments { graph, record, frames: Vec::new(), maps: HashMap::new() }
+        Arguments {
+            graph,
+            record,
+            frames: Vec::new(),
+            maps: HashMap::new(),
+        }
     }
 
     /// Must be called with every frame of the run log, in order.
     pub fn enter(&mut self, frame: FrameRecord) {
-        self.frames.retain(|outer| is_inside(&frame.path, &outer.path));
+        self.frames
+            .retain(|outer| is_inside(&frame.path, &outer.path));
         self.frames.push(frame);
     }
 
@@ -56,12 +62,16 @@ impl<'a> Arguments<'a> {
                 StepArgument::Value { value, .. } => Some(value.clone()),
                 StepArgument::Parameter { from, .. } => values.get(from).cloned().or_else(|| {
                     let mut initial = self.record.initial_parameters.iter();
-                    initial.find(|(name, _)| **name == **from).map(|(_, value)| value.clone())
+                    initial
+                        .find(|(name, _)| **name == **from)
+                        .map(|(_, value)| value.clone())
                 }),
             })
         };
         let with = || task.arguments.iter().flatten();
-        let named = with().map(StepArgument::name).filter(|name| !name.starts_with('_'));
+        let named = with()
+            .map(StepArgument::name)
+            .filter(|name| !name.starts_with('_'));
         let named: Vec<_> = named
             .filter_map(|name| Some((name.to_owned(), display(&lookup(name)?, &lookup))))
             .collect();
@@ -71,21 +81,34 @@ impl<'a> Arguments<'a> {
             !name.starts_with('_')
                 && !with().any(|it| is_argument(it) && !it.name().starts_with('_'))
         });
-        values.into_iter().map(|(name, item)| (name, for_display(&item))).chain(named).collect()
+        values
+            .into_iter()
+            .map(|(name, item)| (name, for_display(&item)))
+            .chain(named)
+            .collect()
     }
 
     /// The items of the maps around a step. The run log has only their labels.
     fn items(&mut self, path: &str) -> BTreeMap<String, Value> {
         let graph = self.graph;
         let maps = self.maps.entry(wildcard_path(path)).or_insert_with(|| {
-            graph.composites_around(path).into_iter().map(|composite| composite.items()).collect()
+            graph
+                .composites_around(path)
+                .into_iter()
+                .map(|composite| composite.items())
+                .collect()
         });
         let mut items = BTreeMap::new();
-        let frames = self.frames.iter().filter(|frame| is_inside(path, &frame.path));
+        let frames = self
+            .frames
+            .iter()
+            .filter(|frame| is_inside(path, &frame.path));
         for (frame, map) in frames.zip(maps.iter()) {
             // The frame of a reducer has no number.
             let is_item = frame.path.ends_with(|last: char| last.is_ascii_digit());
-            let Some(map) = map.filter(|_| is_item) else { continue };
+            let Some(map) = map.filter(|_| is_item) else {
+                continue;
+            };
             let item = Value::infer(&frame.label);
             for (name, json) in map.bindings(item.raw_json()) {
                 items.extend(Value::parse(json).map(|value| (name.to_owned(), value)));
@@ -114,7 +137,11 @@ fn display(value: &Value, lookup: Lookup<'_>) -> String {
     } else {
         text.to_owned()
     };
-    if json.len() <= REPEATED_VALUE_BYTES_MAX { json } else { size(json.len() as u64).to_string() }
+    if json.len() <= REPEATED_VALUE_BYTES_MAX {
+        json
+    } else {
+        size(json.len() as u64).to_string()
+    }
 }
 
 fn size(bytes: u64) -> Json {
@@ -139,7 +166,10 @@ fn view(json: Json, lookup: Lookup<'_>) -> Json {
         let operands = view(fields.remove("of").unwrap_or_default(), lookup);
         return evaluate(&operation, operands, lookup).unwrap_or_else(|| "<computed>".into());
     }
-    fields.into_iter().map(|(name, value)| (name, view(value, lookup))).collect()
+    fields
+        .into_iter()
+        .map(|(name, value)| (name, view(value, lookup)))
+        .collect()
 }
 
 /// The value of an expression that only selects parts of other values. Any other needs Python.
@@ -170,8 +200,14 @@ mod tests {
         let expression = |operation: &str, of: Json| json!({ EXPRESSION_KEY: operation, "of": of });
         let parameter = expression("parameter", json!(["_best"]));
         assert_eq!(shown(json!([best])), r#"[{"score":0.5}]"#);
-        assert_eq!(shown(expression("getattr", json!([parameter, "score"]))), "0.5");
-        assert_eq!(shown(expression("add", json!([parameter, 1]))), r#""<computed>""#);
+        assert_eq!(
+            shown(expression("getattr", json!([parameter, "score"]))),
+            "0.5"
+        );
+        assert_eq!(
+            shown(expression("add", json!([parameter, 1]))),
+            r#""<computed>""#
+        );
         let file =
             json!({ "dagmar_data": "file", "name": "a.csv", "sha256": "0".repeat(64), "size": 1 });
         assert_eq!(shown(file), r#""a.csv""#);

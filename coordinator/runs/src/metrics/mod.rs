@@ -51,7 +51,12 @@ pub fn stream(
     let (request, (sender, receiver)) = (request.clone(), bounded(PAGES_MAX));
     spawn_thread("metrics", move || {
         let (page, since) = (v1::GetMetricsResponse::default(), Instant::now());
-        let mut pages = Pages { sender, page, bytes: 0, since };
+        let mut pages = Pages {
+            sender,
+            page,
+            bytes: 0,
+            since,
+        };
         let read = isolated(|| send_rows(run_log, &*logs, &request, path.as_deref(), &mut pages));
         // The reader may have gone away.
         let _ = pages.sender.send(read.map(|()| pages.page));
@@ -67,8 +72,14 @@ fn send_rows(
     pages: &mut Pages,
 ) -> Result<(), Error> {
     let graph = run_log.decode_graph()?;
-    let RunLog { record, entries, .. } = run_log;
-    for (name, value) in record.initial_parameters.iter().filter(|it| !it.0.starts_with('_')) {
+    let RunLog {
+        record, entries, ..
+    } = run_log;
+    for (name, value) in record
+        .initial_parameters
+        .iter()
+        .filter(|it| !it.0.starts_with('_'))
+    {
         let json = arguments::for_display(&describe_references(value));
         pages.page.parameters_json.insert(name.to_string(), json);
     }
@@ -82,11 +93,14 @@ fn send_rows(
             }
             _ => return Ok(()),
         };
-        let Some(task) = tasks.get(&node.path) else { return Ok(()) };
+        let Some(task) = tasks.get(&node.path) else {
+            return Ok(());
+        };
         for source in selected_sources(&node, request) {
             let mut row = read_row(&node, &source, logs, request, pages)?;
             if request.include_empty || !row.metrics.is_empty() || !row.error.is_empty() {
-                row.arguments_json.extend(arguments.of(&node.path, task, source.attempt));
+                row.arguments_json
+                    .extend(arguments.of(&node.path, task, source.attempt));
                 pages.push(row);
             }
             pages.send_if_due()?;
@@ -113,9 +127,17 @@ fn selected_sources<'a>(
 ) -> Vec<MetricSource<'a>> {
     let mut sources = MetricSource::all_of(node);
     if request.attempt > 0 {
-        sources.retain(|source| source.attempt.is_some_and(|it| it.number == request.attempt));
+        sources.retain(|source| {
+            source
+                .attempt
+                .is_some_and(|it| it.number == request.attempt)
+        });
     }
-    if request.all_attempts { sources } else { Vec::from_iter(sources.pop()) }
+    if request.all_attempts {
+        sources
+    } else {
+        Vec::from_iter(sources.pop())
+    }
 }
 
 /// Returns the row of an attempt, after sending the points that do not fit into it.
@@ -126,7 +148,9 @@ fn read_row(
     request: &v1::GetMetricsRequest,
     pages: &mut Pages,
 ) -> Result<v1::AttemptMetrics, Error> {
-    let status = source.attempt.map_or(AttemptStatus::Succeeded, |attempt| attempt.status);
+    let status = source
+        .attempt
+        .map_or(AttemptStatus::Succeeded, |attempt| attempt.status);
     let mut row = v1::AttemptMetrics {
         step: format_step_path(&node.path),
         attempt: source.attempt.map_or(0, |attempt| attempt.number),
@@ -149,7 +173,11 @@ fn read_row(
             bytes += ENTRY_BYTES + value.json.len();
             if request.max_points == 0 && bytes >= PAGE_BYTES {
                 let metrics = all.iter_mut().map(|(name, it)| it.take(name, 0)).collect();
-                pages.push(v1::AttemptMetrics { metrics, has_more: true, ..row.clone() });
+                pages.push(v1::AttemptMetrics {
+                    metrics,
+                    has_more: true,
+                    ..row.clone()
+                });
                 (bytes, sent) = (0, pages.send_if_due());
             }
         });
@@ -160,7 +188,10 @@ fn read_row(
     for (name, last) in source.summary.iter().flat_map(|summary| &summary.metrics) {
         step_metrics::entry(&mut all, name).set_last(&last.json, last.count);
     }
-    row.metrics = all.iter_mut().map(|(name, it)| it.take(name, request.max_points)).collect();
+    row.metrics = all
+        .iter_mut()
+        .map(|(name, it)| it.take(name, request.max_points))
+        .collect();
     Ok(row)
 }
 
@@ -170,19 +201,28 @@ pub(crate) fn last_values(
     node: &NodeRecord,
     logs: Option<&dyn LogReader>,
 ) -> BTreeMap<String, String> {
-    let Some(source) = MetricSource::all_of(node).pop() else { return BTreeMap::new() };
+    let Some(source) = MetricSource::all_of(node).pop() else {
+        return BTreeMap::new();
+    };
     let mut values = BTreeMap::<String, String>::new();
-    let is_running = source.attempt.is_some_and(|it| it.status == AttemptStatus::Running);
+    let is_running = source
+        .attempt
+        .is_some_and(|it| it.status == AttemptStatus::Running);
     if let Some(logs) = logs.filter(|_| is_running) {
         let read_log = |attempt: &AttemptRecord, visit: &mut dyn FnMut(LogText<&[u8]>)| {
             read_attempt(logs, attempt, visit)
         };
         // If the log cannot be read, the values appear when the attempt ends.
         let _ = source.for_each_value(&read_log, &mut |value| {
-            value.json.clone_into(step_metrics::entry(&mut values, value.name));
+            value
+                .json
+                .clone_into(step_metrics::entry(&mut values, value.name));
         });
     }
-    let summary = source.summary.into_iter().flat_map(|summary| summary.metrics);
+    let summary = source
+        .summary
+        .into_iter()
+        .flat_map(|summary| summary.metrics);
     values.extend(summary.map(|(name, last)| (name, last.json)));
     values.retain(|_, json| json.len() <= REPEATED_VALUE_BYTES_MAX);
     values
@@ -199,8 +239,12 @@ struct Pages {
 impl Pages {
     fn push(&mut self, row: v1::AttemptMetrics) {
         let points = row.metrics.iter().flat_map(|metric| &metric.points);
-        let texts = points.map(|point| &point.value_json).chain(row.arguments_json.values());
-        let texts = texts.chain(row.metrics.iter().map(|it| &it.last_json)).chain([&row.step]);
+        let texts = points
+            .map(|point| &point.value_json)
+            .chain(row.arguments_json.values());
+        let texts = texts
+            .chain(row.metrics.iter().map(|it| &it.last_json))
+            .chain([&row.step]);
         self.bytes += texts.map(|text| ENTRY_BYTES + text.len()).sum::<usize>();
         self.page.attempts.push(row);
     }
@@ -232,9 +276,21 @@ impl SeriesCursor {
         while self.0.next_if(|row| row.step != step).is_some() {}
         while let Some(row) = self.0.next_if(|row| row.step == step) {
             for v1::Metric { name, points, .. } in &row.metrics {
-                for v1::MetricPoint { step, time, value_json: json, index } in points {
+                for v1::MetricPoint {
+                    step,
+                    time,
+                    value_json: json,
+                    index,
+                } in points
+                {
                     let time = time.as_ref().map(wall_time).unwrap_or_default();
-                    visit(MetricValue { name, json, step: *step, time, index: *index });
+                    visit(MetricValue {
+                        name,
+                        json,
+                        step: *step,
+                        time,
+                        index: *index,
+                    });
                 }
             }
         }

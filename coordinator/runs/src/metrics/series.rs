@@ -24,9 +24,20 @@ impl Series {
 
     /// Adds a point. Unless `max_points` is 0, no more than twice as many are held.
     pub fn push(&mut self, value: MetricValue<'_>, max_points: u32) {
-        let MetricValue { json, step, time, index, .. } = value;
+        let MetricValue {
+            json,
+            step,
+            time,
+            index,
+            ..
+        } = value;
         let (time, value_json) = (Some(timestamp(time)), json.to_owned());
-        self.points.push(v1::MetricPoint { step, time, value_json, index });
+        self.points.push(v1::MetricPoint {
+            step,
+            time,
+            value_json,
+            index,
+        });
         if self.points.len() / 2 >= limit(max_points) {
             self.downsample(limit(max_points));
         }
@@ -36,13 +47,21 @@ impl Series {
     pub fn take(&mut self, name: &str, max_points: u32) -> v1::Metric {
         self.downsample(limit(max_points));
         let (last_json, points) = (self.last_json.clone(), std::mem::take(&mut self.points));
-        v1::Metric { name: name.to_owned(), last_json, count: self.count, points }
+        v1::Metric {
+            name: name.to_owned(),
+            last_json,
+            count: self.count,
+            points,
+        }
     }
 
     fn downsample(&mut self, limit: usize) {
         while self.points.len() > limit {
             let (bits, mut keep) = (self.interval_bits, Vec::with_capacity(self.points.len()));
-            for interval in self.points.chunk_by(|a, b| a.index >> bits == b.index >> bits) {
+            for interval in self
+                .points
+                .chunk_by(|a, b| a.index >> bits == b.index >> bits)
+            {
                 let notable = notable_points(interval);
                 keep.extend((0..interval.len()).map(|at| notable.contains(&Some(at))));
             }
@@ -56,7 +75,11 @@ impl Series {
 }
 
 fn limit(max_points: u32) -> usize {
-    if max_points == 0 { usize::MAX } else { POINTS_MIN.max(max_points as usize) }
+    if max_points == 0 {
+        usize::MAX
+    } else {
+        POINTS_MIN.max(max_points as usize)
+    }
 }
 
 /// The positions of the minimum, of the maximum, and of the first value that is no finite number.
@@ -69,7 +92,9 @@ fn notable_points(points: &[v1::MetricPoint]) -> [Option<usize>; 3] {
             continue;
         };
         low = low.filter(|(_, low)| *low <= number).or(Some((at, number)));
-        high = high.filter(|(_, high)| *high >= number).or(Some((at, number)));
+        high = high
+            .filter(|(_, high)| *high >= number)
+            .or(Some((at, number)));
     }
     [low.map(|(at, _)| at), high.map(|(at, _)| at), other]
 }
@@ -89,20 +114,37 @@ mod tests {
                 7_777 => "-5".to_owned(),
                 _ => (index % 7).to_string(),
             };
-            let value =
-                MetricValue { name: "m", json: &json, step: None, time: WallTime(0), index };
+            let value = MetricValue {
+                name: "m",
+                json: &json,
+                step: None,
+                time: WallTime(0),
+                index,
+            };
             series.push(value, max_points);
             assert!(series.points.len() / 2 <= limit(max_points));
         }
-        series.take("m", max_points).points.iter().map(|point| point.index).collect()
+        series
+            .take("m", max_points)
+            .points
+            .iter()
+            .map(|point| point.index)
+            .collect()
     }
 
     #[test]
     fn downsampling_keeps_both_ends_the_extremes_and_nan() {
         assert_eq!(kept(10_000, 1), [0, 1_234, 1_235, 7_777, 9_999]);
         let indices = kept(10_000, 100);
-        assert!((40..=100).contains(&indices.len()) && indices.is_sorted(), "{indices:?}");
-        assert!([0, 1_234, 1_235, 7_777, 9_999].iter().all(|index| indices.contains(index)));
+        assert!(
+            (40..=100).contains(&indices.len()) && indices.is_sorted(),
+            "{indices:?}"
+        );
+        assert!(
+            [0, 1_234, 1_235, 7_777, 9_999]
+                .iter()
+                .all(|index| indices.contains(index))
+        );
     }
 
     #[test]

@@ -47,33 +47,58 @@ impl<B: RunBackend> Overview<B> {
         let (now, mut live) = (clock::wall(), self.backend.live()?);
         live.retain(|run| run.status == RunStatus::Running);
         live.sort_by_key(|run| Reverse(run.submitted_at));
-        let in_state = |state| live.iter().filter(|run| run.state() == state).collect::<Vec<_>>();
+        let in_state = |state| {
+            live.iter()
+                .filter(|run| run.state() == state)
+                .collect::<Vec<_>>()
+        };
         let retried: HashSet<&RunId> = live.iter().map(|run| &run.run_id).collect();
         let mut failed = self.index()?.open_failures(now.minus(FAILURE_PERIOD))?;
         failed.retain(|run| !retried.contains(&run.run_id));
         failed.sort_by_key(|run| Reverse(run.ended_at));
 
         let mut response = v1::ListAttentionItemsResponse::default();
-        add(&mut response, in_state(RunState::AwaitingApproval), |run| self.approval_item(run));
+        add(&mut response, in_state(RunState::AwaitingApproval), |run| {
+            self.approval_item(run)
+        });
 
         let mut facts = self.facts.lock().unwrap_or_else(PoisonError::into_inner);
         let mut known = std::mem::take(&mut facts.failures);
         add(&mut response, failed, |run| {
             let key = generation(&run);
-            let failure = known.remove(&key).or_else(|| first_failure(&self.backend, &run).ok());
-            facts.failures.extend(failure.clone().map(|failure| (key, failure)));
+            let failure = known
+                .remove(&key)
+                .or_else(|| first_failure(&self.backend, &run).ok());
+            facts
+                .failures
+                .extend(failure.clone().map(|failure| (key, failure)));
             let Failure { step, message } = failure.unwrap_or_default();
-            let message = if message.is_empty() { run.reason.clone() } else { message };
+            let message = if message.is_empty() {
+                run.reason.clone()
+            } else {
+                message
+            };
             let time = run.ended_at.map(timestamp);
-            AttentionItem { step, time, ..item(AttentionKind::Failure, &run, message) }
-        });
-        add(&mut response, self.late_runs(&live, &mut facts, now)?, |(run, deadline)| {
-            let message = format!("{} past its deadline", format_span_short(now.since(deadline)));
             AttentionItem {
-                time: Some(timestamp(deadline)),
-                ..item(AttentionKind::Late, run, message)
+                step,
+                time,
+                ..item(AttentionKind::Failure, &run, message)
             }
         });
+        add(
+            &mut response,
+            self.late_runs(&live, &mut facts, now)?,
+            |(run, deadline)| {
+                let message = format!(
+                    "{} past its deadline",
+                    format_span_short(now.since(deadline))
+                );
+                AttentionItem {
+                    time: Some(timestamp(deadline)),
+                    ..item(AttentionKind::Late, run, message)
+                }
+            },
+        );
         drop(facts);
 
         add(&mut response, in_state(RunState::Interrupted), |run| {
@@ -83,7 +108,12 @@ impl<B: RunBackend> Overview<B> {
         let blocked = self.deployed_names()?.into_iter().filter_map(|name| {
             let message = self.deployed.as_ref()?.start_error(&name)?;
             let (kind, pipeline) = (AttentionKind::Blocked.into(), name.to_string());
-            Some(AttentionItem { kind, pipeline, message, ..AttentionItem::default() })
+            Some(AttentionItem {
+                kind,
+                pipeline,
+                message,
+                ..AttentionItem::default()
+            })
         });
         add(&mut response, blocked.collect(), |item| item);
         Ok(response)
@@ -94,7 +124,11 @@ impl<B: RunBackend> Overview<B> {
         let id = &run.run_id;
         // The run may have ended since it was listed.
         let reasons = self.backend.with_run(id, |access| access.explain(id, None));
-        match reasons.unwrap_or_default().iter().find(|reason| reason.awaiting_approval) {
+        match reasons
+            .unwrap_or_default()
+            .iter()
+            .find(|reason| reason.awaiting_approval)
+        {
             Some(reason) => AttentionItem {
                 step: format_step_path(&reason.path),
                 time: self.waiting_since(id, &reason.path).map(timestamp),
@@ -105,8 +139,15 @@ impl<B: RunBackend> Overview<B> {
     }
 
     fn waiting_since(&self, run: &RunId, step: &str) -> Option<WallTime> {
-        let query = TimelineQuery { path: step.to_owned(), limit: 1, ..Default::default() };
-        let timeline = self.backend.with_run(run, |access| access.timeline(run, &query)).ok()?;
+        let query = TimelineQuery {
+            path: step.to_owned(),
+            limit: 1,
+            ..Default::default()
+        };
+        let timeline = self
+            .backend
+            .with_run(run, |access| access.timeline(run, &query))
+            .ok()?;
         timeline.rows.first()?.ready_at
     }
 
@@ -125,7 +166,9 @@ impl<B: RunBackend> Overview<B> {
         let watched = || live.iter().filter(is_watched);
         let mut known = std::mem::take(&mut facts.deadlines);
         let unknown = watched().filter(|run| !known.contains_key(&generation(run)));
-        let mut found = self.backend.deadlines(unknown.map(|run| run.run_id.clone()).collect())?;
+        let mut found = self
+            .backend
+            .deadlines(unknown.map(|run| run.run_id.clone()).collect())?;
         let mut late = Vec::new();
         for run in watched() {
             let key = generation(run);
@@ -141,14 +184,33 @@ impl<B: RunBackend> Overview<B> {
 
 /// The first failed step of an ended run, and its error line.
 fn first_failure(backend: &impl RunBackend, run: &RunSummary) -> Result<Failure, Error> {
-    let request = v1::ListFailuresRequest { run_id: run.run_id.to_string(), page_size: 1 };
+    let request = v1::ListFailuresRequest {
+        run_id: run.run_id.to_string(),
+        page_size: 1,
+    };
     let mut found = backend.with_run(&run.run_id, |access| access.failures(&request))?;
-    let v1::StepFailure { path, error_line, reason, .. } = found.failures.pop().unwrap_or_default();
-    Ok(Failure { step: path, message: if error_line.is_empty() { reason } else { error_line } })
+    let v1::StepFailure {
+        path,
+        error_line,
+        reason,
+        ..
+    } = found.failures.pop().unwrap_or_default();
+    Ok(Failure {
+        step: path,
+        message: if error_line.is_empty() {
+            reason
+        } else {
+            error_line
+        },
+    })
 }
 
 fn question(reason: &Explanation) -> String {
-    reason.approval.as_ref().map(|prompt| prompt.message.to_string()).unwrap_or_default()
+    reason
+        .approval
+        .as_ref()
+        .map(|prompt| prompt.message.to_string())
+        .unwrap_or_default()
 }
 
 fn generation(run: &RunSummary) -> Generation {
@@ -157,7 +219,13 @@ fn generation(run: &RunSummary) -> Generation {
 
 fn item(kind: AttentionKind, run: &RunSummary, message: String) -> AttentionItem {
     let (kind, pipeline, run) = (kind.into(), run.pipeline.clone(), Some(run.into()));
-    AttentionItem { kind, pipeline, run, message, ..AttentionItem::default() }
+    AttentionItem {
+        kind,
+        pipeline,
+        run,
+        message,
+        ..AttentionItem::default()
+    }
 }
 
 /// Describes the first items of one kind, and counts the others.
@@ -167,5 +235,7 @@ fn add<T>(
     describe: impl FnMut(T) -> AttentionItem,
 ) {
     response.omitted_count += all.len().saturating_sub(ITEMS_PER_KIND) as u64;
-    response.items.extend(all.into_iter().take(ITEMS_PER_KIND).map(describe));
+    response
+        .items
+        .extend(all.into_iter().take(ITEMS_PER_KIND).map(describe));
 }

@@ -41,7 +41,11 @@ pub struct Overview<B> {
 
 impl<B: RunBackend> Overview<B> {
     pub fn new(backend: B, deployed: Option<Arc<dyn DeployedPipelines>>) -> Self {
-        Overview { backend, deployed, facts: Mutex::default() }
+        Overview {
+            backend,
+            deployed,
+            facts: Mutex::default(),
+        }
     }
 
     pub fn pipelines(
@@ -65,7 +69,9 @@ impl<B: RunBackend> Overview<B> {
             .filter(|name| !name.is_empty() && name.to_lowercase().contains(&search))
             .collect();
         let total_size = names.len() as u64;
-        let mut following = names.into_iter().filter(|name| **name > *request.page_token);
+        let mut following = names
+            .into_iter()
+            .filter(|name| **name > *request.page_token);
         let mut page: BTreeMap<String, Vec<RunSummary>> = BTreeMap::new();
         for name in following.by_ref().take(size) {
             let runs = page.entry(name.to_owned()).or_default();
@@ -86,8 +92,10 @@ impl<B: RunBackend> Overview<B> {
             Some(deployed) => deployed.summaries(page.keys().cloned().collect())?,
             None => Vec::new(),
         };
-        let mut summaries: BTreeMap<String, v1::PipelineSummary> =
-            summaries.into_iter().map(|summary| (summary.name.clone(), summary)).collect();
+        let mut summaries: BTreeMap<String, v1::PipelineSummary> = summaries
+            .into_iter()
+            .map(|summary| (summary.name.clone(), summary))
+            .collect();
         let pipelines = page.into_iter().map(|(name, runs)| v1::PipelineOverview {
             deployment: summaries.remove(&name),
             runs: runs.iter().map(Into::into).collect(),
@@ -101,7 +109,9 @@ impl<B: RunBackend> Overview<B> {
     }
 
     fn deployed_names(&self) -> Result<Vec<Arc<str>>, Error> {
-        self.deployed.as_ref().map_or(Ok(Vec::new()), |deployed| deployed.names())
+        self.deployed
+            .as_ref()
+            .map_or(Ok(Vec::new()), |deployed| deployed.names())
     }
 
     fn index(&self) -> Result<RunIndex, Error> {
@@ -112,7 +122,10 @@ impl<B: RunBackend> Overview<B> {
 /// Adds or replaces a run among the newest of a pipeline. A retried run keeps its place.
 fn insert_run(runs: &mut Vec<RunSummary>, run: RunSummary) {
     fn key(run: &RunSummary) -> Reverse<(WallTime, &RunId)> {
-        Reverse((run.first_submitted_at.unwrap_or(run.submitted_at), &run.run_id))
+        Reverse((
+            run.first_submitted_at.unwrap_or(run.submitted_at),
+            &run.run_id,
+        ))
     }
     runs.retain(|known| known.run_id != run.run_id);
     let place = runs.partition_point(|known| key(known) < key(&run));

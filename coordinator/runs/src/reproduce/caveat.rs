@@ -122,7 +122,10 @@ impl fmt::Display for Caveat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Caveat::UnrecordedWrites(files) => {
-                write!(f, "wrote {files}, which the original did not record: add `trace: true`")
+                write!(
+                    f,
+                    "wrote {files}, which the original did not record: add `trace: true`"
+                )
             }
             Caveat::UnrepeatedWrites(files) => write!(f, "did not write {files} again"),
             Caveat::NewOutsideWrites(files) => write!(f, "also wrote {files}"),
@@ -176,13 +179,19 @@ impl fmt::Display for Caveat {
                 write!(f, "kept its result, but its inputs would differ: {changes}")
             }
             Caveat::PossiblyOutdated(files) => {
-                write!(f, "kept its result; it was not traced, and may read changed files: {files}")
+                write!(
+                    f,
+                    "kept its result; it was not traced, and may read changed files: {files}"
+                )
             }
             Caveat::UnrestoredWrites(files) => {
                 write!(f, "kept its result, but {files} could not be restored")
             }
             Caveat::IgnoredDefaults(names) => {
-                write!(f, "the recorded values replace the new defaults of {names}; -p sets them")
+                write!(
+                    f,
+                    "the recorded values replace the new defaults of {names}; -p sets them"
+                )
             }
         }
     }

@@ -38,7 +38,9 @@ pub(crate) fn record_writes(
     let (before, after) = (archive.manifest.record.context.snapshot(), next.snapshot());
     let replaced = next.replaced_snapshots.last_mut();
     let replaced = replaced.filter(|it| before != after && before.is_some() && !it.has_all_writes);
-    let (Some(replaced), Some(tree)) = (replaced, backend.working_tree()) else { return Ok(()) };
+    let (Some(replaced), Some(tree)) = (replaced, backend.working_tree()) else {
+        return Ok(());
+    };
     let (mut periods, mut has_all) = (Vec::new(), true);
     for_each_step(archive.run_log()?.entries, |step| {
         for attempt in step.attempts.iter().filter(|_| step.frame_count == 0) {
@@ -51,7 +53,10 @@ pub(crate) fn record_writes(
     let mut bytes = 0;
     for entry in changed_entries(backend, before, after)? {
         let times = change_times(&tree.root().join(&entry.path));
-        if !times.iter().any(|time| periods.iter().any(|period| period.contains(time))) {
+        if !times
+            .iter()
+            .any(|time| periods.iter().any(|period| period.contains(time)))
+        {
             continue;
         }
         bytes += entry.path.as_os_str().len();
@@ -70,8 +75,14 @@ pub(super) fn possible_writes(
     context: &RunContext,
 ) -> Result<HashSet<(PathBuf, Digest)>, Error> {
     let (replaced, mut writes) = (&context.replaced_snapshots, HashSet::new());
-    for (index, before) in replaced.iter().enumerate().filter(|(_, it)| !it.has_all_writes) {
-        let after = replaced.get(index + 1).map_or(context.snapshot(), |it| it.snapshot);
+    for (index, before) in replaced
+        .iter()
+        .enumerate()
+        .filter(|(_, it)| !it.has_all_writes)
+    {
+        let after = replaced
+            .get(index + 1)
+            .map_or(context.snapshot(), |it| it.snapshot);
         let changed = changed_entries(blobs, before.snapshot, after)?.into_iter();
         writes.extend(changed.filter_map(|it| Some((it.path.to_path_buf(), it.content()?.hash))));
     }
@@ -85,16 +96,28 @@ fn changed_entries(
     after: Option<Digest>,
 ) -> Result<Vec<Entry>, Error> {
     let load = |root: Option<Digest>| {
-        root.map_or(Ok(Tree::default()), |root| if_available(Tree::load_root(blobs, root)))
+        root.map_or(Ok(Tree::default()), |root| {
+            if_available(Tree::load_root(blobs, root))
+        })
     };
     let (before, mut entries) = (load(before)?, load(after)?.into_entries());
-    entries.retain(|new| !before.get(&new.path).is_some_and(|old| is_same(&old.kind, &new.kind)));
+    entries.retain(|new| {
+        !before
+            .get(&new.path)
+            .is_some_and(|old| is_same(&old.kind, &new.kind))
+    });
     Ok(entries)
 }
 
 /// When the content and the status of a file last changed. `mv` and `cp -p` set only the second.
 fn change_times(path: &Path) -> Vec<SystemTime> {
-    let Ok(metadata) = path.symlink_metadata() else { return Vec::new() };
+    let Ok(metadata) = path.symlink_metadata() else {
+        return Vec::new();
+    };
     let status = Duration::new(metadata.ctime().max(0) as u64, metadata.ctime_nsec() as u32);
-    metadata.modified().into_iter().chain(SystemTime::UNIX_EPOCH.checked_add(status)).collect()
+    metadata
+        .modified()
+        .into_iter()
+        .chain(SystemTime::UNIX_EPOCH.checked_add(status))
+        .collect()
 }

@@ -37,24 +37,41 @@ use crate::{RunBackend, RunLaunch, code_snapshots, environments, images};
 const LISTED_MAX: usize = 5;
 
 /// The variables through which a submission makes steps log to its MLflow run.
-const TRACKING_VARIABLES: [&str; 4] =
-    ["MLFLOW_TRACKING_URI", "MLFLOW_RUN_ID", "MLFLOW_DAGMAR_RUN", "MLFLOW_DAGMAR_AUTOLOG"];
+const TRACKING_VARIABLES: [&str; 4] = [
+    "MLFLOW_TRACKING_URI",
+    "MLFLOW_RUN_ID",
+    "MLFLOW_DAGMAR_RUN",
+    "MLFLOW_DAGMAR_AUTOLOG",
+];
 
 pub(crate) fn reproduce(
     backend: &impl RunBackend,
     request: ReproduceRequest,
     mode: StartMode,
 ) -> Result<StartedRun, Error> {
-    let ReproduceRequest { request, original, run, is_id_generated, code, overwrite, submitter } =
-        request;
+    let ReproduceRequest {
+        request,
+        original,
+        run,
+        is_id_generated,
+        code,
+        overwrite,
+        submitter,
+    } = request;
     check_run_id(run.as_str())?;
-    let archive = backend.archive_if_ended(&original)?.ok_or_else(|| not_ended_error(&original))?;
+    let archive = backend
+        .archive_if_ended(&original)?
+        .ok_or_else(|| not_ended_error(&original))?;
     check_not_reproduction(&archive.manifest.record)?;
     let recording = Recording::load(backend, archive.run_log()?)?;
-    let mut reproduction =
-        Reproduction { original_run_id: original.to_string(), ..Reproduction::default() };
+    let mut reproduction = Reproduction {
+        original_run_id: original.to_string(),
+        ..Reproduction::default()
+    };
     match code {
-        ReproducedCode::Recorded { runs_non_idempotent } => {
+        ReproducedCode::Recorded {
+            runs_non_idempotent,
+        } => {
             reproduction.run_non_idempotent = runs_non_idempotent;
             let steps = recording.run.steps.values();
             let marked = steps.filter(|node| SuccessMark::find(&node.outputs).is_some());
@@ -82,7 +99,10 @@ pub(crate) fn reproduce(
             warnings = restore_recorded(backend, &archive, &recording, &mut submission)?;
             submission
         }
-        ReproducedCode::Changed { mut submission, recorded_inputs } => {
+        ReproducedCode::Changed {
+            mut submission,
+            recorded_inputs,
+        } => {
             warnings.extend(restore_changed(
                 backend,
                 &recording,
@@ -109,10 +129,25 @@ pub(crate) fn reproduce(
     (context.tracker, context.notifier, context.transfer) = (None, None, None);
     context.validate()?;
     let graph = graph::encode(&graph).into();
-    let submission = Submission { request, run, is_id_generated, graph, ..submission };
-    let started = backend.start(RunLaunch { submission, import: None }, mode)?;
+    let submission = Submission {
+        request,
+        run,
+        is_id_generated,
+        graph,
+        ..submission
+    };
+    let started = backend.start(
+        RunLaunch {
+            submission,
+            import: None,
+        },
+        mode,
+    )?;
     warnings.extend(started.warnings);
-    Ok(StartedRun { warnings, ..started })
+    Ok(StartedRun {
+        warnings,
+        ..started
+    })
 }
 
 /// Gives a submission the recorded code and input files, and returns warnings.
@@ -130,7 +165,9 @@ fn restore_recorded(
             "{run} was retried: each step uses the code that it originally ran with"
         ));
     } else if record.generation > 0 {
-        warnings.push(format!("{run} was retried: all steps use the code of the last retry"));
+        warnings.push(format!(
+            "{run} was retried: all steps use the code of the last retry"
+        ));
     }
     if ran_in_copies {
         code_snapshots::use_recorded(backend, run, context)?;
@@ -147,12 +184,16 @@ fn restore_recorded(
     }
     files.add_inputs(recording, None)?;
     let replaced = record.context.replaced_snapshots.iter();
-    let written: Vec<&Path> = replaced.flat_map(|it| &it.written_paths).map(Path::new).collect();
+    let written: Vec<&Path> = replaced
+        .flat_map(|it| &it.written_paths)
+        .map(Path::new)
+        .collect();
     if !written.is_empty() {
         files.reset(recording, written.iter().copied())?;
         let names = list(written.into_iter().map(display_path));
-        warnings
-            .push(format!("leaving out what changed while steps of {run} were running: {names}"));
+        warnings.push(format!(
+            "leaving out what changed while steps of {run} were running: {names}"
+        ));
     }
     warnings.extend(files.install(backend, recording, &graph, context)?);
     Ok(warnings)
@@ -171,12 +212,17 @@ fn restore_changed(
             Error::new(Code::Usage, message).with_detail(reason)
         })
     };
-    let patterns = recorded_inputs.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+    let patterns = recorded_inputs
+        .iter()
+        .map(parse)
+        .collect::<Result<Vec<_>, _>>()?;
     let (graph, context) = (submission.decode_graph()?, &mut submission.context);
     let Some(current) = context.snapshot() else {
-        return Err(Error::new(Code::BadProject, "the working tree has no snapshot")
-            .with_detail("steps that try changes never run in the working tree itself")
-            .with_help("add files that no step needs to .gitignore"));
+        return Err(
+            Error::new(Code::BadProject, "the working tree has no snapshot")
+                .with_detail("steps that try changes never run in the working tree itself")
+                .with_help("add files that no step needs to .gitignore"),
+        );
     };
     let mut files = ProjectFiles::of_snapshot(backend, current)?;
     let recorded = recording.load_snapshot(backend, recording.last_snapshot())?;
@@ -219,7 +265,10 @@ pub(crate) fn use_recorded_code(
         None if is_original => return Err(no_snapshot_error(run)),
         Some(files) if is_original || is_foreign => {
             let files = Some(files);
-            context.fresh_directory = Some(FreshDirectory { files, ..FreshDirectory::default() });
+            context.fresh_directory = Some(FreshDirectory {
+                files,
+                ..FreshDirectory::default()
+            });
         }
         _ => {}
     }
@@ -243,8 +292,10 @@ pub(crate) fn restore_for_retry(
     plan: &RetryPlan,
     submission: &mut Submission,
 ) -> Result<Vec<String>, Error> {
-    let (recording, graph) =
-        (Recording::load(backend, archive.run_log()?)?, submission.decode_graph()?);
+    let (recording, graph) = (
+        Recording::load(backend, archive.run_log()?)?,
+        submission.decode_graph()?,
+    );
     let mut files = ProjectFiles::of_run(backend, &recording, &submission.context)?;
     files.add_inputs(&recording, None)?;
     files.tolerate_missing();
@@ -269,25 +320,46 @@ pub(crate) fn restore_for_retry(
 
 /// A reproduction has results that its steps did not produce, so nothing may build on it.
 pub fn check_not_reproduction(record: &RunRecord) -> Result<(), Error> {
-    let Some(reproduction) = &record.context.reproduction else { return Ok(()) };
+    let Some(reproduction) = &record.context.reproduction else {
+        return Ok(());
+    };
     let original = shell_quote(&sanitize(&reproduction.original_run_id));
-    let flag = if reproduction.with_changes { " --with-changes" } else { "" };
-    Err(Error::new(Code::Usage, format!("{} is a reproduction of {original}", record.run_id))
-        .with_help(format!("dagmar reproduce{flag} {original}    starts another one")))
+    let flag = if reproduction.with_changes {
+        " --with-changes"
+    } else {
+        ""
+    };
+    Err(Error::new(
+        Code::Usage,
+        format!("{} is a reproduction of {original}", record.run_id),
+    )
+    .with_help(format!(
+        "dagmar reproduce{flag} {original}    starts another one"
+    )))
 }
 
 /// Follows the blobs that the context of a reproduction or of a fresh directory names.
 pub(crate) fn follow(references: &mut References<'_>, context: &RunContext) -> Result<(), Error> {
-    let files = context.fresh_directory.iter().flat_map(|it| [it.files, it.outside_files]);
+    let files = context
+        .fresh_directory
+        .iter()
+        .flat_map(|it| [it.files, it.outside_files]);
     files.flatten().try_for_each(|root| references.tree(root))?;
-    let results = context.reproduction.as_ref().and_then(|it| it.recorded_results);
-    results.into_iter().try_for_each(|blob| references.recorded_results(blob))
+    let results = context
+        .reproduction
+        .as_ref()
+        .and_then(|it| it.recorded_results);
+    results
+        .into_iter()
+        .try_for_each(|blob| references.recorded_results(blob))
 }
 
 fn remove_tracking(graph: &mut Graph, context: &RunContext) {
     if context.tracker.is_some() {
         for task in &mut graph.tasks {
-            task.environment.env.retain(|(name, _)| !TRACKING_VARIABLES.contains(&name.as_str()));
+            task.environment
+                .env
+                .retain(|(name, _)| !TRACKING_VARIABLES.contains(&name.as_str()));
         }
     }
 }
@@ -295,13 +367,19 @@ fn remove_tracking(graph: &mut Graph, context: &RunContext) {
 fn no_snapshot_error(run: &RunId) -> Error {
     Error::new(Code::FilesMissing, format!("{run} has no code snapshot"))
         .with_detail("its project exceeded the limits of a snapshot")
-        .with_help(format!("dagmar run --from {run}    starts a new run with the current files"))
+        .with_help(format!(
+            "dagmar run --from {run}    starts a new run with the current files"
+        ))
 }
 
 /// `a, b, c, d, e and 3 more`
 fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     let mut items = items.into_iter();
-    let listed: Vec<String> = items.by_ref().take(LISTED_MAX).map(|it| it.to_string()).collect();
+    let listed: Vec<String> = items
+        .by_ref()
+        .take(LISTED_MAX)
+        .map(|it| it.to_string())
+        .collect();
     match items.count() {
         0 => listed.join(", "),
         more => format!("{} and {more} more", listed.join(", ")),

@@ -49,8 +49,12 @@ impl<'a> OutsideFiles<'a> {
         recording: &'a Recording,
         reproduction: Option<&Reproduction>,
     ) -> Result<Option<Self>, Error> {
-        let root = backend.working_tree().and_then(|tree| tree.root().canonicalize().ok());
-        let Some(working_tree) = root else { return Ok(None) };
+        let root = backend
+            .working_tree()
+            .and_then(|tree| tree.root().canonicalize().ok());
+        let Some(working_tree) = root else {
+            return Ok(None);
+        };
         let (inputs, possible_results, overwritten_inputs, results, stored, hashes) =
             Default::default();
         let mut files = OutsideFiles {
@@ -106,7 +110,10 @@ impl<'a> OutsideFiles<'a> {
         }
         let data: Vec<Digest> = files.data().map(|(_, content)| content.hash).collect();
         let absent = blobs::missing(backend, &data)?;
-        files.stored = data.into_iter().filter(|hash| !absent.contains(hash)).collect();
+        files.stored = data
+            .into_iter()
+            .filter(|hash| !absent.contains(hash))
+            .collect();
         Ok(Some(files))
     }
 
@@ -114,7 +121,10 @@ impl<'a> OutsideFiles<'a> {
     pub fn check_inputs(&self, backend: &impl RunBackend) -> Result<(), Error> {
         let (recording, record) = (self.recording, self.recording.record());
         let run = &record.run_id;
-        let seen = self.overwritten_inputs.iter().flat_map(|path| self.places(path));
+        let seen = self
+            .overwritten_inputs
+            .iter()
+            .flat_map(|path| self.places(path));
         let seen = names(seen.filter(|place| place.is_file()));
         if !seen.is_empty() {
             let message = format!("steps would see files that {run} wrote: {seen}");
@@ -129,8 +139,9 @@ impl<'a> OutsideFiles<'a> {
                 && !self.possible_results.contains(*path)
                 && !self.places(path).any(|place| place.exists())
         });
-        let mut missing: Vec<String> =
-            missing.map(|(path, it)| self.describe(path, it.hash)).collect();
+        let mut missing: Vec<String> = missing
+            .map(|(path, it)| self.describe(path, it.hash))
+            .collect();
         if record.context.code_snapshot.is_none() {
             let snapshot = recording.load_snapshot(backend, recording.last_snapshot())?;
             let credentials = self
@@ -154,14 +165,21 @@ impl<'a> OutsideFiles<'a> {
     /// Refuses a run whose steps would replace the only copies of its results.
     pub fn check_results(&self) -> Result<(), Error> {
         let record = self.recording.record();
-        let results = self.results.iter().filter(|(path, _)| is_data(&record.context, path));
+        let results = self
+            .results
+            .iter()
+            .filter(|(path, _)| is_data(&record.context, path));
         let intact = names(results.flat_map(|(path, hash)| {
-            self.places(path).filter(move |place| self.has(place, *hash))
+            self.places(path)
+                .filter(move |place| self.has(place, *hash))
         }));
         if intact.is_empty() {
             return Ok(());
         }
-        let message = format!("steps would overwrite results of {}: {intact}", record.run_id);
+        let message = format!(
+            "steps would overwrite results of {}: {intact}",
+            record.run_id
+        );
         Err(Error::new(Code::FilesMissing, message)
             .with_detail("they are outside the project, so they cannot be restored")
             .with_help("move them away, or pass --overwrite"))
@@ -174,7 +192,9 @@ impl<'a> OutsideFiles<'a> {
         backend: &impl RunBackend,
         context: &mut RunContext,
     ) -> Result<Option<String>, Error> {
-        let Some(directory) = &mut context.fresh_directory else { return Ok(None) };
+        let Some(directory) = &mut context.fresh_directory else {
+            return Ok(None);
+        };
         let (mut restored, mut absent) = (BTreeMap::new(), Vec::new());
         for (path, content) in self.data().filter(|(_, it)| self.stored.contains(&it.hash)) {
             if let Some(place) = self.beside(path).filter(|it| !self.has(it, content.hash)) {
@@ -190,7 +210,10 @@ impl<'a> OutsideFiles<'a> {
         let used = self.inputs.keys().chain(self.results.keys().copied());
         let links = used.filter_map(|path| {
             let place = self.beside(path)?;
-            let link = place.ancestors().take_while(|it| !taken.contains(it)).last()?;
+            let link = place
+                .ancestors()
+                .take_while(|it| !taken.contains(it))
+                .last()?;
             let text = link.strip_prefix("/").ok()?.to_str()?;
             link.exists().then(|| text.to_owned())
         });
@@ -198,7 +221,10 @@ impl<'a> OutsideFiles<'a> {
 
         let entries = restored.into_iter().filter_map(|(place, content)| {
             let path = place.strip_prefix("/").ok()?.to_owned();
-            Some(Entry { path: path.into(), kind: EntryKind::File(content) })
+            Some(Entry {
+                path: path.into(),
+                kind: EntryKind::File(content),
+            })
         });
         let entries: Vec<Entry> = entries.collect();
         if !entries.is_empty() {
@@ -217,14 +243,19 @@ impl<'a> OutsideFiles<'a> {
     /// The inputs that are data, as the catalog would have them.
     fn data(&self) -> impl Iterator<Item = (&TracedPath, FileContent)> {
         self.inputs.iter().filter_map(|(path, state)| match *state {
-            FileState::File { hash, size, is_executable }
-                if is_data(&self.recording.record().context, path) =>
-            {
-                Some((
-                    path,
-                    FileContent { hash, size, is_executable, location: FileLocation::Blob },
-                ))
-            }
+            FileState::File {
+                hash,
+                size,
+                is_executable,
+            } if is_data(&self.recording.record().context, path) => Some((
+                path,
+                FileContent {
+                    hash,
+                    size,
+                    is_executable,
+                    location: FileLocation::Blob,
+                },
+            )),
             _ => None,
         })
     }
@@ -239,7 +270,9 @@ impl<'a> OutsideFiles<'a> {
     }
 
     fn places(&self, path: &TracedPath) -> impl Iterator<Item = PathBuf> + use<> {
-        self.beside(path).into_iter().chain([path.as_path().to_owned()])
+        self.beside(path)
+            .into_iter()
+            .chain([path.as_path().to_owned()])
     }
 
     /// Where the relative path from the original's project to a file leads from the working tree.
@@ -249,13 +282,18 @@ impl<'a> OutsideFiles<'a> {
         let (levels, rest) = relative_path(context, path.as_path())?;
         let base = self.working_tree.ancestors().nth(levels)?;
         let place = base.join(rest);
-        let is_near = Path::new(&context.project_directory).ancestors().nth(levels + 1).is_some();
+        let is_near = Path::new(&context.project_directory)
+            .ancestors()
+            .nth(levels + 1)
+            .is_some();
         (is_near && context.code_snapshot.is_none() && !place.starts_with(&self.working_tree))
             .then_some(place)
     }
 
     fn has(&self, place: &Path, hash: Digest) -> bool {
-        self.hashes.state(place).is_ok_and(|(state, _)| state.hash() == Some(hash))
+        self.hashes
+            .state(place)
+            .is_ok_and(|(state, _)| state.hash() == Some(hash))
     }
 }
 
@@ -267,17 +305,28 @@ pub(super) fn is_data(context: &RunContext, path: &TracedPath) -> bool {
         name.as_encoded_bytes().starts_with(b".") || SOFTWARE_DIRS.iter().any(|dir| name == *dir)
     };
     PathOwner::of(path) == PathOwner::External
-        && !relative_path(context, path).map_or(path, |(_, rest)| rest).iter().any(is_of_tool)
-        && !path.extension().is_some_and(|it| SOFTWARE_EXTENSIONS.iter().any(|known| it == *known))
+        && !relative_path(context, path)
+            .map_or(path, |(_, rest)| rest)
+            .iter()
+            .any(is_of_tool)
+        && !path
+            .extension()
+            .is_some_and(|it| SOFTWARE_EXTENSIONS.iter().any(|known| it == *known))
 }
 
 /// The way from the project of a run to an absolute path: how many levels up, and then down.
 fn relative_path<'p>(context: &RunContext, path: &'p Path) -> Option<(usize, &'p Path)> {
-    let bases = Path::new(&context.project_directory).ancestors().enumerate();
+    let bases = Path::new(&context.project_directory)
+        .ancestors()
+        .enumerate();
     let mut bases = bases.filter(|(_, base)| base.is_absolute());
     bases.find_map(|(levels, base)| Some((levels, path.strip_prefix(base).ok()?)))
 }
 
 fn names(paths: impl Iterator<Item = PathBuf>) -> String {
-    list(paths.map(|path| display_path(&path)).collect::<BTreeSet<_>>())
+    list(
+        paths
+            .map(|path| display_path(&path))
+            .collect::<BTreeSet<_>>(),
+    )
 }

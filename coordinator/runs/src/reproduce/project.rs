@@ -54,14 +54,25 @@ impl<'a> ProjectFiles<'a> {
     }
 
     fn new(blobs: &'a dyn BlobSource, snapshot: Tree) -> Self {
-        let entries = snapshot.into_entries().into_iter().map(|it| (it.path.into(), it.kind));
+        let entries = snapshot
+            .into_entries()
+            .into_iter()
+            .map(|it| (it.path.into(), it.kind));
         let (required, credentials) = Default::default();
-        ProjectFiles { blobs, entries: entries.collect(), required, credentials }
+        ProjectFiles {
+            blobs,
+            entries: entries.collect(),
+            required,
+            credentials,
+        }
     }
 
     /// Resets the files that a run has written to what they were before it.
     pub fn undo_writes(&mut self, recording: &Recording) -> Result<(), Error> {
-        self.reset(recording, recording.steps.iter().flat_map(RecordedTask::written))
+        self.reset(
+            recording,
+            recording.steps.iter().flat_map(RecordedTask::written),
+        )
     }
 
     /// Resets files to what they were before a run.
@@ -84,7 +95,11 @@ impl<'a> ProjectFiles<'a> {
     pub fn take_from(&mut self, snapshot: &Tree, patterns: &[PathPattern]) {
         let matches = |path: &Path| patterns.iter().any(|pattern| pattern.matches(path));
         self.entries.retain(|path, _| !matches(path));
-        for entry in snapshot.entries().iter().filter(|entry| matches(&entry.path)) {
+        for entry in snapshot
+            .entries()
+            .iter()
+            .filter(|entry| matches(&entry.path))
+        {
             self.insert(&entry.path, entry.kind.clone());
             self.required.insert(entry.path.to_path_buf());
         }
@@ -129,7 +144,11 @@ impl<'a> ProjectFiles<'a> {
             written.extend(step.written());
         }
         for (path, kind) in wanted {
-            if !self.entries.get(&path).is_some_and(|current| is_same(current, &kind)) {
+            if !self
+                .entries
+                .get(&path)
+                .is_some_and(|current| is_same(current, &kind))
+            {
                 self.insert(&path, kind);
             }
             self.required.insert(path);
@@ -146,7 +165,11 @@ impl<'a> ProjectFiles<'a> {
     pub fn add_writes(&mut self, step: &RecordedTask) -> Result<(), Error> {
         if let Some(trace) = &step.trace {
             let stored = self.load_tree(trace.written_files)?;
-            for write in trace.writes.iter().filter(|it| is_plain_path(it.path.as_path())) {
+            for write in trace
+                .writes
+                .iter()
+                .filter(|it| is_plain_path(it.path.as_path()))
+            {
                 let path = write.path.as_path();
                 match entry_kind(&write.state) {
                     Some(kind) => self.insert(path, locate(kind, path, [&stored])),
@@ -155,7 +178,11 @@ impl<'a> ProjectFiles<'a> {
                 }
             }
         }
-        for entry in step.artifacts.iter().filter(|entry| is_plain_path(&entry.path)) {
+        for entry in step
+            .artifacts
+            .iter()
+            .filter(|entry| is_plain_path(&entry.path))
+        {
             self.insert(&entry.path, entry.kind.clone());
         }
         Ok(())
@@ -173,16 +200,19 @@ impl<'a> ProjectFiles<'a> {
         let working_tree = backend.working_tree().map(|tree| tree.root());
         let working_tree = working_tree.filter(|_| context.code_snapshot.is_none());
         let unavailable = self.drop_unavailable(backend, working_tree)?;
-        let (missing, unneeded): (Vec<_>, Vec<_>) =
-            unavailable.into_iter().partition(|path| self.required.contains(path));
+        let (missing, unneeded): (Vec<_>, Vec<_>) = unavailable
+            .into_iter()
+            .partition(|path| self.required.contains(path));
         if !missing.is_empty() {
             return Err(missing_inputs_error(recording, &missing));
         }
         let names = |paths: &[PathBuf]| list(paths.iter().map(|path| display_path(path)));
         let mut warnings = Vec::new();
         if !unneeded.is_empty() {
-            warnings
-                .push(format!("cannot restore files that are not stored: {}", names(&unneeded)));
+            warnings.push(format!(
+                "cannot restore files that are not stored: {}",
+                names(&unneeded)
+            ));
         }
         let is_absent =
             |path: &&PathBuf| !working_tree.is_some_and(|root| root.join(path).exists());
@@ -208,7 +238,10 @@ impl<'a> ProjectFiles<'a> {
                         .links
                         .extend(texts.map(|(path, target)| (path.to_owned(), target.to_owned())));
                 }
-                kind => entries.push(Entry { path: path.into(), kind }),
+                kind => entries.push(Entry {
+                    path: path.into(),
+                    kind,
+                }),
             }
         }
         let tree = Tree::new(entries)?;
@@ -240,14 +273,21 @@ impl<'a> ProjectFiles<'a> {
             file.size == 0 && file.hash == Digest::of(b"")
                 || file.blob().is_some_and(|it| !lost.contains(&it))
         };
-        let others: Vec<Digest> =
-            contents().filter(|it| !is_stored(it)).map(|it| it.hash).collect();
+        let others: Vec<Digest> = contents()
+            .filter(|it| !is_stored(it))
+            .map(|it| it.hash)
+            .collect();
         let absent = blobs::missing(backend, &others)?;
-        let others: Vec<Digest> = others.into_iter().filter(|it| !absent.contains(it)).collect();
+        let others: Vec<Digest> = others
+            .into_iter()
+            .filter(|it| !absent.contains(it))
+            .collect();
         let sizes: BTreeMap<Digest, u64> = backend.blob_sizes(&others)?.into_iter().collect();
         let (hashes, mut unavailable) = (FileHashes::default(), Vec::new());
         self.entries.retain(|path, kind| {
-            let EntryKind::File(file) = kind else { return true };
+            let EntryKind::File(file) = kind else {
+                return true;
+            };
             if is_stored(file) {
                 return true;
             }
@@ -277,14 +317,21 @@ impl<'a> ProjectFiles<'a> {
             .chain([Path::new("")])
             .collect();
         let paths = directories.into_iter().flat_map(|directory| {
-            let entries = fs::read_dir(root.join(directory)).into_iter().flatten().flatten();
+            let entries = fs::read_dir(root.join(directory))
+                .into_iter()
+                .flatten()
+                .flatten();
             entries.map(move |entry| directory.join(entry.file_name()))
         });
-        paths.filter(|path| !self.entries.contains_key(path) && is_credential(root, path)).collect()
+        paths
+            .filter(|path| !self.entries.contains_key(path) && is_credential(root, path))
+            .collect()
     }
 
     fn load_tree(&self, root: Option<Digest>) -> Result<Tree, Error> {
-        root.map_or(Ok(Tree::default()), |root| if_available(Tree::load_root(self.blobs, root)))
+        root.map_or(Ok(Tree::default()), |root| {
+            if_available(Tree::load_root(self.blobs, root))
+        })
     }
 
     /// Replaces whatever is in the way. A directory keeps its content.
@@ -293,7 +340,9 @@ impl<'a> ProjectFiles<'a> {
             return;
         }
         self.remove(path);
-        path.ancestors().skip(1).for_each(|parent| _ = self.entries.remove(parent));
+        path.ancestors()
+            .skip(1)
+            .for_each(|parent| _ = self.entries.remove(parent));
         self.entries.insert(path.to_owned(), kind);
     }
 
@@ -319,7 +368,11 @@ fn found_entries(Input { path, observed }: &Input) -> Vec<(PathBuf, Option<Entry
         Observation::State(state) => Vec::from_iter(entry_kind(state).map(Some).map(own)),
         Observation::Module(hash) => {
             // The size is that of the file that is found under this hash.
-            let state = FileState::File { hash: *hash, size: 0, is_executable: false };
+            let state = FileState::File {
+                hash: *hash,
+                size: 0,
+                is_executable: false,
+            };
             vec![own(entry_kind(&state))]
         }
         Observation::Listing(listing) => {
@@ -338,9 +391,18 @@ fn found_entries(Input { path, observed }: &Input) -> Vec<(PathBuf, Option<Entry
 
 fn entry_kind(state: &FileState) -> Option<EntryKind> {
     match *state {
-        FileState::File { hash, size, is_executable } => {
+        FileState::File {
+            hash,
+            size,
+            is_executable,
+        } => {
             let location = FileLocation::Unstored;
-            Some(EntryKind::File(FileContent { hash, size, is_executable, location }))
+            Some(EntryKind::File(FileContent {
+                hash,
+                size,
+                is_executable,
+                location,
+            }))
         }
         FileState::Directory => Some(EntryKind::EmptyDir),
         FileState::Link(ref target) => {
@@ -354,13 +416,17 @@ fn entry_kind(state: &FileState) -> Option<EntryKind> {
 fn locate<const N: usize>(kind: EntryKind, path: &Path, trees: [&Tree; N]) -> EntryKind {
     let mut entries = trees.into_iter().filter_map(|tree| tree.get(path));
     let is_stored = |entry: &Entry| entry.content().is_some_and(FileContent::is_available);
-    entries.find(|it| is_stored(it) && is_same(&it.kind, &kind)).map_or(kind, |it| it.kind.clone())
+    entries
+        .find(|it| is_stored(it) && is_same(&it.kind, &kind))
+        .map_or(kind, |it| it.kind.clone())
 }
 
 fn has(snapshot: &Tree, path: &Path, kind: &EntryKind) -> bool {
     match kind {
         EntryKind::EmptyDir => !snapshot.below(path).is_empty(),
-        _ => snapshot.get(path).is_some_and(|entry| is_same(&entry.kind, kind)),
+        _ => snapshot
+            .get(path)
+            .is_some_and(|entry| is_same(&entry.kind, kind)),
     }
 }
 
@@ -395,7 +461,10 @@ fn missing_inputs_error(recording: &Recording, missing: &[PathBuf]) -> Error {
     let run = &recording.record().run_id;
     let names: Vec<String> = missing.iter().map(|path| display_path(path)).collect();
     let message = format!("inputs of {run} are missing: {}", list(&names));
-    let more = names.iter().take(MISSING_LISTED_MAX).skip(super::LISTED_MAX);
+    let more = names
+        .iter()
+        .take(MISSING_LISTED_MAX)
+        .skip(super::LISTED_MAX);
     more.map(|name| format!("also missing: {name}"))
         .fold(Error::new(Code::FilesMissing, message), Error::with_detail)
         .with_detail("only their hashes were recorded, and the project has no such files now")

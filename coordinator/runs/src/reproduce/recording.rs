@@ -62,14 +62,27 @@ impl Recording {
             let directory = Path::new(task.environment.working_dir.as_deref().unwrap_or_default());
             let directory: PathBuf = directory.iter().filter(|name| *name != ".").collect();
             let artifacts = tree::overlay(blobs, &artifacts_in(&node.outputs), Path::new(""));
-            let in_project =
-                |entry: Entry| Entry { path: directory.join(&entry.path).into(), ..entry };
-            let artifacts =
-                if_available(artifacts)?.into_entries().into_iter().map(in_project).collect();
-            steps.push(RecordedTask { node: node.clone(), directory, trace, artifacts });
+            let in_project = |entry: Entry| Entry {
+                path: directory.join(&entry.path).into(),
+                ..entry
+            };
+            let artifacts = if_available(artifacts)?
+                .into_entries()
+                .into_iter()
+                .map(in_project)
+                .collect();
+            steps.push(RecordedTask {
+                node: node.clone(),
+                directory,
+                trace,
+                artifacts,
+            });
         }
         steps.sort_by_key(|step| {
-            step.node.attempts.last().map(|it| (it.started_at, it.grant_index))
+            step.node
+                .attempts
+                .last()
+                .map(|it| (it.started_at, it.grant_index))
         });
         Ok(Recording { run, steps })
     }
@@ -85,7 +98,9 @@ impl Recording {
     /// The project before any step of the run had run.
     pub fn first_snapshot(&self) -> Option<Digest> {
         let replaced = self.record().context.replaced_snapshots.first();
-        replaced.and_then(|replaced| replaced.snapshot).or(self.last_snapshot())
+        replaced
+            .and_then(|replaced| replaced.snapshot)
+            .or(self.last_snapshot())
     }
 
     pub fn last_snapshot(&self) -> Option<Digest> {
@@ -93,7 +108,9 @@ impl Recording {
     }
 
     pub fn snapshot_of(&self, step: &RecordedTask) -> Option<Digest> {
-        step.node.code_snapshot(&self.record().context, None).or(self.last_snapshot())
+        step.node
+            .code_snapshot(&self.record().context, None)
+            .or(self.last_snapshot())
     }
 
     pub fn load_snapshot(
@@ -112,9 +129,15 @@ impl Recording {
 
     /// The files that traced steps wrote outside the project, with their last hashes.
     pub fn outside_writes(&self) -> BTreeMap<&TracedPath, Digest> {
-        let writes = self.steps.iter().flat_map(|step| &step.trace).flat_map(|trace| &trace.writes);
+        let writes = self
+            .steps
+            .iter()
+            .flat_map(|step| &step.trace)
+            .flat_map(|trace| &trace.writes);
         let outside = writes.filter(|write| !write.path.is_in_project());
-        outside.filter_map(|write| Some((&write.path, write.state.hash()?))).collect()
+        outside
+            .filter_map(|write| Some((&write.path, write.state.hash()?)))
+            .collect()
     }
 }
 
@@ -140,13 +163,21 @@ impl RecordedTask {
     pub fn written(&self) -> impl Iterator<Item = &Path> {
         let writes = self.trace.iter().flat_map(|trace| &trace.writes);
         // A step can store a file that it has not written, which only its trace shows.
-        let artifacts = self.artifacts.iter().filter(|_| self.complete_trace().is_none());
-        writes.map(|write| write.path.as_path()).chain(artifacts.map(|entry| &*entry.path))
+        let artifacts = self
+            .artifacts
+            .iter()
+            .filter(|_| self.complete_trace().is_none());
+        writes
+            .map(|write| write.path.as_path())
+            .chain(artifacts.map(|entry| &*entry.path))
     }
 
     /// A test for paths in the project, from patterns that are relative to the step's directory.
     pub fn matcher<'a>(&'a self, patterns: &[String]) -> impl Fn(&Path) -> bool + use<'a> {
-        let patterns: Vec<_> = patterns.iter().filter_map(|it| PathPattern::new(it).ok()).collect();
+        let patterns: Vec<_> = patterns
+            .iter()
+            .filter_map(|it| PathPattern::new(it).ok())
+            .collect();
         move |path| {
             let relative = path.strip_prefix(&self.directory);
             relative.is_ok_and(|path| patterns.iter().any(|pattern| pattern.matches(path)))

@@ -48,15 +48,23 @@ pub(crate) fn report(
 ) -> Result<v1::GetReproductionReportResponse, Error> {
     let run_log = runs.run_log(run)?;
     let Some(settings) = run_log.record.context.reproduction.clone() else {
-        return Err(Error::new(Code::Usage, format!("{run} is not a reproduction"))
-            .with_help(format!("dagmar reproduce {run}    starts one")));
+        return Err(
+            Error::new(Code::Usage, format!("{run} is not a reproduction"))
+                .with_help(format!("dagmar reproduce {run}    starts one")),
+        );
     };
     if run_log.record.status == RunStatus::Running {
         return Err(not_ended_error(run));
     }
     let new = Recording::load(&runs.0, run_log)?;
-    let old = Recording::load(&runs.0, runs.run_log(&check_run_id(&settings.original_run_id)?)?)?;
-    let working_tree = runs.0.working_tree().and_then(|tree| tree.root().canonicalize().ok());
+    let old = Recording::load(
+        &runs.0,
+        runs.run_log(&check_run_id(&settings.original_run_id)?)?,
+    )?;
+    let working_tree = runs
+        .0
+        .working_tree()
+        .and_then(|tree| tree.root().canonicalize().ok());
     let mut comparison = Comparison {
         blobs: &runs.0,
         settings: &settings,
@@ -75,7 +83,9 @@ pub(crate) fn report(
         let [before, after] = [&old, &new].map(|side| stdout_checksums(runs, side, &has_outputs));
         let checksums = before.ok().zip(after.ok());
         for (path, has_outputs) in &has_outputs {
-            let is_same = checksums.as_ref().map(|(old, new)| old.get(path) == new.get(path));
+            let is_same = checksums
+                .as_ref()
+                .map(|(old, new)| old.get(path) == new.get(path));
             let caveat = match (has_outputs, is_same) {
                 (true, Some(false)) => Caveat::OtherStdout,
                 (true, _) => continue,
@@ -114,8 +124,12 @@ impl<'a> Comparison<'a> {
             .enumerate()
             .map(|(index, (path, _))| (path.clone(), index))
             .collect();
-        let mut audit =
-            InputAudit::new(self.blobs, [old, new], working_tree, self.settings.with_changes)?;
+        let mut audit = InputAudit::new(
+            self.blobs,
+            [old, new],
+            working_tree,
+            self.settings.with_changes,
+        )?;
         let (mut printing, mut replayed, mut tasks) = (BTreeMap::new(), Vec::new(), HashSet::new());
         for step in &new.steps {
             let (path, original) = (&step.node.path, originals.get(&step.node.path).copied());
@@ -123,8 +137,9 @@ impl<'a> Comparison<'a> {
                 continue;
             };
             let status = ReplayStatus::find(&step.node.outputs);
-            let never_runs =
-                task.replay_mode(self.settings).is_some_and(|it| it != ReplayMode::IfUnaffected);
+            let never_runs = task
+                .replay_mode(self.settings)
+                .is_some_and(|it| it != ReplayMode::IfUnaffected);
             if status.is_some() || never_runs {
                 // Its outputs are copies, which must not count as reproduced.
                 self.outputs[position]
@@ -135,7 +150,10 @@ impl<'a> Comparison<'a> {
                 continue;
             }
             self.report.executed_count += 1;
-            audit.check(step, original)?.into_iter().for_each(|caveat| self.add(path, caveat));
+            audit
+                .check(step, original)?
+                .into_iter()
+                .for_each(|caveat| self.add(path, caveat));
             let Some(original) = original else { continue };
             let files = self.compare_writes(task, original, step);
             let outputs = &mut self.outputs[position].1;
@@ -173,7 +191,10 @@ impl<'a> Comparison<'a> {
         let Some(trace) = step.complete_trace() else {
             // The worker lists the files that a step leaves in a copy of the project.
             let has_unstored = |side: &RecordedTask| {
-                side.node.outputs.iter().any(|(key, _)| OutputKind::UnstoredFiles.matches(key))
+                side.node
+                    .outputs
+                    .iter()
+                    .any(|(key, _)| OutputKind::UnstoredFiles.matches(key))
             };
             let is_in_place = self.new.record().context.code_snapshot.is_none();
             let may_have_written = is_in_place || has_unstored(original) || has_unstored(step);
@@ -187,7 +208,12 @@ impl<'a> Comparison<'a> {
             [recorded, Some(trace)].map(|it| it.map(written_files).unwrap_or_default());
         let mut outputs = Outputs::new();
         let (mut unrecorded, mut unrepeated, mut added) = (Vec::new(), Vec::new(), Vec::new());
-        for file in before.keys().chain(after.keys()).copied().collect::<BTreeSet<_>>() {
+        for file in before
+            .keys()
+            .chain(after.keys())
+            .copied()
+            .collect::<BTreeSet<_>>()
+        {
             if artifacts.contains(file.as_path()) {
                 continue;
             }
@@ -240,7 +266,9 @@ impl<'a> Comparison<'a> {
         let (before, after) = (load(self.old, &original.node)?, load(self.new, &step.node)?);
         if !before.is_empty() && !after.is_empty() {
             let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
-            let changed = names.into_iter().filter(|name| before.get(*name) != after.get(*name));
+            let changed = names
+                .into_iter()
+                .filter(|name| before.get(*name) != after.get(*name));
             let changed = changed.map(|name| {
                 let [old, new] =
                     [&before, &after].map(|it| it.get(name).map_or("none", String::as_str));
@@ -248,14 +276,19 @@ impl<'a> Comparison<'a> {
             });
             self.add_list(path, Caveat::Environment, changed);
         }
-        let (Some(before), Some(after)) = (&original.trace, &step.trace) else { return Ok(()) };
+        let (Some(before), Some(after)) = (&original.trace, &step.trace) else {
+            return Ok(());
+        };
         if before.key.salt != after.key.salt {
             self.add("", Caveat::UncomparedVariables);
         }
         // The original's key lacks the variables that its cache ignored.
         let policy = self.old.task(original).and_then(|task| task.cache.as_ref());
         let has_all = policy.is_none_or(|policy| policy.ignored_variables.is_empty());
-        let parts = before.key.differences(&after.key).filter(|part| part.is_salted());
+        let parts = before
+            .key
+            .differences(&after.key)
+            .filter(|part| part.is_salted());
         let parts = parts.filter(|part| has_all || before.key.parts.contains_key(part));
         self.add_list(path, Caveat::Variables, parts.map(KeyPart::to_string));
         Ok(())
@@ -268,11 +301,20 @@ impl<'a> Comparison<'a> {
     ) -> Result<(), Error> {
         self.report.replayed_count = steps.len() as u64;
         let with_changes = self.settings.with_changes;
-        let changed_files = if with_changes { self.changed_files()? } else { Vec::new() };
-        let is_different = |outputs: &Outputs| {
-            outputs.iter().any(|(_, output)| matches!(output, OutputComparison::Different(_)))
+        let changed_files = if with_changes {
+            self.changed_files()?
+        } else {
+            Vec::new()
         };
-        let changed = self.outputs.iter().filter(|(_, outputs)| is_different(outputs));
+        let is_different = |outputs: &Outputs| {
+            outputs
+                .iter()
+                .any(|(_, output)| matches!(output, OutputComparison::Different(_)))
+        };
+        let changed = self
+            .outputs
+            .iter()
+            .filter(|(_, outputs)| is_different(outputs));
         let changed_tasks: BTreeSet<String> =
             changed.map(|(path, _)| wildcard_path(path)).collect();
         for (step, task, status) in steps {
@@ -280,12 +322,17 @@ impl<'a> Comparison<'a> {
             // A failure has no status.
             let recorded = self.old.run.steps.get(path);
             let is_recorded = recorded.is_some_and(|node| node.status == step.node.status);
-            let mut status = status.unwrap_or(ReplayStatus { is_recorded, ..Default::default() });
+            let mut status = status.unwrap_or(ReplayStatus {
+                is_recorded,
+                ..Default::default()
+            });
             if !status.is_recorded {
                 self.add(path, Caveat::NoRecordedResult);
                 // Its state says nothing about the changes.
-                if let Some((_, outputs)) =
-                    self.outputs.iter_mut().find(|(it, _)| with_changes && it == path)
+                if let Some((_, outputs)) = self
+                    .outputs
+                    .iter_mut()
+                    .find(|(it, _)| with_changes && it == path)
                 {
                     outputs.clear();
                 }
@@ -297,8 +344,9 @@ impl<'a> Comparison<'a> {
             }
             if step.complete_trace().is_none() {
                 let own = wildcard_path(path);
-                let ancestors =
-                    changed_tasks.iter().filter(|it| self.new.run.graph.precedes(it, &own));
+                let ancestors = changed_tasks
+                    .iter()
+                    .filter(|it| self.new.run.graph.precedes(it, &own));
                 let ancestors =
                     ancestors.map(|it| format!("the result of {} changed", format_step_path(it)));
                 status.changes.extend(ancestors);
@@ -308,11 +356,22 @@ impl<'a> Comparison<'a> {
             }
             if !with_changes {
                 let is_result = |kind| {
-                    matches!(kind, OutputKind::Parameter | OutputKind::File | OutputKind::Metric)
+                    matches!(
+                        kind,
+                        OutputKind::Parameter | OutputKind::File | OutputKind::Metric
+                    )
                 };
-                let has_values =
-                    step.node.outputs.iter().any(|(key, _)| is_result(OutputKind::of(key)));
-                self.add(path, Caveat::NotRun { has_outputs: has_values || has_files(step) });
+                let has_values = step
+                    .node
+                    .outputs
+                    .iter()
+                    .any(|(key, _)| is_result(OutputKind::of(key)));
+                self.add(
+                    path,
+                    Caveat::NotRun {
+                        has_outputs: has_values || has_files(step),
+                    },
+                );
             }
             self.add_list(path, Caveat::Outdated, status.changes);
             self.add_list(path, Caveat::UnrestoredWrites, status.unrestored);
@@ -341,26 +400,41 @@ impl<'a> Comparison<'a> {
     /// their pipeline files, whose changes show in the definitions of steps.
     fn changed_files(&self) -> Result<Vec<String>, Error> {
         let (old, new, context) = (self.old, self.new, &self.new.record().context);
-        let fresh = context.fresh_directory.as_ref().and_then(|directory| directory.files);
+        let fresh = context
+            .fresh_directory
+            .as_ref()
+            .and_then(|directory| directory.files);
         let before = old.load_snapshot(self.blobs, old.last_snapshot())?;
         let current = new.load_snapshot(self.blobs, new.last_snapshot())?;
         let used = new.load_snapshot(self.blobs, fresh.or(new.last_snapshot()))?;
-        let written = old.steps.iter().chain(&new.steps).flat_map(RecordedTask::written);
+        let written = old
+            .steps
+            .iter()
+            .chain(&new.steps)
+            .flat_map(RecordedTask::written);
         let pipelines = context.definition_files().map(Path::new);
         let ignored: HashSet<&Path> = written.chain(pipelines).collect();
-        let paths: BTreeSet<&Path> =
-            before.files().chain(current.files()).map(|(path, _)| path).collect();
-        let changed = paths.into_iter().filter(|path| match (before.get(path), used.get(path)) {
-            _ if ignored.contains(path) => false,
-            (Some(before), Some(used)) => !is_same(&before.kind, &used.kind),
-            (before, used) => before.is_some() != used.is_some(),
-        });
+        let paths: BTreeSet<&Path> = before
+            .files()
+            .chain(current.files())
+            .map(|(path, _)| path)
+            .collect();
+        let changed = paths
+            .into_iter()
+            .filter(|path| match (before.get(path), used.get(path)) {
+                _ if ignored.contains(path) => false,
+                (Some(before), Some(used)) => !is_same(&before.kind, &used.kind),
+                (before, used) => before.is_some() != used.is_some(),
+            });
         Ok(changed.map(display_path).collect())
     }
 
     /// An empty path stands for the whole run.
     fn add(&mut self, path: &str, caveat: Caveat) {
-        self.caveats.entry((wildcard_path(path), caveat)).or_default().push(path.into());
+        self.caveats
+            .entry((wildcard_path(path), caveat))
+            .or_default()
+            .push(path.into());
     }
 
     /// Adds a caveat about some things, if there are any.
@@ -382,15 +456,21 @@ impl<'a> Comparison<'a> {
             for (name, output) in outputs {
                 let (result, count, values) = match output {
                     OutputComparison::Same if name == STATE => continue,
-                    OutputComparison::Same => {
-                        (ReproducedOutputResult::Same, &mut report.same_count, [None, None])
-                    }
-                    OutputComparison::Varies => {
-                        (ReproducedOutputResult::Varies, &mut report.varying_count, [None, None])
-                    }
-                    OutputComparison::Different(values) => {
-                        (ReproducedOutputResult::Different, &mut report.different_count, values)
-                    }
+                    OutputComparison::Same => (
+                        ReproducedOutputResult::Same,
+                        &mut report.same_count,
+                        [None, None],
+                    ),
+                    OutputComparison::Varies => (
+                        ReproducedOutputResult::Varies,
+                        &mut report.varying_count,
+                        [None, None],
+                    ),
+                    OutputComparison::Different(values) => (
+                        ReproducedOutputResult::Different,
+                        &mut report.different_count,
+                        values,
+                    ),
                 };
                 *count += 1;
                 if *count <= ITEMS_MAX as u64 {
@@ -408,21 +488,31 @@ impl<'a> Comparison<'a> {
             }
         }
         // Results from other inputs say nothing about the original.
-        let lacks_inputs =
-            self.caveats.keys().any(|(_, it)| matches!(it, Caveat::MissingInputs(_)));
+        let lacks_inputs = self
+            .caveats
+            .keys()
+            .any(|(_, it)| matches!(it, Caveat::MissingInputs(_)));
         let caveats =
-            self.caveats.into_iter().map(|((task, caveat), steps)| v1::ReproductionCaveat {
-                step: format_step_path(if let [step] = &steps[..] { step } else { &task }),
-                kind: caveat.kind().to_owned(),
-                message: caveat.to_string(),
-                prevents_verification: caveat.prevents_verification(),
-            });
+            self.caveats
+                .into_iter()
+                .map(|((task, caveat), steps)| v1::ReproductionCaveat {
+                    step: format_step_path(if let [step] = &steps[..] { step } else { &task }),
+                    kind: caveat.kind().to_owned(),
+                    message: caveat.to_string(),
+                    prevents_verification: caveat.prevents_verification(),
+                });
         report.caveats = caveats.collect();
-        report.caveats.sort_by_key(|caveat| !caveat.prevents_verification);
+        report
+            .caveats
+            .sort_by_key(|caveat| !caveat.prevents_verification);
         report.caveats.truncate(ITEMS_MAX);
         report.set_verdict(if report.different_count > 0 && !lacks_inputs {
             ReproductionVerdict::Different
-        } else if report.caveats.iter().any(|caveat| caveat.prevents_verification) {
+        } else if report
+            .caveats
+            .iter()
+            .any(|caveat| caveat.prevents_verification)
+        {
             ReproductionVerdict::NotVerified
         } else {
             ReproductionVerdict::Same
@@ -443,7 +533,9 @@ fn written_files(trace: &Trace) -> BTreeMap<&TracedPath, &FileState> {
 }
 
 fn has_files(step: &RecordedTask) -> bool {
-    step.trace.as_ref().is_some_and(|trace| !written_files(trace).is_empty())
+    step.trace
+        .as_ref()
+        .is_some_and(|trace| !written_files(trace).is_empty())
 }
 
 fn has_read(trace: &Trace, path: &TracedPath, state: &FileState) -> bool {
@@ -453,7 +545,11 @@ fn has_read(trace: &Trace, path: &TracedPath, state: &FileState) -> bool {
 
 fn describe(state: &FileState) -> String {
     match state {
-        FileState::File { hash, size, is_executable } => {
+        FileState::File {
+            hash,
+            size,
+            is_executable,
+        } => {
             let mode = if *is_executable { ", executable" } else { "" };
             format!("{hash:.12} ({}{mode})", display::format_bytes(*size))
         }
@@ -470,12 +566,23 @@ fn software(host: Option<HostEnvironment>, node: &NodeRecord) -> BTreeMap<(bool,
     if let Some((_, image)) = node.outputs.iter().find(|(key, _)| is_image(key)) {
         add("image", image.unquoted());
     }
-    if let Some(HostEnvironment { os, architecture, python, .. }) = host {
+    if let Some(HostEnvironment {
+        os,
+        architecture,
+        python,
+        ..
+    }) = host
+    {
         add("OS", os);
         add("architecture", architecture);
         if let Some(python) = python {
             add("Python", python.version);
-            versions.extend(python.packages.into_iter().map(|(name, it)| ((true, name), it)));
+            versions.extend(
+                python
+                    .packages
+                    .into_iter()
+                    .map(|(name, it)| ((true, name), it)),
+            );
         }
     }
     versions
@@ -490,13 +597,25 @@ fn stdout_checksums(
 ) -> Result<HashMap<Arc<str>, (usize, u32)>, Error> {
     let mut checksums = HashMap::<_, (usize, u32)>::new();
     for fragment in runs.logs(&run.record().run_id, LogQuery::default())? {
-        let LogFragment { path, attempt, stream, bytes, .. } = fragment?;
-        let is_last = run.run.steps.get(&path).is_some_and(|node| node.last_attempt() == attempt);
+        let LogFragment {
+            path,
+            attempt,
+            stream,
+            bytes,
+            ..
+        } = fragment?;
+        let is_last = run
+            .run
+            .steps
+            .get(&path)
+            .is_some_and(|node| node.last_attempt() == attempt);
         if is_last && stream == LogStream::Stdout && steps.contains_key(&path) && !bytes.is_empty()
         {
             let (length, checksum) = checksums.entry(path).or_default();
-            (*length, *checksum) =
-                (*length + bytes.len(), crc32c::crc32c_append(*checksum, &bytes));
+            (*length, *checksum) = (
+                *length + bytes.len(),
+                crc32c::crc32c_append(*checksum, &bytes),
+            );
         }
     }
     Ok(checksums)

@@ -26,12 +26,19 @@ pub(super) fn replay_waits(graph: &mut Graph, reproduction: &Reproduction, is_cl
         return;
     }
     // With changes, no step behind an approval can have side effects.
-    let mode = if reproduction.with_changes { ReplayMode::Optional } else { ReplayMode::Required };
+    let mode = if reproduction.with_changes {
+        ReplayMode::Optional
+    } else {
+        ReplayMode::Required
+    };
     let task = TaskNo(graph.tasks.len() as u32);
     graph.tasks.push(Task {
         function: Function::Process(TaskCommand::Argv(vec!["false".to_owned()])),
         // The context of the run names the results.
-        replay: Some(Replay { results: Digest::default(), mode }),
+        replay: Some(Replay {
+            results: Digest::default(),
+            mode,
+        }),
         ..Task::default()
     });
     let mut kinds = Vec::new();
@@ -69,16 +76,28 @@ pub(super) fn collect(
     for node in recording.run.steps.values() {
         // The original's steps that were generated are not in a newer graph yet.
         let task = graph.task_at(&node.path).or_else(|| {
-            recorded_graph.task_at(&node.path).filter(|_| graph.may_contain(&node.path))
+            recorded_graph
+                .task_at(&node.path)
+                .filter(|_| graph.may_contain(&node.path))
         });
         let may_replay = task.is_some_and(|task| task.replay_mode(reproduction).is_some())
-            || reproduction.marked_steps.iter().any(|marked| **marked == *node.path);
-        let Some(mut step) = result_of(node).filter(|_| may_replay) else { continue };
-        let frames =
-            node.path.match_indices('.').filter_map(|(end, _)| labels.get(&node.path[..end]));
+            || reproduction
+                .marked_steps
+                .iter()
+                .any(|marked| **marked == *node.path);
+        let Some(mut step) = result_of(node).filter(|_| may_replay) else {
+            continue;
+        };
+        let frames = node
+            .path
+            .match_indices('.')
+            .filter_map(|(end, _)| labels.get(&node.path[..end]));
         step.items = frames.cloned().collect();
         let composites = enclosing(&recorded_graph, &node.path);
-        step.index_names = composites.iter().filter_map(|mode| index_name(mode)).collect();
+        step.index_names = composites
+            .iter()
+            .filter_map(|mode| index_name(mode))
+            .collect();
         step.is_redefined =
             reproduction.with_changes && is_redefined([&recorded_graph, graph], node);
         results.steps.insert(node.path.clone(), step);
@@ -97,17 +116,31 @@ fn result_of(node: &NodeRecord) -> Option<RecordedStep> {
     let attempt = node.attempts.last();
     let failure = match node.status {
         NodeStatus::Succeeded => None,
-        NodeStatus::Failed => Some(attempt.and_then(|it| it.reason).unwrap_or(ExitReason::Code(1))),
+        NodeStatus::Failed => Some(
+            attempt
+                .and_then(|it| it.reason)
+                .unwrap_or(ExitReason::Code(1)),
+        ),
         _ => return None,
     };
-    let outputs = node.outputs.iter().filter(|(key, _)| !OutputKind::CacheStatus.matches(key));
+    let outputs = node
+        .outputs
+        .iter()
+        .filter(|(key, _)| !OutputKind::CacheStatus.matches(key));
     let outputs = outputs.map(|(key, value)| OutputValue {
         key: key.clone(),
         value: value.clone(),
         source: node.source_of(key),
     });
-    let inputs = attempt.map(|attempt| fingerprints(&attempt.parameters)).unwrap_or_default();
-    Some(RecordedStep { failure, outputs: outputs.collect(), inputs, ..RecordedStep::default() })
+    let inputs = attempt
+        .map(|attempt| fingerprints(&attempt.parameters))
+        .unwrap_or_default();
+    Some(RecordedStep {
+        failure,
+        outputs: outputs.collect(),
+        inputs,
+        ..RecordedStep::default()
+    })
 }
 
 /// Whether the step would compute something else. Its resources and retry policy do not count.
@@ -119,10 +152,12 @@ fn is_redefined([old, new]: [&Graph; 2], node: &NodeRecord) -> bool {
         [None, _] => return !node.has_result_without_attempt(),
     };
     let items = |graph| {
-        let maps = enclosing(graph, &node.path).into_iter().filter_map(|mode| match mode {
-            CompositeMode::Map { items, .. } => Some(items),
-            _ => None,
-        });
+        let maps = enclosing(graph, &node.path)
+            .into_iter()
+            .filter_map(|mode| match mode {
+                CompositeMode::Map { items, .. } => Some(items),
+                _ => None,
+            });
         maps.collect::<Vec<_>>()
     };
     old_task.function != new_task.function
@@ -153,7 +188,10 @@ fn index_name(mode: &CompositeMode) -> Option<String> {
 }
 
 fn fingerprints(values: &[(Arc<str>, Value)]) -> BTreeMap<Arc<str>, Digest> {
-    values.iter().map(|(key, value)| (key.clone(), fingerprint(key, value))).collect()
+    values
+        .iter()
+        .map(|(key, value)| (key.clone(), fingerprint(key, value)))
+        .collect()
 }
 
 /// The labels of items, by the paths of their frames.

@@ -83,10 +83,16 @@ pub(crate) fn find(
 ) -> Result<(GraphChanges, Findings), Error> {
     let (record, context) = (&archive.manifest.record, &submission.context);
     let (tree, written) = (backend.working_tree(), WrittenFiles::of(archive, backend)?);
-    let mut snapshots = Snapshots { blobs: backend, loaded: HashMap::new() };
+    let mut snapshots = Snapshots {
+        blobs: backend,
+        loaded: HashMap::new(),
+    };
     let snapshot = snapshots.get(context.snapshot())?;
     let hashes = tree.map(|tree| tree.file_hashes()).unwrap_or_default();
-    let live = tree.map(|tree| LiveFiles { project: tree.root(), hashes: &hashes });
+    let live = tree.map(|tree| LiveFiles {
+        project: tree.root(),
+        hashes: &hashes,
+    });
     let is_in_place = context.code_snapshot.is_none();
     let files = CurrentFiles::new(backend, snapshot.as_deref().filter(|_| !is_in_place), live);
     let mut review = StepReview {
@@ -134,8 +140,12 @@ pub(crate) fn find(
         changed_inputs.retain(|step, _| tasks.get(step).is_some());
     }
     if let Some(snapshot) = &snapshot {
-        let earlier = earlier_snapshots.into_iter().map(|root| snapshots.get(Some(root)));
-        let earlier: Vec<_> = earlier.filter_map(Result::transpose).collect::<Result<_, _>>()?;
+        let earlier = earlier_snapshots
+            .into_iter()
+            .map(|root| snapshots.get(Some(root)));
+        let earlier: Vec<_> = earlier
+            .filter_map(Result::transpose)
+            .collect::<Result<_, _>>()?;
         let root = tree.map(|tree| tree.root());
         findings.changed_files = changed_files(record, &earlier, snapshot, &written, root);
     }
@@ -160,7 +170,13 @@ pub(crate) fn find(
     if let Some(error) = outage.get() {
         return Err(error.clone());
     }
-    Ok((changes, Findings { written, ..findings }))
+    Ok((
+        changes,
+        Findings {
+            written,
+            ..findings
+        },
+    ))
 }
 
 struct Snapshots<'a> {
@@ -207,7 +223,9 @@ struct StepReview<'a> {
 impl<'a> StepReview<'a> {
     fn add(&mut self, step: &NodeRecord, task: &'a Task) -> Result<(), Error> {
         let trace = load_trace(step, self.snapshots.blobs)?.filter(Trace::is_complete);
-        let root = step.code_snapshot(self.context, None).or(self.context.snapshot());
+        let root = step
+            .code_snapshot(self.context, None)
+            .or(self.context.snapshot());
         self.add_used_values(step, trace.as_ref());
         if SuccessMark::find(&step.outputs).is_some() {
             // No file made its result, and a mark applies only to its own run.
@@ -239,7 +257,10 @@ impl<'a> StepReview<'a> {
         if trace.is_none() && step.status != NodeStatus::Succeeded {
             return;
         }
-        let used = self.used_values.entry(wildcard_path(&step.path)).or_default();
+        let used = self
+            .used_values
+            .entry(wildcard_path(&step.path))
+            .or_default();
         used.sees_all |= trace.is_none();
         for part in trace.iter().flat_map(|trace| trace.key.parts.keys()) {
             match part {
@@ -261,12 +282,17 @@ impl<'a> StepReview<'a> {
         task: &'a Task,
         root: Option<Digest>,
     ) -> Result<Option<PlanReason>, Error> {
-        let Some(name) = step_source::name(task) else { return Ok(None) };
+        let Some(name) = step_source::name(task) else {
+            return Ok(None);
+        };
         let (Some(old), Some(new)) = (self.snapshots.get(root)?, self.snapshot) else {
             return Ok(None);
         };
         let compare = || step_source::has_changed(task, [&old, new], self.snapshots.blobs);
-        let has_changed = *self.changed_sources.entry((task, root)).or_insert_with(compare);
+        let has_changed = *self
+            .changed_sources
+            .entry((task, root))
+            .or_insert_with(compare);
         Ok(has_changed.then(|| PlanReason::SourceChanged(name.to_owned())))
     }
 
@@ -278,7 +304,11 @@ impl<'a> StepReview<'a> {
         root: Option<Digest>,
     ) -> Result<Vec<PlanReason>, Error> {
         let (snapshot, started_at) = (self.snapshots.get(root)?, *period_of(step).start());
-        let attempt = TracedAttempt { step: &step.path, started_at, snapshot: snapshot.as_deref() };
+        let attempt = TracedAttempt {
+            step: &step.path,
+            started_at,
+            snapshot: snapshot.as_deref(),
+        };
         let comparison = self.traces.compare(trace, attempt)?;
         let mut reasons: Vec<_> = comparison.changes.iter().map(file_changed).collect();
         let is_new_run = self.scope == InvalidationScope::NewRun;
@@ -287,9 +317,15 @@ impl<'a> StepReview<'a> {
         reasons.extend(doubts.map(|doubt| PlanReason::NotCacheable(doubt.to_string())));
         if is_new_run {
             reasons.extend(self.check_host(task, trace));
-            let has_secrets = trace.key.parts.keys().any(|part| matches!(part, KeyPart::Secret(_)));
+            let has_secrets = trace
+                .key
+                .parts
+                .keys()
+                .any(|part| matches!(part, KeyPart::Secret(_)));
             if has_secrets && self.tree.is_some() && self.secrets == SecretLookups::Forbidden {
-                self.findings.unchecked_secrets.insert(wildcard_path(&step.path));
+                self.findings
+                    .unchecked_secrets
+                    .insert(wildcard_path(&step.path));
             }
             let is_unknown = comparison.unknown.is_some() || self.tree.is_none();
             let needs_lookup = task.cache.is_some() && (is_unknown || may_have_expired(step, task));
@@ -298,23 +334,35 @@ impl<'a> StepReview<'a> {
             }
         }
         if let Some(path) = comparison.unknown {
-            self.findings.unchecked.entry(wildcard_path(&step.path)).or_insert(path);
+            self.findings
+                .unchecked
+                .entry(wildcard_path(&step.path))
+                .or_insert(path);
         }
         Ok(reasons)
     }
 
     /// What the cache checks and a retry does not: the network and the caller's environment.
     fn check_host(&mut self, task: &'a Task, trace: &Trace) -> Vec<PlanReason> {
-        let allows_network = task.cache.as_ref().is_some_and(|cache| cache.allows_network());
+        let allows_network = task
+            .cache
+            .as_ref()
+            .is_some_and(|cache| cache.allows_network());
         let address = trace.connections.first().filter(|_| !allows_network);
         let network = address.map(|address| format!("the step connected to {address}"));
         let compare = |tree: &dyn WorkingTree| {
             tree.changed_variables(self.submission, task, &trace.key, self.secrets)
         };
-        let known = self.changed_variables.entry((task, trace.key.digest(KeyPart::is_salted)));
+        let known = self
+            .changed_variables
+            .entry((task, trace.key.digest(KeyPart::is_salted)));
         let variables = known.or_insert_with(|| self.tree.map(compare).unwrap_or_default());
         let variables = variables.iter().map(|part| format!("{part} changed"));
-        network.into_iter().chain(variables).map(PlanReason::NotCacheable).collect()
+        network
+            .into_iter()
+            .chain(variables)
+            .map(PlanReason::NotCacheable)
+            .collect()
     }
 }
 
@@ -333,10 +381,15 @@ fn file_changed(change: &Change) -> PlanReason {
 
 /// Only the cache knows the age of a result that a step has not computed itself.
 fn may_have_expired(step: &NodeRecord, task: &Task) -> bool {
-    task.cache.as_ref().and_then(|cache| cache.ttl).is_some_and(|ttl| {
-        matches!(CacheStatus::find(&step.outputs), Some(CacheStatus::Hit { .. }))
-            || period_of(step).start().0.saturating_add_unsigned(ttl.0) <= clock::wall().0
-    })
+    task.cache
+        .as_ref()
+        .and_then(|cache| cache.ttl)
+        .is_some_and(|ttl| {
+            matches!(
+                CacheStatus::find(&step.outputs),
+                Some(CacheStatus::Hit { .. })
+            ) || period_of(step).start().0.saturating_add_unsigned(ttl.0) <= clock::wall().0
+        })
 }
 
 /// The steps whose files are no longer as the run left them, and cannot be restored.
@@ -371,7 +424,9 @@ fn changed_files(
 ) -> Vec<Difference> {
     let context = &record.context;
     let pipelines = context.definition_files();
-    let pipelines: BTreeSet<_> = pipelines.map(|file| without_dots(Path::new(file))).collect();
+    let pipelines: BTreeSet<_> = pipelines
+        .map(|file| without_dots(Path::new(file)))
+        .collect();
     // Nothing records the files that an untraced step creates in place without storing them.
     let appeared_during_run = |path: &Path| {
         let modified =
@@ -380,18 +435,26 @@ fn changed_files(
         let ended = ended.map(|micros| SystemTime::UNIX_EPOCH + Duration::from_micros(micros));
         context.code_snapshot.is_none()
             && earlier.iter().any(|snapshot| snapshot.get(path).is_none())
-            && modified.zip(ended).is_some_and(|(modified, ended)| modified <= ended)
+            && modified
+                .zip(ended)
+                .is_some_and(|(modified, ended)| modified <= ended)
     };
     let mut changed = BTreeMap::new();
     for old in earlier {
-        for path in old.entries().iter().chain(current.entries()).map(|entry| &*entry.path) {
+        for path in old
+            .entries()
+            .iter()
+            .chain(current.entries())
+            .map(|entry| &*entry.path)
+        {
             let states =
                 [&**old, current].map(|it| it.get(path).map_or(FileState::Absent, state_of));
             if states[0] == states[1] || states.contains(&FileState::Directory) {
                 continue;
             }
-            let is_written =
-                written.states_at(&TracedPath::new(path)).any(|(_, state)| *state == states[1]);
+            let is_written = written
+                .states_at(&TracedPath::new(path))
+                .any(|(_, state)| *state == states[1]);
             if !is_written && !pipelines.contains(path) && !appeared_during_run(path) {
                 changed.entry(path).or_insert(states);
             }
@@ -404,7 +467,10 @@ fn changed_files(
     };
     let mut files: Vec<_> = changed
         .into_iter()
-        .map(|(path, states)| Difference { name: display_path(path), values: states.map(describe) })
+        .map(|(path, states)| Difference {
+            name: display_path(path),
+            values: states.map(describe),
+        })
         .collect();
     files.sort_by_key(|file| file.values.each_ref().map(Option::is_none));
     files
@@ -416,7 +482,11 @@ pub(super) fn changed_parameters(
 ) -> BTreeSet<Arc<str>> {
     let differs =
         |name: &&Arc<str>| old.get(*name).map(data::identity) != new.get(*name).map(data::identity);
-    old.keys().chain(new.keys()).filter(differs).cloned().collect()
+    old.keys()
+        .chain(new.keys())
+        .filter(differs)
+        .cloned()
+        .collect()
 }
 
 /// Compares the items that a map has with the parameters of two runs. If they cannot be computed,
@@ -435,7 +505,9 @@ fn item_edit(
             result => Ok(result.ok()),
         }
     };
-    let Some(old) = hashes(old)? else { return Ok(None) };
+    let Some(old) = hashes(old)? else {
+        return Ok(None);
+    };
     Ok(hashes(new)?.map(|new| ListEdit::between(&old, &new)))
 }
 

@@ -58,20 +58,33 @@ pub fn retry(
             &next.plan.findings.written,
         )?;
     }
-    let import =
-        ImportedSteps { generation: next.generation, steps: next.plan.steps.encode_steps() };
-    match backend.start(RunLaunch { submission: next.submission, import: Some(import) }, mode) {
+    let import = ImportedSteps {
+        generation: next.generation,
+        steps: next.plan.steps.encode_steps(),
+    };
+    match backend.start(
+        RunLaunch {
+            submission: next.submission,
+            import: Some(import),
+        },
+        mode,
+    ) {
         Ok(started) => {
             if has_callers_pipeline && let Some(tree) = backend.working_tree() {
                 warnings.extend(tree.make_own(&run).err().map(|error| error.to_string()));
             }
             warnings.extend(started.warnings);
-            Ok(StartedRun { plan: Some(summary), warnings, ..started })
+            Ok(StartedRun {
+                plan: Some(summary),
+                warnings,
+                ..started
+            })
         }
-        Err(error) if error.code == Code::RunIdTaken => {
-            Err(Error::new(Code::StillRunning, format!("{run} is already being retried"))
-                .with_help(format!("dagmar wait {run}")))
-        }
+        Err(error) if error.code == Code::RunIdTaken => Err(Error::new(
+            Code::StillRunning,
+            format!("{run} is already being retried"),
+        )
+        .with_help(format!("dagmar wait {run}"))),
         Err(error) => Err(error),
     }
 }
@@ -98,15 +111,24 @@ impl NextGeneration {
         archive: &Archive,
         request: RetryRequest,
     ) -> Result<Self, Error> {
-        let RetryRequest { request, run, selection, mark, source, keep_successful, submitter } =
-            request;
+        let RetryRequest {
+            request,
+            run,
+            selection,
+            mark,
+            source,
+            keep_successful,
+            submitter,
+        } = request;
         let record = &archive.manifest.record;
         reproduce::check_not_reproduction(record)?;
         let is_original = matches!(source, RetrySource::Original);
         let mut deployment = next_deployment(record, &source)?;
         let (mut submission, scope) = match source {
             RetrySource::Latest(_) => {
-                let recorded = deployment.as_ref().ok_or_else(|| not_deployed_error(&run))?;
+                let recorded = deployment
+                    .as_ref()
+                    .ok_or_else(|| not_deployed_error(&run))?;
                 let latest = backend.latest_version(record, recorded)?;
                 deployment.clone_from(&latest.context.deployment);
                 let keeps_results = keep_successful || selection.named().is_some();
@@ -128,7 +150,11 @@ impl NextGeneration {
                 (recorded, InvalidationScope::Definitions)
             }
         };
-        (submission.request, submission.run, submission.is_id_generated) = (request, run, false);
+        (
+            submission.request,
+            submission.run,
+            submission.is_id_generated,
+        ) = (request, run, false);
         submission.tag.clone_from(&record.tag);
         submission.context.submitter = submitter;
         submission.context.rerun_steps = selection.named().into_iter().flatten().cloned().collect();
@@ -136,8 +162,10 @@ impl NextGeneration {
         check_same_partition(&submission.context, record)?;
         inherit(&mut submission.context, record);
 
-        let (recorded, mut graph) =
-            (archive.run_log()?.decode_graph()?, submission.decode_graph()?);
+        let (recorded, mut graph) = (
+            archive.run_log()?.decode_graph()?,
+            submission.decode_graph()?,
+        );
         if recorded.sections.len() > graph.sections.len() {
             // Keeps the sections that steps have written, and with them their results.
             let extended = recorded.with_descriptions_of(&graph);
@@ -177,11 +205,18 @@ impl NextGeneration {
             tree.check_restore(archive, &submission, &plan.steps, &plan.findings.written)?;
         }
         let generation = record.generation + 1;
-        Ok(NextGeneration { generation, submission, plan })
+        Ok(NextGeneration {
+            generation,
+            submission,
+            plan,
+        })
     }
 
     fn describe(&self, listing: Listing) -> v1::RunPlan {
-        v1::RunPlan { generation: self.generation, ..plan::describe(&self.plan, listing) }
+        v1::RunPlan {
+            generation: self.generation,
+            ..plan::describe(&self.plan, listing)
+        }
     }
 }
 
@@ -190,45 +225,71 @@ fn next_deployment(
     record: &RunRecord,
     source: &RetrySource,
 ) -> Result<Option<RunDeployment>, Error> {
-    let Some(recorded) = record.context.deployment.clone() else { return Ok(None) };
+    let Some(recorded) = record.context.deployment.clone() else {
+        return Ok(None);
+    };
     let due = match source {
         RetrySource::Current(_) => {
             let run = &record.run_id;
-            let message = format!("{run} can only run deployed versions of {}", recorded.pipeline);
-            return Err(Error::new(Code::Usage, message)
-                .with_help(format!("dagmar retry {run} --latest    after a `dagmar deploy`")));
+            let message = format!(
+                "{run} can only run deployed versions of {}",
+                recorded.pipeline
+            );
+            return Err(Error::new(Code::Usage, message).with_help(format!(
+                "dagmar retry {run} --latest    after a `dagmar deploy`"
+            )));
         }
         RetrySource::Latest(due) => *due,
         RetrySource::Recorded | RetrySource::Original => None,
     };
     let (ticket, backfill) = due.map(|due| (due.ticket, due.backfill)).unzip();
-    Ok(Some(RunDeployment { ticket, backfill, ..recorded }))
+    Ok(Some(RunDeployment {
+        ticket,
+        backfill,
+        ..recorded
+    }))
 }
 
 fn not_deployed_error(run: &RunId) -> Error {
-    Error::new(Code::Usage, format!("{run} is not a run of a deployed pipeline"))
-        .with_help(format!("dagmar retry {run}    without --latest"))
+    Error::new(
+        Code::Usage,
+        format!("{run} is not a run of a deployed pipeline"),
+    )
+    .with_help(format!("dagmar retry {run}    without --latest"))
 }
 
 /// The results that a retry keeps were computed for the run's partition.
 fn check_same_partition(next: &RunContext, record: &RunRecord) -> Result<(), Error> {
-    let Some(partition) = &record.context.partition else { return Ok(()) };
-    if next.partition.as_ref().is_some_and(|next| next.key == partition.key) {
+    let Some(partition) = &record.context.partition else {
+        return Ok(());
+    };
+    if next
+        .partition
+        .as_ref()
+        .is_some_and(|next| next.key == partition.key)
+    {
         return Ok(());
     }
     let (run, key) = (&record.run_id, &partition.key);
     let message = format!("{run} is for {key}, and a retry cannot change its partition");
     Err(Error::new(Code::Usage, message)
-        .with_help(format!("dagmar run --from {run} -p NAME=VALUE    runs another partition"))
-        .with_help(format!("dagmar retry {run} --original    retries the recorded pipeline")))
+        .with_help(format!(
+            "dagmar run --from {run} -p NAME=VALUE    runs another partition"
+        ))
+        .with_help(format!(
+            "dagmar retry {run} --original    retries the recorded pipeline"
+        )))
 }
 
 /// Sets what the next generation records about the earlier ones, whatever the client has sent.
 fn inherit(next: &mut RunContext, record: &RunRecord) {
     let last = &record.context;
     let is_first = record.generation == 0;
-    next.first_submit_time =
-        if is_first { Some(record.submitted_at) } else { last.first_submit_time };
+    next.first_submit_time = if is_first {
+        Some(record.submitted_at)
+    } else {
+        last.first_submit_time
+    };
     next.first_submitter = last.owner().cloned();
     next.other_initiators = last.initiators().into_iter().collect();
     next.scheduled_time = last.scheduled_time;
@@ -243,14 +304,20 @@ fn retry_live_steps(backend: &impl RunBackend, request: RetryRequest) -> Result<
     if request.mark.is_some() {
         return Err(not_ended_error(run).with_detail("steps of a live run cannot be marked"));
     }
-    if matches!(request.source, RetrySource::Current(_) | RetrySource::Latest(_)) {
+    if matches!(
+        request.source,
+        RetrySource::Current(_) | RetrySource::Latest(_)
+    ) {
         return Err(not_ended_error(run).with_detail("a live run cannot change its pipeline"));
     }
     backend.with_run(run, |access| {
         if let Some(tree) = backend.working_tree() {
             tree.check_live_retry(access.run_log(run)?, &request.selection)?;
         }
-        let by = request.submitter.as_ref().map(|submitter| submitter.name.as_str());
+        let by = request
+            .submitter
+            .as_ref()
+            .map(|submitter| submitter.name.as_str());
         access.retry_steps(run, request.request, request.selection.clone(), by)
     })?;
     Ok(StartedRun::detached(request.run))
@@ -272,7 +339,9 @@ pub fn end_paused(
         changes.iter().for_each(drop);
         Ok(())
     })?;
-    backend.archive_if_ended(run)?.ok_or_else(|| not_ended_error(run))
+    backend
+        .archive_if_ended(run)?
+        .ok_or_else(|| not_ended_error(run))
 }
 
 /// The archive that a paused run would leave if it ended now. Fails for any other live run.
@@ -288,11 +357,16 @@ fn draft_of_paused(backend: &impl RunBackend, run: &RunId) -> Result<Archive, Er
     let draft = Archive::draft(backend.history()?, run_log)?;
     for entry in draft.entries() {
         if let RunLogEntry::Node(node) = entry?
-            && node.attempts.last().is_some_and(|last| last.status == AttemptStatus::Running)
+            && node
+                .attempts
+                .last()
+                .is_some_and(|last| last.status == AttemptStatus::Running)
         {
             let message = format!("{run}/{} is still running", format_step_path(&node.path));
             return Err(Error::new(Code::StillRunning, message)
-                .with_help(format!("dagmar why {run}    shows which steps are still running"))
+                .with_help(format!(
+                    "dagmar why {run}    shows which steps are still running"
+                ))
                 .with_help(format!("dagmar cancel {run}    cancels the run now")));
         }
     }

@@ -64,8 +64,9 @@ pub fn build(archive: &Archive, mut planner: RetryPlanner<'_>) -> Result<RetryPl
     for entry in archive.entries() {
         planner.push(&entry?);
     }
-    let mut plan =
-        planner.finish().map_err(|error| retry_error(&archive.manifest.record, error))?;
+    let mut plan = planner
+        .finish()
+        .map_err(|error| retry_error(&archive.manifest.record, error))?;
     for entry in archive.entries() {
         plan.push(entry?).map_err(internal_error)?;
     }
@@ -86,9 +87,20 @@ pub(super) fn marked_steps(
     request: Option<MarkSucceeded>,
     next: &Submission,
 ) -> Result<MarkedSteps, Error> {
-    let Some(request) = request else { return Ok(MarkedSteps::default()) };
-    let user = next.context.submitter.clone().unwrap_or_else(user::submitter).name;
-    let mark = SuccessMark { user, reason: request.reason.clone(), marked_at: clock::wall() };
+    let Some(request) = request else {
+        return Ok(MarkedSteps::default());
+    };
+    let user = next
+        .context
+        .submitter
+        .clone()
+        .unwrap_or_else(user::submitter)
+        .name;
+    let mark = SuccessMark {
+        user,
+        reason: request.reason.clone(),
+        marked_at: clock::wall(),
+    };
     MarkedSteps::new(graph, &request, &mark).map_err(|error| mark_error(&next.run, &error))
 }
 
@@ -104,7 +116,9 @@ fn mark_error(run: &RunId, error: &MarkError) -> Error {
             format!("dagmar retry {run} --dry-run    shows what runs again")
         }
         MarkError::MissingOutputs { names, .. } => {
-            names.iter().fold("add".to_owned(), |help, name| format!("{help} -p {name}=VALUE"))
+            names.iter().fold("add".to_owned(), |help, name| {
+                format!("{help} -p {name}=VALUE")
+            })
         }
         MarkError::UnknownOutput { .. } | MarkError::WrongType { .. } => {
             "with --mark-succeeded, -p sets the values in the step's `returns`".to_owned()
@@ -118,7 +132,8 @@ fn mark_error(run: &RunId, error: &MarkError) -> Error {
 
 /// The steps of a plan for a cluster that does not have the run's archives.
 pub fn transferred(plan: &RetryPlan, generation: u32) -> Result<TransferredSteps, Error> {
-    plan.to_transferred_steps(generation).map_err(internal_error)
+    plan.to_transferred_steps(generation)
+        .map_err(internal_error)
 }
 
 fn internal_error(error: ArchiveDecodeError) -> Error {
@@ -126,11 +141,20 @@ fn internal_error(error: ArchiveDecodeError) -> Error {
 }
 
 pub(crate) fn describe(plan: &ReusePlan, listing: Listing) -> v1::RunPlan {
-    let ReusePlan { steps: plan, findings } = plan;
-    let kept: Vec<_> = plan.tasks().filter(|task| task.reused > 0).map(|task| task.path).collect();
+    let ReusePlan {
+        steps: plan,
+        findings,
+    } = plan;
+    let kept: Vec<_> = plan
+        .tasks()
+        .filter(|task| task.reused > 0)
+        .map(|task| task.path)
+        .collect();
     let files = &findings.changed_files;
     let is_notable = |task: &TaskPlan| task.action != TaskAction::Skip && !task.reasons.is_empty();
-    let mut tasks = plan.tasks().filter(|task| listing == Listing::All || is_notable(task));
+    let mut tasks = plan
+        .tasks()
+        .filter(|task| listing == Listing::All || is_notable(task));
     let planned = tasks.by_ref().take(listing.limit());
     let steps = planned.map(|task| planned_step(task, findings)).collect();
     let omitted_step_count = tasks.count() as u64;
@@ -138,10 +162,17 @@ pub(crate) fn describe(plan: &ReusePlan, listing: Listing) -> v1::RunPlan {
         reused_count: plan.reused_count(),
         steps,
         omitted_step_count,
-        changed_files: files.iter().take(LISTED_FILES_MAX).cloned().map(diff::to_message).collect(),
+        changed_files: files
+            .iter()
+            .take(LISTED_FILES_MAX)
+            .cloned()
+            .map(diff::to_message)
+            .collect(),
         omitted_file_count: files.len().saturating_sub(LISTED_FILES_MAX) as u64,
-        untraced_task_count: kept.iter().filter(|it| findings.untraced.contains(*it)).count()
-            as u64,
+        untraced_task_count: kept
+            .iter()
+            .filter(|it| findings.untraced.contains(*it))
+            .count() as u64,
         unchecked_input: kept
             .iter()
             .find_map(|it| findings.unchecked.get(it))
@@ -151,7 +182,13 @@ pub(crate) fn describe(plan: &ReusePlan, listing: Listing) -> v1::RunPlan {
 }
 
 fn planned_step(task: TaskPlan, findings: &Findings) -> v1::PlannedStep {
-    let TaskPlan { path, action, reused, rerun, reasons } = task;
+    let TaskPlan {
+        path,
+        action,
+        reused,
+        rerun,
+        reasons,
+    } = task;
     if action == TaskAction::Reuse && findings.unchecked_secrets.contains(&path) {
         return v1::PlannedStep {
             path: format_step_path(&path),
@@ -183,22 +220,44 @@ pub fn check_results_exist(
     plan: &RetryPlan,
 ) -> Result<(), Error> {
     let find_missing = |digests: &[Digest]| blobs::missing(backend, digests);
-    let find = || find_lost(backend, plan.stored_results(), CHECKED_BLOBS_MAX, &find_missing);
+    let find = || {
+        find_lost(
+            backend,
+            plan.stored_results(),
+            CHECKED_BLOBS_MAX,
+            &find_missing,
+        )
+    };
     // Reading a corrupt blob removes it, so a second search names the result that has lost it.
-    let lost =
-        find().or_else(|error| if error.code == Code::Damaged { find() } else { Err(error) })?;
-    let results: BTreeSet<_> = lost.into_iter().map(|it| (&*it.step, result_name(it))).collect();
+    let lost = find().or_else(|error| {
+        if error.code == Code::Damaged {
+            find()
+        } else {
+            Err(error)
+        }
+    })?;
+    let results: BTreeSet<_> = lost
+        .into_iter()
+        .map(|it| (&*it.step, result_name(it)))
+        .collect();
     if results.is_empty() {
         return Ok(());
     }
     let describe = |(step, name): &(&str, String)| format!("{name} of {}", format_step_path(step));
-    let mut listed: Vec<String> = results.iter().take(LISTED_RESULTS_MAX).map(describe).collect();
+    let mut listed: Vec<String> = results
+        .iter()
+        .take(LISTED_RESULTS_MAX)
+        .map(describe)
+        .collect();
     if results.len() > LISTED_RESULTS_MAX {
         listed.push(format!("{} more", results.len() - LISTED_RESULTS_MAX));
     }
-    let steps = results.iter().map(|(path, _)| path.split('.').next().unwrap_or(path));
-    let flags: BTreeSet<_> =
-        steps.map(|step| format!(" --step {}", shell_quote(&format_step_path(step)))).collect();
+    let steps = results
+        .iter()
+        .map(|(path, _)| path.split('.').next().unwrap_or(path));
+    let flags: BTreeSet<_> = steps
+        .map(|step| format!(" --step {}", shell_quote(&format_step_path(step))))
+        .collect();
     let flags: String = flags.into_iter().collect();
     let message = format!("results of {run} are missing: {}", listed.join(", "));
     Err(Error::new(Code::FilesMissing, message)
@@ -206,7 +265,9 @@ pub fn check_results_exist(
         .with_help(format!(
             "dagmar export {run}    on the original machine, then import the file here"
         ))
-        .with_help(format!("dagmar retry {run}{flags}    recreates the results")))
+        .with_help(format!(
+            "dagmar retry {run}{flags}    recreates the results"
+        )))
 }
 
 /// Follows the references of results.
@@ -214,7 +275,9 @@ pub fn follow_results(
     references: &mut References<'_>,
     results: &[StoredResult],
 ) -> Result<(), Error> {
-    results.iter().try_for_each(|result| references.value(&result.key, &result.value))
+    results
+        .iter()
+        .try_for_each(|result| references.value(&result.key, &result.value))
 }
 
 /// The results that need a missing blob. At most `blobs_max` blobs are looked for.
@@ -270,7 +333,12 @@ pub(crate) fn steps_with_lost_results(
     })?;
     let lost = find_lost(source, &results, usize::MAX, find_missing)?
         .into_iter()
-        .map(|result| (result.step.clone(), PlanReason::ResultMissing(result_name(result))));
+        .map(|result| {
+            (
+                result.step.clone(),
+                PlanReason::ResultMissing(result_name(result)),
+            )
+        });
     Ok(lost.collect())
 }
 
@@ -280,8 +348,13 @@ pub fn lost_results(
     source: &dyn BlobSource,
     is_lost: &dyn Fn(Digest) -> bool,
 ) -> Vec<String> {
-    let find_missing =
-        |blobs: &[Digest]| Ok(blobs.iter().copied().filter(|blob| is_lost(*blob)).collect());
+    let find_missing = |blobs: &[Digest]| {
+        Ok(blobs
+            .iter()
+            .copied()
+            .filter(|blob| is_lost(*blob))
+            .collect())
+    };
     // The lines only add detail to another error.
     let lost = steps_with_lost_results(archive, source, &find_missing).unwrap_or_default();
     lost.iter()
@@ -291,17 +364,28 @@ pub fn lost_results(
 }
 
 pub(super) fn outdated_error(run: &RunId, step: &OutdatedStep) -> Error {
-    let OutdatedStep { path, reasons, root_cause } = step;
+    let OutdatedStep {
+        path,
+        reasons,
+        root_cause,
+    } = step;
     let mut reasons = PlanReason::join(reasons);
     if let Some((step, causes)) = root_cause {
-        reasons += &format!(" ({}: {})", format_step_path(step), PlanReason::join(causes));
+        reasons += &format!(
+            " ({}: {})",
+            format_step_path(step),
+            PlanReason::join(causes)
+        );
     }
     let path = format_step_path(path);
     let message = format!("retrying {run} would rerun {path}, which must not run twice");
     Error::new(Code::NothingToRetry, message)
         .with_detail("the step has `idempotent: false`, and has succeeded")
         .with_detail(format!("its result is out of date: {}", sanitize(&reasons)))
-        .with_help(format!("add --step {} to rerun it anyway", shell_quote(&path)))
+        .with_help(format!(
+            "add --step {} to rerun it anyway",
+            shell_quote(&path)
+        ))
         .with_help("add --keep-successful to keep its result")
 }
 
@@ -337,7 +421,10 @@ pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {
                 .with_detail(
                     "the step has `idempotent: false`, and its enclosing step would restart",
                 )
-                .with_help(format!("add --step {} to rerun it anyway", shell_quote(&outermost)))
+                .with_help(format!(
+                    "add --step {} to rerun it anyway",
+                    shell_quote(&outermost)
+                ))
                 .with_help("add --keep-successful to ignore changed inputs of successful steps")
         }
         RetryError::NothingToRun if record.status == RunStatus::Succeeded => {
@@ -352,13 +439,14 @@ pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {
                 .with_help(select)
                 .with_help(format!("dagmar run --from {run}    starts a new run"))
         }
-        RetryError::NothingToRun => {
-            Error::new(Code::NothingToRetry, format!("no step of {run} would run again"))
-                .with_detail(
-                    "either the run reached `fail` without a failed step, or a non-idempotent \
+        RetryError::NothingToRun => Error::new(
+            Code::NothingToRetry,
+            format!("no step of {run} would run again"),
+        )
+        .with_detail(
+            "either the run reached `fail` without a failed step, or a non-idempotent \
                      step may have run",
-                )
-                .with_help(select)
-        }
+        )
+        .with_help(select),
     }
 }

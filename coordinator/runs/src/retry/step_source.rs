@@ -37,14 +37,16 @@ pub(super) fn has_changed(task: &Task, snapshots: [&Tree; 2], blobs: &dyn BlobSo
         let bytes = (file.size <= SOURCE_BYTES_MAX).then(|| ContentReader::new(blobs).read(file));
         definition(&bytes?.ok()?, top_level)
     };
-    module_files(snapshots[0], &directory, module).iter().any(|path| {
-        match snapshots.map(|snapshot| snapshot.resolve_file(path)) {
-            [Some(old), Some(new)] => {
-                old.hash != new.hash && read(old).is_none_or(|old| Some(old) != read(new))
-            }
-            _ => true,
-        }
-    })
+    module_files(snapshots[0], &directory, module)
+        .iter()
+        .any(
+            |path| match snapshots.map(|snapshot| snapshot.resolve_file(path)) {
+                [Some(old), Some(new)] => {
+                    old.hash != new.hash && read(old).is_none_or(|old| Some(old) != read(new))
+                }
+                _ => true,
+            },
+        )
 }
 
 /// The file of a module in the step's directory. If there is none, `sys.path` decides, so every
@@ -57,5 +59,8 @@ pub(crate) fn module_files(snapshot: &Tree, directory: &Path, module: &str) -> V
         return vec![path];
     }
     let paths = snapshot.files().map(|(path, _)| path);
-    paths.filter(|path| names.iter().any(|name| path.ends_with(name))).map(Into::into).collect()
+    paths
+        .filter(|path| names.iter().any(|name| path.ends_with(name)))
+        .map(Into::into)
+        .collect()
 }

@@ -36,7 +36,12 @@ impl<'a> CurrentFiles<'a> {
         snapshot: Option<&'a Tree>,
         live: Option<LiveFiles<'a>>,
     ) -> Self {
-        CurrentFiles { blobs, snapshot, live, states: RefCell::default() }
+        CurrentFiles {
+            blobs,
+            snapshot,
+            live,
+            states: RefCell::default(),
+        }
     }
 
     fn snapshot_for(&self, path: &TracedPath) -> Option<&'a Tree> {
@@ -50,7 +55,10 @@ impl FileView for CurrentFiles<'_> {
             return Some(state_in(snapshot, path.as_path()));
         }
         let (live, mut states) = (self.live?, self.states.borrow_mut());
-        states.entry(path.clone()).or_insert_with(|| live.state(path)).clone()
+        states
+            .entry(path.clone())
+            .or_insert_with(|| live.state(path))
+            .clone()
     }
 
     fn list(&self, path: &TracedPath) -> Option<Vec<EntryName>> {
@@ -80,7 +88,10 @@ fn list_in(snapshot: &Tree, directory: &Path) -> Vec<EntryName> {
     let names = snapshot.below(directory).iter().filter_map(|entry| {
         let mut names = entry.path.strip_prefix(directory).ok()?.iter();
         let name = names.next()?;
-        Some(EntryName::new(name, names.next().is_some() || entry.kind == EntryKind::EmptyDir))
+        Some(EntryName::new(
+            name,
+            names.next().is_some() || entry.kind == EntryKind::EmptyDir,
+        ))
     });
     let mut names = Vec::from_iter(names);
     names.sort_unstable();
@@ -125,7 +136,13 @@ impl<'a> TraceCheck<'a> {
         written: &'a WrittenFiles,
         salt: Option<Salt>,
     ) -> Self {
-        TraceCheck { blobs, files, written, salt, shared: HashMap::new() }
+        TraceCheck {
+            blobs,
+            files,
+            written,
+            salt,
+            shared: HashMap::new(),
+        }
     }
 
     pub fn compare(
@@ -137,14 +154,20 @@ impl<'a> TraceCheck<'a> {
             code: &trace.code,
             files: self.files,
             written: self.written,
-            salt: self.salt.as_ref().filter(|salt| salt.id() == trace.key.salt),
+            salt: self
+                .salt
+                .as_ref()
+                .filter(|salt| salt.id() == trace.key.salt),
             attempt,
         };
         // On a disk, the step's own write has replaced what it read.
         let is_overwritten = |input: &&Input| {
             self.files.snapshot_for(&input.path).is_none()
                 && !matches!(input.observed, Observation::Listing(_))
-                && trace.writes.binary_search_by(|write| write.path.cmp(&input.path)).is_ok()
+                && trace
+                    .writes
+                    .binary_search_by(|write| write.path.cmp(&input.path))
+                    .is_ok()
         };
         let mut comparison =
             check.compare_all(trace.inputs.iter().filter(|it| !is_overwritten(it)));
@@ -194,13 +217,24 @@ impl InputCheck<'_> {
             self.written.states_at(path).next().is_some() || self.is_beside_snapshots(path)
         };
         let mut listing = listing.clone();
-        let names =
-            self.files.list(path).into_iter().flatten().chain(listing.names.iter().cloned());
-        listing.ignored.extend(names.filter(|name| is_from_run(&path.join(name))));
+        let names = self
+            .files
+            .list(path)
+            .into_iter()
+            .flatten()
+            .chain(listing.names.iter().cloned());
+        listing
+            .ignored
+            .extend(names.filter(|name| is_from_run(&path.join(name))));
         listing.ignored.sort_unstable();
-        listing.names.retain(|name| listing.ignored.binary_search(name).is_err());
+        listing
+            .names
+            .retain(|name| listing.ignored.binary_search(name).is_err());
         listing.may_be_absent |= is_from_run(path);
-        let input = Input { path: path.clone(), observed: Observation::Listing(listing) };
+        let input = Input {
+            path: path.clone(),
+            observed: Observation::Listing(listing),
+        };
         Comparison::of([&input], self.files, self.salt)
     }
 
@@ -213,7 +247,9 @@ impl InputCheck<'_> {
 
     /// Whether an earlier step wrote what this one saw in the project.
     fn is_provided(&self, input: &Input) -> bool {
-        let TracedAttempt { step, started_at, .. } = self.attempt;
+        let TracedAttempt {
+            step, started_at, ..
+        } = self.attempt;
         let mut states = self.written.states_at(&input.path);
         input.path.is_in_project()
             && states.any(|(write, state)| {
@@ -225,8 +261,14 @@ impl InputCheck<'_> {
 
     /// Whether a path on a disk is as a step left it that ended after this one started.
     fn was_written_later(&self, path: &TracedPath) -> bool {
-        let on_disk = self.files.snapshot_for(path).is_none().then(|| self.files.state(path));
-        let Some(current) = on_disk.flatten() else { return false };
+        let on_disk = self
+            .files
+            .snapshot_for(path)
+            .is_none()
+            .then(|| self.files.state(path));
+        let Some(current) = on_disk.flatten() else {
+            return false;
+        };
         self.written.states_at(path).any(|(write, state)| {
             *write.period.end() >= self.attempt.started_at
                 && state.matches(&current, self.salt) == Some(true)
@@ -245,7 +287,15 @@ mod tests {
     fn snapshot(files: &[(&str, &str)]) -> Tree {
         let entries = files.iter().map(|(path, text)| {
             let (hash, location) = (Digest::of(text.as_bytes()), FileLocation::Blob);
-            Entry::file(*path, FileContent { hash, size: 1, is_executable: false, location })
+            Entry::file(
+                *path,
+                FileContent {
+                    hash,
+                    size: 1,
+                    is_executable: false,
+                    location,
+                },
+            )
         });
         Tree::new(entries.collect()).unwrap()
     }
@@ -255,7 +305,10 @@ mod tests {
         let old = snapshot(&[("data/a", "1"), ("data/sub/b", "2"), ("run.sh", "3")]);
         let seen = snapshot(&[("data/a", "1"), ("data/artifact", "4"), ("data/sub/b", "2")]);
         let read = |path: &str| Observation::State(state_in(&seen, Path::new(path)));
-        let listing = Listing { names: list_in(&seen, Path::new("data")), ..Listing::default() };
+        let listing = Listing {
+            names: list_in(&seen, Path::new("data")),
+            ..Listing::default()
+        };
         let inputs = [
             ("/", Observation::State(FileState::Absent)),
             ("data", Observation::Listing(listing)),
@@ -263,22 +316,50 @@ mod tests {
             ("data/artifact", read("data/artifact")),
             ("local.cfg", read("local.cfg")),
         ];
-        let inputs = inputs.map(|(path, observed)| Input { path: TracedPath::new(path), observed });
-        let trace = Trace { inputs: inputs.into(), ..Trace::default() };
-        let compare = |new: &Tree| {
-            let (files, written) =
-                (CurrentFiles::new(&NoBlobs, Some(new), None), WrittenFiles::default());
-            let attempt =
-                TracedAttempt { step: "a", started_at: WallTime(1), snapshot: Some(&old) };
-            let comparison =
-                TraceCheck::new(&NoBlobs, &files, &written, None).compare(&trace, attempt).unwrap();
-            assert_eq!(comparison.unknown, Some(TracedPath::new("/")));
-            comparison.changes.iter().map(ToString::to_string).collect::<Vec<_>>()
+        let inputs = inputs.map(|(path, observed)| Input {
+            path: TracedPath::new(path),
+            observed,
+        });
+        let trace = Trace {
+            inputs: inputs.into(),
+            ..Trace::default()
         };
-        assert_eq!(compare(&snapshot(&[("data/a", "1"), ("data/sub/c", "5")])), [""; 0]);
+        let compare = |new: &Tree| {
+            let (files, written) = (
+                CurrentFiles::new(&NoBlobs, Some(new), None),
+                WrittenFiles::default(),
+            );
+            let attempt = TracedAttempt {
+                step: "a",
+                started_at: WallTime(1),
+                snapshot: Some(&old),
+            };
+            let comparison = TraceCheck::new(&NoBlobs, &files, &written, None)
+                .compare(&trace, attempt)
+                .unwrap();
+            assert_eq!(comparison.unknown, Some(TracedPath::new("/")));
+            comparison
+                .changes
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(
-            compare(&snapshot(&[("data/a", "9"), ("data/new", "5"), ("local.cfg", "6")])),
-            ["data/new was added", "data/sub was removed", "data/a changed", "local.cfg was added"]
+            compare(&snapshot(&[("data/a", "1"), ("data/sub/c", "5")])),
+            [""; 0]
+        );
+        assert_eq!(
+            compare(&snapshot(&[
+                ("data/a", "9"),
+                ("data/new", "5"),
+                ("local.cfg", "6")
+            ])),
+            [
+                "data/new was added",
+                "data/sub was removed",
+                "data/a changed",
+                "local.cfg was added"
+            ]
         );
     }
 }

@@ -71,14 +71,22 @@ impl WrittenFiles {
     }
 
     fn add_traced(&mut self, step: &NodeRecord, blobs: &dyn BlobSource) -> Result<(), Error> {
-        let Some(trace) = load_trace(step, blobs)? else { return Ok(()) };
+        let Some(trace) = load_trace(step, blobs)? else {
+            return Ok(());
+        };
         let stored = if_available(trace.load_written_files(blobs))?.unwrap_or_default();
         for write in trace.writes {
-            let origin = if trace.doubts.contains(&Doubt::ModifiedInput(write.path.clone())) {
+            let origin = if trace
+                .doubts
+                .contains(&Doubt::ModifiedInput(write.path.clone()))
+            {
                 WriteOrigin::Update
             } else {
                 let stored = stored.get(write.path.as_path()).cloned();
-                WriteOrigin::Traced { mode: write.mode, stored }
+                WriteOrigin::Traced {
+                    mode: write.mode,
+                    stored,
+                }
             };
             self.add(step, write.path, write.state, origin);
         }
@@ -98,8 +106,19 @@ impl WrittenFiles {
         let directory: Arc<Path> = task.map(working_directory).unwrap_or_default().into();
         let tree = if_available(tree::overlay(blobs, &artifacts, Path::new("")))?;
         for entry in tree.unwrap_or_default().into_entries() {
-            let (path, state) = (TracedPath::new(directory.join(&entry.path)), state_of(&entry));
-            self.add(step, path, state, WriteOrigin::Put { directory: directory.clone(), entry });
+            let (path, state) = (
+                TracedPath::new(directory.join(&entry.path)),
+                state_of(&entry),
+            );
+            self.add(
+                step,
+                path,
+                state,
+                WriteOrigin::Put {
+                    directory: directory.clone(),
+                    entry,
+                },
+            );
         }
         Ok(())
     }
@@ -127,9 +146,16 @@ impl WrittenFiles {
         let inside = following.take_while(|(other, _)| other.as_path().starts_with(path.as_path()));
         inside.flat_map(move |(other, writes)| {
             let is_exact = other == path;
-            writes
-                .iter()
-                .map(move |it| (it, if is_exact { &it.state } else { &FileState::Directory }))
+            writes.iter().map(move |it| {
+                (
+                    it,
+                    if is_exact {
+                        &it.state
+                    } else {
+                        &FileState::Directory
+                    },
+                )
+            })
         })
     }
 
@@ -140,7 +166,9 @@ impl WrittenFiles {
     ) -> Vec<(&TracedPath, &FileWrite)> {
         let mut last: Vec<(&TracedPath, &FileWrite)> = Vec::new();
         for (path, writes) in &self.by_path {
-            let Some(write) = writes.iter().rfind(|write| is_selected(write)) else { continue };
+            let Some(write) = writes.iter().rfind(|write| is_selected(write)) else {
+                continue;
+            };
             // A file may have replaced a directory, or the other way round.
             if let Some((above, other)) = last.last()
                 && path.as_path().starts_with(above.as_path())
@@ -168,7 +196,10 @@ impl FileWrite {
                 stored.as_ref().is_some_and(has_content)
             }
             (WriteOrigin::Traced { .. }, state) => {
-                matches!(state, FileState::Absent | FileState::Directory | FileState::Link(_))
+                matches!(
+                    state,
+                    FileState::Absent | FileState::Directory | FileState::Link(_)
+                )
             }
             (WriteOrigin::Update, _) => false,
         }
@@ -177,14 +208,18 @@ impl FileWrite {
 
 /// When the last attempt of a step ran. A result from another run precedes all attempts.
 pub(super) fn period_of(step: &NodeRecord) -> RangeInclusive<WallTime> {
-    step.attempts.last().map_or(WallTime(0)..=WallTime(0), |last| {
-        last.started_at..=WallTime(last.started_at.0.saturating_add_unsigned(last.duration.0))
-    })
+    step.attempts
+        .last()
+        .map_or(WallTime(0)..=WallTime(0), |last| {
+            last.started_at..=WallTime(last.started_at.0.saturating_add_unsigned(last.duration.0))
+        })
 }
 
 /// The working directory of a task, relative to the project unless it is absolute.
 pub(crate) fn working_directory(task: &Task) -> PathBuf {
-    without_dots(Path::new(task.environment.working_dir.as_deref().unwrap_or_default()))
+    without_dots(Path::new(
+        task.environment.working_dir.as_deref().unwrap_or_default(),
+    ))
 }
 
 pub(crate) fn without_dots(path: &Path) -> PathBuf {
@@ -201,9 +236,11 @@ pub(crate) fn without_dots(path: &Path) -> PathBuf {
 
 pub fn state_of(entry: &Entry) -> FileState {
     match &entry.kind {
-        EntryKind::File(file) => {
-            FileState::File { hash: file.hash, size: file.size, is_executable: file.is_executable }
-        }
+        EntryKind::File(file) => FileState::File {
+            hash: file.hash,
+            size: file.size,
+            is_executable: file.is_executable,
+        },
         EntryKind::Link(target) => FileState::Link(target.as_os_str().as_bytes().to_vec()),
         EntryKind::EmptyDir => FileState::Directory,
     }

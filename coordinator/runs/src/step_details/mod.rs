@@ -40,7 +40,10 @@ pub(crate) fn get(
     blobs: &dyn BlobSource,
     request: &v1::GetStepRequest,
 ) -> Result<v1::GetStepResponse, Error> {
-    let (run, path) = (check_run_id(&request.run_id)?, parse_step_path(&request.path)?);
+    let (run, path) = (
+        check_run_id(&request.run_id)?,
+        parse_step_path(&request.path)?,
+    );
     // The row comes first, so that the graph has its step even if that has just been generated.
     let row = row_at(service, &run, &path)?;
     let run_log = service.run_log(&run)?;
@@ -64,11 +67,18 @@ pub(crate) fn get(
     };
     let (step, kind) = (record_of(row), graph.step_kind(last.section, last.node));
     response.kind = step_kind_to_wire(kind);
-    response.description =
-        graph.step_description(last.section, last.node).unwrap_or_default().to_owned();
-    let settings = step_settings(&graph, last.section, last.node).into_iter().take(SETTINGS_MAX);
+    response.description = graph
+        .step_description(last.section, last.node)
+        .unwrap_or_default()
+        .to_owned();
+    let settings = step_settings(&graph, last.section, last.node)
+        .into_iter()
+        .take(SETTINGS_MAX);
     response.settings = settings
-        .map(|(name, value)| v1::StepSetting { name, value: shorten(value, SETTING_CHARS_MAX) })
+        .map(|(name, value)| v1::StepSetting {
+            name,
+            value: shorten(value, SETTING_CHARS_MAX),
+        })
         .collect();
     let context = &run_log.record.context;
     let code = match step.attempts.last() {
@@ -77,20 +87,34 @@ pub(crate) fn get(
     };
     response.code = code.cloned();
     if let NodeKind::Task(task) = graph.section(last.section).kind(last.node) {
-        let task = TaskStep { service, blobs, graph: &graph, task: graph.task(task), step };
+        let task = TaskStep {
+            service,
+            blobs,
+            graph: &graph,
+            task: graph.task(task),
+            step,
+        };
         task.describe(run_log, &mut response)?;
     } else if kind == StepKind::Run {
-        response.child_run_id =
-            child_run::named_in(&step.reason).map(|it| it.to_string()).unwrap_or_default();
+        response.child_run_id = child_run::named_in(&step.reason)
+            .map(|it| it.to_string())
+            .unwrap_or_default();
     } else if kind == StepKind::Approval && step.has_result_without_attempt() {
-        response.approval = find_step(run_log, &path)?.approval.as_deref().map(Into::into);
+        response.approval = find_step(run_log, &path)?
+            .approval
+            .as_deref()
+            .map(Into::into);
     }
     Ok(response)
 }
 
 fn row_at(service: &dyn RunService, run: &RunId, path: &str) -> Result<Option<TimelineRow>, Error> {
-    let query =
-        TimelineQuery { path: path.to_owned(), only_self: true, limit: 1, ..Default::default() };
+    let query = TimelineQuery {
+        path: path.to_owned(),
+        only_self: true,
+        limit: 1,
+        ..Default::default()
+    };
     Ok(service.timeline(run, &query)?.rows.pop())
 }
 
@@ -101,7 +125,10 @@ fn is_frame(path: &str) -> bool {
 
 /// The paths of the frames that a path leads through or ends at, outermost first.
 fn frame_paths(path: &str) -> Vec<&str> {
-    let ends = path.match_indices('.').map(|(end, _)| end).chain([path.len()]);
+    let ends = path
+        .match_indices('.')
+        .map(|(end, _)| end)
+        .chain([path.len()]);
     ends.skip(1).step_by(2).map(|end| &path[..end]).collect()
 }
 
@@ -120,9 +147,17 @@ fn unreached_row(
     if !(is_step || is_frame(path) && graph.may_contain(path)) {
         return Ok(None);
     }
-    for (outer, key) in frame_paths(path).into_iter().rev().filter_map(|it| it.rsplit_once('.')) {
-        let Some(NodeKind::Composite(composite)) = kind_at(outer) else { return Ok(None) };
-        let Some(row) = row_at(service, run, outer)? else { continue };
+    for (outer, key) in frame_paths(path)
+        .into_iter()
+        .rev()
+        .filter_map(|it| it.rsplit_once('.'))
+    {
+        let Some(NodeKind::Composite(composite)) = kind_at(outer) else {
+            return Ok(None);
+        };
+        let Some(row) = row_at(service, run, outer)? else {
+            continue;
+        };
         let (composite, has_ended) = (graph.composite(composite), row.status.has_ended());
         let is_counted =
             row.frame_count > 0 && (composite.is_map() || composite.is_loop() && has_ended);
@@ -150,7 +185,15 @@ fn unreached_row(
 }
 
 fn record_of(row: TimelineRow) -> NodeRecord {
-    let TimelineRow { path, status, reason, attempts, outputs, frame_count, .. } = row;
+    let TimelineRow {
+        path,
+        status,
+        reason,
+        attempts,
+        outputs,
+        frame_count,
+        ..
+    } = row;
     let (end_index, exported, approval, wait_ended_at) = Default::default();
     NodeRecord {
         path,
@@ -185,7 +228,11 @@ impl TaskStep<'_> {
         response.sources = sources::of_task(self, &run_log.record, complete_trace)?;
         response.environment = self.environment(&run_log.record)?;
         response.cache = self.cache();
-        if let Some(attempt) = step.attempts.last().filter(|_| step.status == NodeStatus::Failed) {
+        if let Some(attempt) = step
+            .attempts
+            .last()
+            .filter(|_| step.status == NodeStatus::Failed)
+        {
             response.error_line = attempt.error_line().to_owned();
         }
         if step.deciding_attempt().is_some() || trace.is_some() {
@@ -198,7 +245,9 @@ impl TaskStep<'_> {
     }
 
     fn command(&self) -> String {
-        let Function::Process(command) = &self.task.function else { return String::new() };
+        let Function::Process(command) = &self.task.function else {
+            return String::new();
+        };
         match command {
             TaskCommand::Argv(argv) => {
                 Vec::from_iter(argv.iter().map(|it| shell_quote(it))).join(" ")
@@ -217,7 +266,10 @@ impl TaskStep<'_> {
             environment.python = python.version;
             environment.packages = python.packages.into_iter().take(PACKAGES_MAX).collect();
         }
-        environment.image = match (&self.task.environment.container, images::image_of(&self.step)) {
+        environment.image = match (
+            &self.task.environment.container,
+            images::image_of(&self.step),
+        ) {
             (Some(name), Some(digest)) if !name.contains('@') && !digest.contains('@') => {
                 format!("{name}@{digest}")
             }
@@ -234,7 +286,12 @@ impl TaskStep<'_> {
             Some(CacheStatus::Hit { from }) => {
                 let (run_id, step) = from.split_once('/').unwrap_or((&from, ""));
                 let (run_id, step) = (run_id.to_owned(), step.to_owned());
-                return Some(v1::CacheLookup { is_hit: true, run_id, step, reasons: Vec::new() });
+                return Some(v1::CacheLookup {
+                    is_hit: true,
+                    run_id,
+                    step,
+                    reasons: Vec::new(),
+                });
             }
             Some(miss) => {
                 let (cause, details) = miss.explain_miss();
@@ -242,7 +299,10 @@ impl TaskStep<'_> {
             }
             None => vec![CacheStatus::explain_absence(self.step.status).to_owned()],
         };
-        Some(v1::CacheLookup { reasons, ..Default::default() })
+        Some(v1::CacheLookup {
+            reasons,
+            ..Default::default()
+        })
     }
 
     /// Reduces the log of a large run to this step, and the frames whose labels select its files.
@@ -252,17 +312,33 @@ impl TaskStep<'_> {
             return Ok(run_log);
         }
         let holds_data = |name: &str| {
-            let given = step.attempts.last().and_then(|attempt| attempt.parameter(name));
-            given.or(initial_value(record, name)).is_some_and(|value| may_hold_data(name, value))
+            let given = step
+                .attempts
+                .last()
+                .and_then(|attempt| attempt.parameter(name));
+            given
+                .or(initial_value(record, name))
+                .is_some_and(|value| may_hold_data(name, value))
         };
         let mut entries = vec![RunLogEntry::Node(step.clone())];
         let composites = self.graph.composites_around(&step.path);
         for (composite, frame) in composites.into_iter().zip(frame_paths(&step.path)) {
-            if composite.items().is_some_and(|items| items.source_names().any(holds_data))
+            if composite
+                .items()
+                .is_some_and(|items| items.source_names().any(holds_data))
                 && let Some(row) = row_at(self.service, &record.run_id, frame)?
             {
-                let TimelineRow { path, label, status, .. } = row;
-                entries.push(RunLogEntry::Frame(FrameRecord { path, label, status }));
+                let TimelineRow {
+                    path,
+                    label,
+                    status,
+                    ..
+                } = row;
+                entries.push(RunLogEntry::Frame(FrameRecord {
+                    path,
+                    label,
+                    status,
+                }));
             }
         }
         run_log.entries = Box::new(entries.into_iter().map(Ok));

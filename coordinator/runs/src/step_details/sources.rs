@@ -28,11 +28,19 @@ const OPENED_FILES_MAX: usize = 20;
 
 /// `trace` must be complete.
 pub(super) fn of_task(
-    TaskStep { blobs, graph, task, step, .. }: &TaskStep<'_>,
+    TaskStep {
+        blobs,
+        graph,
+        task,
+        step,
+        ..
+    }: &TaskStep<'_>,
     record: &RunRecord,
     trace: Option<&Trace>,
 ) -> Result<Vec<v1::SourceFile>, Error> {
-    let Function::Process(command) = &task.function else { return Ok(Vec::new()) };
+    let Function::Process(command) = &task.function else {
+        return Ok(Vec::new());
+    };
     let load = |root: Option<Digest>| {
         let tree = root.map(|root| Tree::load_root(*blobs, root)).transpose();
         if_available(tree).map(|tree| tree.flatten().unwrap_or_default())
@@ -42,8 +50,13 @@ pub(super) fn of_task(
         TaskCommand::Argv(argv) => (named_paths(task, argv.iter().map(String::as_str)), None),
         TaskCommand::Script { text, .. } => (named_paths(task, [text.as_str()]), None),
         TaskCommand::Python(function) => {
-            let Some((module, name)) = function.module_and_name() else { return Ok(Vec::new()) };
-            (Vec::from_iter(module_path(task, module, &snapshot, trace)), Some(name))
+            let Some((module, name)) = function.module_and_name() else {
+                return Ok(Vec::new());
+            };
+            (
+                Vec::from_iter(module_path(task, module, &snapshot, trace)),
+                Some(name),
+            )
         }
         TaskCommand::Notebook(_) => return Ok(Vec::new()),
     };
@@ -52,21 +65,29 @@ pub(super) fn of_task(
     let credentials = CredentialPaths::of([*graph]);
     let files = paths.iter().filter_map(|path| {
         // Links are not followed, because they can lead to credential files.
-        let mut versions =
-            [&snapshot, &edited].into_iter().filter_map(|it| it.get(path)?.content());
+        let mut versions = [&snapshot, &edited]
+            .into_iter()
+            .filter_map(|it| it.get(path)?.content());
         let content = versions
             .find(|it| trace.is_none_or(|trace| read_hash(trace, path) == Some(it.hash)))?;
         (!credentials.contains(path) && !is_private_state(path)).then_some((path, content))
     });
     let mut sources = Vec::new();
     for (path, content) in files.take(OPENED_FILES_MAX) {
-        let Some(text) = read_text(*blobs, path, content)? else { continue };
+        let Some(text) = read_text(*blobs, path, content)? else {
+            continue;
+        };
         if is_credential_text(&text) || is_password_text(path, &text) {
             continue;
         }
         let line = definition.and_then(|name| definition_line(text.as_bytes(), name));
         let (line, is_truncated) = (line.unwrap_or(0) as u32, content.size > SOURCE_BYTES_MAX);
-        sources.push(v1::SourceFile { path: display_path(path), text, line, is_truncated });
+        sources.push(v1::SourceFile {
+            path: display_path(path),
+            text,
+            line,
+            is_truncated,
+        });
         if sources.len() == SOURCES_MAX {
             break;
         }
@@ -78,8 +99,9 @@ pub(super) fn of_task(
 fn named_paths<'a>(task: &Task, texts: impl IntoIterator<Item = &'a str>) -> Vec<PathBuf> {
     let is_separator = |c: char| c.is_whitespace() || ";|&<>()=`'\"".contains(c);
     // An argument of a program may be a path with spaces, or a script.
-    let words =
-        texts.into_iter().flat_map(|text| std::iter::once(text).chain(text.split(is_separator)));
+    let words = texts
+        .into_iter()
+        .flat_map(|text| std::iter::once(text).chain(text.split(is_separator)));
     let (directory, mut paths) = (working_directory(task), Vec::new());
     let mut seen = std::collections::HashSet::new();
     for word in words.filter(|word| !word.is_empty()).take(WORDS_MAX) {
@@ -105,24 +127,34 @@ fn module_path(
         return found.pop();
     }
     let variable = |name: &str| task.environment.env.iter().find(|(key, _)| key == name);
-    let search_paths = [PYTHON_PATH_VARIABLE, "PYTHONPATH"].into_iter().filter_map(variable);
+    let search_paths = [PYTHON_PATH_VARIABLE, "PYTHONPATH"]
+        .into_iter()
+        .filter_map(variable);
     let stem = module.replace('.', "/");
     let names = [format!("{stem}/__init__.py"), format!("{stem}.py")];
-    search_paths.flat_map(|(_, dirs)| dirs.split(':')).take(WORDS_MAX).find_map(|dir| {
-        let mut paths = names.iter().map(|name| without_dots(&directory.join(dir).join(name)));
-        paths.find(|path| snapshot.get(path).is_some())
-    })
+    search_paths
+        .flat_map(|(_, dirs)| dirs.split(':'))
+        .take(WORDS_MAX)
+        .find_map(|dir| {
+            let mut paths = names
+                .iter()
+                .map(|name| without_dots(&directory.join(dir).join(name)));
+            paths.find(|path| snapshot.get(path).is_some())
+        })
 }
 
 /// The hash of the content that a step has read at a path.
 fn read_hash(trace: &Trace, path: &Path) -> Option<Digest> {
     let path = TracedPath::new(path);
     let inputs = &trace.inputs[trace.inputs.partition_point(|input| input.path < path)..];
-    inputs.iter().take_while(|input| input.path == path).find_map(|input| match &input.observed {
-        Observation::Module(hash) => Some(*hash),
-        Observation::State(state) => state.hash(),
-        _ => None,
-    })
+    inputs
+        .iter()
+        .take_while(|input| input.path == path)
+        .find_map(|input| match &input.observed {
+            Observation::Module(hash) => Some(*hash),
+            Observation::State(state) => state.hash(),
+            _ => None,
+        })
 }
 
 /// The start of a file. None if it is binary or not stored.
@@ -147,7 +179,9 @@ fn read_text(
     {
         bytes.truncate(error.valid_up_to());
     }
-    Ok(String::from_utf8(bytes).ok().filter(|text| !text.contains('\0')))
+    Ok(String::from_utf8(bytes)
+        .ok()
+        .filter(|text| !text.contains('\0')))
 }
 
 #[cfg(test)]
@@ -162,17 +196,30 @@ mod tests {
         let mut task = Task::default();
         task.environment.working_dir = Some("jobs".to_owned());
         let paths = named_paths(&task, ["./a.sh --sql='../b.sql'<c|./a.sh"]);
-        assert_eq!(paths[1..], ["jobs/a.sh", "jobs/--sql", "b.sql", "jobs/c"].map(PathBuf::from));
+        assert_eq!(
+            paths[1..],
+            ["jobs/a.sh", "jobs/--sql", "b.sql", "jobs/c"].map(PathBuf::from)
+        );
     }
 
     #[test]
     fn the_search_path_decides_between_modules_of_one_name() {
         let (hash, location) = (Digest::of(b"x"), FileLocation::Blob);
-        let content = FileContent { hash, size: 1, is_executable: false, location };
+        let content = FileContent {
+            hash,
+            size: 1,
+            is_executable: false,
+            location,
+        };
         let files = ["old/steps.py", "src/steps.py"].map(|it| Entry::file(it, content.clone()));
         let (snapshot, mut task) = (Tree::new(files.into()).unwrap(), Task::default());
         assert_eq!(module_path(&task, "steps", &snapshot, None), None);
-        task.environment.env.push((PYTHON_PATH_VARIABLE.to_owned(), "lib:./src".to_owned()));
-        assert_eq!(module_path(&task, "steps", &snapshot, None), Some("src/steps.py".into()));
+        task.environment
+            .env
+            .push((PYTHON_PATH_VARIABLE.to_owned(), "lib:./src".to_owned()));
+        assert_eq!(
+            module_path(&task, "steps", &snapshot, None),
+            Some("src/steps.py".into())
+        );
     }
 }

@@ -77,9 +77,12 @@ impl CertificateAuthority {
         };
         let (pem, key_pem) = (read(&certificate)?, read(&key)?);
         let damaged = || {
-            Error::new(Code::Damaged, "cannot read the cluster's certificate authority")
-                .at(certificate.display().to_string())
-                .with_help("restore authority.pem and authority.key from a backup")
+            Error::new(
+                Code::Damaged,
+                "cannot read the cluster's certificate authority",
+            )
+            .at(certificate.display().to_string())
+            .with_help("restore authority.pem and authority.key from a backup")
         };
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| damaged())?;
         let member = CertificateClaims::from_der(&der)
@@ -88,7 +91,13 @@ impl CertificateAuthority {
         let key_pair = KeyPair::from_pem(&key_pem).map_err(|_| damaged())?;
         let tokens = TokenIssuer::new(Digest::of(key_pair.serialized_der()));
         let issuer = Issuer::from_ca_cert_der(&der, key_pair).map_err(|_| damaged())?;
-        Ok(CertificateAuthority { cluster: member.cluster, pem, certificate: der, issuer, tokens })
+        Ok(CertificateAuthority {
+            cluster: member.cluster,
+            pem,
+            certificate: der,
+            issuer,
+            tokens,
+        })
     }
 
     /// Whether a data directory contains a CA.
@@ -110,7 +119,8 @@ impl CertificateAuthority {
     }
 
     pub fn issue_join_token(&self, role: Role, token: NewToken) -> String {
-        self.tokens.issue_join_token(&authority_hash(&self.certificate), role, token)
+        self.tokens
+            .issue_join_token(&authority_hash(&self.certificate), role, token)
     }
 
     /// Signs a member's certificate and returns it in PEM.
@@ -124,17 +134,26 @@ impl CertificateAuthority {
         let certificate =
             certificate_params(holder, backdated(now), now.plus(CERTIFICATE_LIFETIME))?;
         let certificate = certificate.signed_by(&request, &self.issuer);
-        certificate.map(|signed| signed.pem()).map_err(signing_error)
+        certificate
+            .map(|signed| signed.pem())
+            .map_err(signing_error)
     }
 
     /// A new certificate for this coordinator.
     pub fn server_identity(&self, now: WallTime) -> Result<ServerIdentity, Error> {
         let key = KeyPair::generate().map_err(signing_error)?;
         let name = names::COORDINATOR.to_owned();
-        let member = MemberName { cluster: self.cluster.clone(), role: Role::Peer, name, id: None };
+        let member = MemberName {
+            cluster: self.cluster.clone(),
+            role: Role::Peer,
+            name,
+            id: None,
+        };
         let certificate =
             certificate_params(&member, backdated(now), now.plus(CERTIFICATE_LIFETIME))?;
-        let signed = certificate.signed_by(&key, &self.issuer).map_err(signing_error)?;
+        let signed = certificate
+            .signed_by(&key, &self.issuer)
+            .map_err(signing_error)?;
         let chain = vec![signed.der().clone(), self.certificate.clone()];
         let key = PrivateKeyDer::try_from(key.serialize_der());
         let key = key.map_err(|reason| Error::new(Code::Internal, reason))?;
@@ -145,15 +164,21 @@ impl CertificateAuthority {
 /// Verifies a certificate signing request, and identifies its key.
 pub(super) fn key_id(request: &[u8]) -> Result<KeyId, Error> {
     let Digest(hash) = Digest::of(verify_signing_request(request)?.der_bytes());
-    Ok(KeyId(u128::from_be_bytes(std::array::from_fn(|index| hash[index]))))
+    Ok(KeyId(u128::from_be_bytes(std::array::from_fn(|index| {
+        hash[index]
+    }))))
 }
 
 /// Creates the CA of a new cluster. The key is written before the certificate that needs it.
 fn create_ca(certificate: &Path, key: &Path) -> Result<(), Error> {
     let key_pair = KeyPair::generate().map_err(signing_error)?;
     let name = names::AUTHORITY.to_owned();
-    let member =
-        MemberName { cluster: random_hex::<ID_BYTES>()?, role: Role::Peer, name, id: None };
+    let member = MemberName {
+        cluster: random_hex::<ID_BYTES>()?,
+        role: Role::Peer,
+        name,
+        id: None,
+    };
     let now = clock::wall();
     let mut parameters = certificate_params(&member, backdated(now), now.plus(AUTHORITY_LIFETIME))?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -182,8 +207,14 @@ fn certificate_params(
     parameters.not_before = time(not_before);
     parameters.not_after = time(not_after);
     let mut subject = DistinguishedName::new();
-    subject.push(DnType::OrganizationName, format!("Dagmar cluster {}", member.cluster));
-    subject.push(DnType::CommonName, format!("{} {}", member.role, member.name));
+    subject.push(
+        DnType::OrganizationName,
+        format!("Dagmar cluster {}", member.cluster),
+    );
+    subject.push(
+        DnType::CommonName,
+        format!("{} {}", member.role, member.name),
+    );
     parameters.distinguished_name = subject;
     let uri = member.to_string().try_into().map_err(signing_error)?;
     parameters.subject_alt_names.push(SanType::URI(uri));
@@ -192,7 +223,9 @@ fn certificate_params(
     if member.role == Role::Peer {
         let name = SERVER_NAME.try_into().map_err(signing_error)?;
         parameters.subject_alt_names.push(SanType::DnsName(name));
-        parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        parameters
+            .extended_key_usages
+            .push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     parameters.use_authority_key_identifier_extension = true;
     Ok(parameters)
@@ -202,7 +235,10 @@ fn certificate_params(
 /// with a hash that is not the default for that key type.
 fn verify_signing_request(der: &[u8]) -> Result<SubjectPublicKeyInfo, Error> {
     let invalid = |error: rcgen::Error| {
-        Error::new(Code::Usage, format!("invalid certificate signing request: {error}"))
+        Error::new(
+            Code::Usage,
+            format!("invalid certificate signing request: {error}"),
+        )
     };
     CertificateSigningRequestParams::from_der(&der.into()).map_err(invalid)?;
     let (_, request) = X509CertificationRequest::from_der(der)
@@ -212,7 +248,10 @@ fn verify_signing_request(der: &[u8]) -> Result<SubjectPublicKeyInfo, Error> {
 }
 
 fn signing_error(error: rcgen::Error) -> Error {
-    Error::new(Code::Internal, format!("cannot sign the certificate: {error}"))
+    Error::new(
+        Code::Internal,
+        format!("cannot sign the certificate: {error}"),
+    )
 }
 
 #[cfg(test)]

@@ -22,9 +22,13 @@ pub fn check_client_name(name: &str) -> Result<(), Error> {
         return Ok(());
     };
     let message = format!("invalid member name \"{}\"", sanitize(name));
-    Err(Error::new(Code::Usage, message).with_detail(reason).with_help("choose another name"))
+    Err(Error::new(Code::Usage, message)
+        .with_detail(reason)
+        .with_help("choose another name"))
 }
 
 pub fn is_coordinator_name(name: &str) -> bool {
-    [COORDINATOR, AUTHORITY].iter().any(|reserved| name.eq_ignore_ascii_case(reserved))
+    [COORDINATOR, AUTHORITY]
+        .iter()
+        .any(|reserved| name.eq_ignore_ascii_case(reserved))
 }

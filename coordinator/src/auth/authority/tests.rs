@@ -12,7 +12,11 @@ const NOW: WallTime = WallTime(1_797_000_000_000_000);
 
 fn request() -> Vec<u8> {
     let key = KeyPair::generate().unwrap();
-    CertificateParams::default().serialize_request(&key).unwrap().der().to_vec()
+    CertificateParams::default()
+        .serialize_request(&key)
+        .unwrap()
+        .der()
+        .to_vec()
 }
 
 fn anna() -> MemberName {
@@ -36,7 +40,9 @@ fn a_certificate_names_its_member_and_is_backdated() {
     assert_eq!(claims.not_after.since(NOW), CERTIFICATE_LIFETIME);
     // The CA survives a restart.
     assert_eq!(
-        CertificateAuthority::open(dir.path()).unwrap().certificate(),
+        CertificateAuthority::open(dir.path())
+            .unwrap()
+            .certificate(),
         authority.certificate()
     );
 }
@@ -72,7 +78,10 @@ fn a_certificate_has_the_key_of_its_request() {
     let dir = TempDir::new().unwrap();
     let authority = CertificateAuthority::open(dir.path()).unwrap();
     let byte = |at| u8::from_str_radix(&P384_SIGNING_REQUEST[at..at + 2], 16).unwrap();
-    let request_der: Vec<u8> = (0..P384_SIGNING_REQUEST.len()).step_by(2).map(byte).collect();
+    let request_der: Vec<u8> = (0..P384_SIGNING_REQUEST.len())
+        .step_by(2)
+        .map(byte)
+        .collect();
     let signed = authority.sign(&request_der, &anna(), NOW).unwrap();
     let der = Der::from_pem_slice(signed.as_bytes()).unwrap();
     let (_, certificate) = X509Certificate::from_der(&der).unwrap();
@@ -84,17 +93,41 @@ fn a_certificate_has_the_key_of_its_request() {
 #[test]
 fn expired_forged_and_foreign_tokens_are_refused() {
     let dirs = [(); 2].map(|()| TempDir::new().unwrap());
-    let [ours, theirs] = dirs.each_ref().map(|dir| CertificateAuthority::open(dir.path()).unwrap());
-    let token = NewToken { id: TokenId(7), expires_at: NOW };
+    let [ours, theirs] = dirs
+        .each_ref()
+        .map(|dir| CertificateAuthority::open(dir.path()).unwrap());
+    let token = NewToken {
+        id: TokenId(7),
+        expires_at: NOW,
+    };
     let [text, foreign] = [&ours, &theirs].map(|it| it.issue_join_token(Role::Viewer, token));
-    let verify =
-        |text: &str, now| ours.tokens.verify_join_token(text, now).map_err(|it| it.message);
+    let verify = |text: &str, now| {
+        ours.tokens
+            .verify_join_token(text, now)
+            .map_err(|it| it.message)
+    };
     assert_eq!(verify(&text, NOW), Ok(token.id));
-    assert!(verify(&text, NOW.plus(HOUR)).unwrap_err().contains("expired at"));
+    assert!(
+        verify(&text, NOW.plus(HOUR))
+            .unwrap_err()
+            .contains("expired at")
+    );
     let forged = text.replace(&token.id.to_string(), &TokenId(8).to_string());
     let api_token = ours.tokens.issue_api_token(Role::Viewer, token);
-    for invalid in [&*forged, &foreign, &api_token, &text[..text.len() - 1], "", "dagmar1"] {
-        assert!(verify(invalid, NOW).unwrap_err().contains("not valid for this"), "{invalid}");
+    for invalid in [
+        &*forged,
+        &foreign,
+        &api_token,
+        &text[..text.len() - 1],
+        "",
+        "dagmar1",
+    ] {
+        assert!(
+            verify(invalid, NOW)
+                .unwrap_err()
+                .contains("not valid for this"),
+            "{invalid}"
+        );
     }
     assert_eq!(ours.tokens.verify_api_token(&text), None);
 }

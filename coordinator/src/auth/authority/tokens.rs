@@ -27,7 +27,10 @@ impl TokenIssuer {
     /// `seed` is a secret of this cluster's coordinators.
     pub(super) fn new(seed: Digest) -> TokenIssuer {
         let secret = hmac::Key::new(hmac::HMAC_SHA256, &seed.0);
-        TokenIssuer { secret, url_signer: UrlSigner::new(&seed.0) }
+        TokenIssuer {
+            secret,
+            url_signer: UrlSigner::new(&seed.0),
+        }
     }
 
     pub(super) fn issue_join_token(&self, authority: &str, role: Role, token: NewToken) -> String {
@@ -52,8 +55,11 @@ impl TokenIssuer {
         match self.verify(JOIN_TOKEN_PREFIX, text) {
             None => Err(refused("the token is not valid for this cluster")),
             Some(NewToken { expires_at, .. }) if expires_at < now => {
-                Err(refused(&format!("the token expired at {}", expires_at.rfc3339()))
-                    .with_detail(format!("the coordinator's current time is {}", now.rfc3339())))
+                Err(
+                    refused(&format!("the token expired at {}", expires_at.rfc3339())).with_detail(
+                        format!("the coordinator's current time is {}", now.rfc3339()),
+                    ),
+                )
             }
             Some(token) => Ok(token.id),
         }
@@ -61,7 +67,10 @@ impl TokenIssuer {
 
     fn sign(&self, prefix: &str, role: Role, token: NewToken) -> String {
         let claims = format!("{prefix}.{role}.{}.{}", token.id, token.expires_at.0);
-        format!("{claims}.{}", hex(hmac::sign(&self.secret, claims.as_bytes()).as_ref()))
+        format!(
+            "{claims}.{}",
+            hex(hmac::sign(&self.secret, claims.as_bytes()).as_ref())
+        )
     }
 
     fn verify(&self, prefix: &str, text: &str) -> Option<NewToken> {
@@ -69,7 +78,10 @@ impl TokenIssuer {
         hmac::verify(&self.secret, claims.as_bytes(), &Digest::from_hex(tag)?.0).ok()?;
         let mut parts = claims.rsplit('.');
         let expires_at = WallTime(parts.next()?.parse().ok()?);
-        Some(NewToken { id: TokenId::parse(parts.next()?)?, expires_at })
+        Some(NewToken {
+            id: TokenId::parse(parts.next()?)?,
+            expires_at,
+        })
     }
 }
 
@@ -80,13 +92,19 @@ mod tests {
     #[test]
     fn tokens_match_the_golden_file() {
         let issuer = TokenIssuer::new(Digest([7; 32]));
-        let token = NewToken { id: TokenId(258), expires_at: WallTime(9) };
+        let token = NewToken {
+            id: TokenId(258),
+            expires_at: WallTime(9),
+        };
         let issued = [
             issuer.issue_api_token(Role::Viewer, token),
             issuer.issue_join_token("ca", Role::Worker, token),
         ];
         let golden = dagmar_golden::frozen("tokens-v1.txt", issued.join("\n").as_bytes());
-        let (api, join) = std::str::from_utf8(&golden).unwrap().split_once('\n').unwrap();
+        let (api, join) = std::str::from_utf8(&golden)
+            .unwrap()
+            .split_once('\n')
+            .unwrap();
         assert_eq!(issuer.verify(API_TOKEN_PREFIX, api), Some(token));
         assert_eq!(issuer.verify_join_token(join, WallTime(8)), Ok(token.id));
     }

@@ -37,7 +37,10 @@ fn ml() -> Namespace {
 
 fn view_of(table: &Mutex<MemberTable>) -> AccessView {
     let members = Arc::new(table.lock().unwrap().clone());
-    AccessView { members, namespaces: [Namespace::DEFAULT, ml()].into() }
+    AccessView {
+        members,
+        namespaces: [Namespace::DEFAULT, ml()].into(),
+    }
 }
 
 impl Follower {
@@ -55,14 +58,26 @@ impl Follower {
         }
         let authority = CertificateAuthority::open(TempDir::new().unwrap().path()).unwrap();
         let runtime = tokio::runtime::Handle::current();
-        let members =
-            Members::start(authority.into(), driver.clone(), Box::new(|| false), &runtime);
+        let members = Members::start(
+            authority.into(),
+            driver.clone(),
+            Box::new(|| false),
+            &runtime,
+        );
         let authorizer = Authorizer::new(members, LocalToken::new("secret").unwrap(), DAY);
-        Follower { authorizer, committed, driver }
+        Follower {
+            authorizer,
+            committed,
+            driver,
+        }
     }
 
     fn commit(&self, change: MemberChange) {
-        self.committed.lock().unwrap().apply(change, LogTime(0), clock::wall()).unwrap();
+        self.committed
+            .lock()
+            .unwrap()
+            .apply(change, LogTime(0), clock::wall())
+            .unwrap();
     }
 
     /// Returns the API token of a new viewer.
@@ -80,7 +95,11 @@ impl Follower {
             token,
             max_uses: None,
         }));
-        self.authorizer.members.authority.tokens.issue_api_token(role, token)
+        self.authorizer
+            .members
+            .authority
+            .tokens
+            .issue_api_token(role, token)
     }
 
     fn revoke(&self, name: &str) {
@@ -94,14 +113,28 @@ impl Follower {
     /// A certificate as an external CA would sign it.
     fn certificate(&self, role: Role, name: &str) -> CertificateClaims {
         let cluster = self.authorizer.members.authority.cluster().to_owned();
-        let (member, now) =
-            (MemberName { cluster, role, name: name.into(), id: None }, clock::wall());
-        CertificateClaims { member: Some(member), not_before: now, not_after: now.plus(DAY) }
+        let (member, now) = (
+            MemberName {
+                cluster,
+                role,
+                name: name.into(),
+                id: None,
+            },
+            clock::wall(),
+        );
+        CertificateClaims {
+            member: Some(member),
+            not_before: now,
+            not_after: now.plus(DAY),
+        }
     }
 
     async fn admit(&self, request: Builder) -> Result<Extensions, Error> {
         let mut request = request.body(HttpBody::empty()).unwrap();
-        self.authorizer.admit(&mut request).await.map(|_| request.extensions().clone())
+        self.authorizer
+            .admit(&mut request)
+            .await
+            .map(|_| request.extensions().clone())
     }
 
     async fn assert_refuses(&self, request: Builder, reason: &str) {
@@ -135,7 +168,9 @@ fn with_certificate(path: &str, certificate: CertificateClaims) -> Builder {
 async fn anonymous_callers_cannot_exhaust_memory() {
     let read = async |bytes: usize| {
         let request = limit_body(Request::new(HttpBody::from(vec![b' '; bytes])));
-        axum::body::to_bytes(request.into_body(), usize::MAX).await.map(|read| read.len())
+        axum::body::to_bytes(request.into_body(), usize::MAX)
+            .await
+            .map(|read| read.len())
     };
     assert_eq!(read(10_000).await.unwrap(), 10_000);
     assert!(read(1 << 20).await.is_err());
@@ -147,14 +182,26 @@ async fn a_new_token_works_before_the_follower_has_applied_it() {
     it.authorizer.members.catch_up().await.unwrap();
     let token = it.invite("grafana", Role::Viewer.default_scope());
     it.admit(with_token(LIST, &token)).await.unwrap();
-    it.assert_refuses(with_token(SUBMIT, &token), "grafana needs the role submitter").await;
-    it.assert_refuses(with_token("/metrics", &token), "viewer in the whole cluster").await;
+    it.assert_refuses(
+        with_token(SUBMIT, &token),
+        "grafana needs the role submitter",
+    )
+    .await;
+    it.assert_refuses(
+        with_token("/metrics", &token),
+        "viewer in the whole cluster",
+    )
+    .await;
     let malformed = with_token(LIST, &token).header(NAMESPACE_HEADER, "..");
     let mut malformed = malformed.body(HttpBody::empty()).unwrap();
     assert!(it.authorizer.admit(&mut malformed).await.is_err());
-    assert_eq!(Caller::of(malformed.extensions()).submitter().name, "grafana");
+    assert_eq!(
+        Caller::of(malformed.extensions()).submitter().name,
+        "grafana"
+    );
     let forged = token.replace("viewer", "admin");
-    it.assert_refuses(with_token("/metrics", &forged), "not a valid API token").await;
+    it.assert_refuses(with_token("/metrics", &forged), "not a valid API token")
+        .await;
 }
 
 #[tokio::test]
@@ -173,25 +220,51 @@ async fn without_a_leader_only_metrics_are_served_and_not_to_the_revoked() {
 async fn a_signed_url_needs_no_credentials_but_ends_with_its_creator() {
     let it = Follower::new(true);
     let token = it.invite("anna", NamespaceSet::single(ml()));
-    it.assert_refuses(with_token("/artifacts/r/a.png", &token), "you have no role in it").await;
-    let download = it.admit(with_token("/artifacts/r/a.png?namespace=ml", &token)).await.unwrap();
+    it.assert_refuses(
+        with_token("/artifacts/r/a.png", &token),
+        "you have no role in it",
+    )
+    .await;
+    let download = it
+        .admit(with_token("/artifacts/r/a.png?namespace=ml", &token))
+        .await
+        .unwrap();
     let url = |WallTime(created_at)| {
         let (creator, namespace) = (Caller::of(&download).credential().to_string(), "ml".into());
-        let grant = web::ArtifactGrant { creator, created_at, namespace, ..Default::default() };
-        let url = it.authorizer.members.authority.tokens.url_signer.sign(&grant, "a.png".as_ref());
+        let grant = web::ArtifactGrant {
+            creator,
+            created_at,
+            namespace,
+            ..Default::default()
+        };
+        let url = it
+            .authorizer
+            .members
+            .authority
+            .tokens
+            .url_signer
+            .sign(&grant, "a.png".as_ref());
         with_token(&format!("/{url}"), "").header(NAMESPACE_HEADER, "default")
     };
-    assert_eq!(it.admit(url(clock::wall())).await.unwrap().get(), Some(&ml()));
+    assert_eq!(
+        it.admit(url(clock::wall())).await.unwrap().get(),
+        Some(&ml())
+    );
     it.assert_refuses(url(WallTime(0)), "the URL expired").await;
     it.revoke("anna");
-    it.assert_refuses(url(clock::wall()), "you were removed").await;
+    it.assert_refuses(url(clock::wall()), "you were removed")
+        .await;
 }
 
 #[tokio::test]
 async fn only_coordinators_call_on_behalf_of_others() {
     let it = Follower::new(true);
     let origin = |it: &Extensions| {
-        (Caller::of(it), it.get::<Namespace>().cloned(), it.get::<ClientAddress>().copied())
+        (
+            Caller::of(it),
+            it.get::<Namespace>().cloned(),
+            it.get::<ClientAddress>().copied(),
+        )
     };
     let forward = |extensions: &Extensions, role| {
         let mut request = with_certificate(LIST, it.certificate(role, "other"));
@@ -199,17 +272,30 @@ async fn only_coordinators_call_on_behalf_of_others() {
         request
     };
     let token = it.invite("anna", NamespaceSet::single(ml()));
-    let first = it.admit(with_token(LIST, &token).header(NAMESPACE_HEADER, "ml")).await.unwrap();
+    let first = it
+        .admit(with_token(LIST, &token).header(NAMESPACE_HEADER, "ml"))
+        .await
+        .unwrap();
     let second = it.admit(forward(&first, Role::Peer)).await.unwrap();
     assert_eq!(origin(&second), origin(&first));
     let (impostor, _, address) = origin(&it.admit(forward(&first, Role::Admin)).await.unwrap());
     assert_eq!(impostor.submitter().name, "other");
     assert_ne!(address, origin(&first).2);
-    it.assert_refuses(forward(&Extensions::new(), Role::Peer), "no certificate or token").await;
+    it.assert_refuses(
+        forward(&Extensions::new(), Role::Peer),
+        "no certificate or token",
+    )
+    .await;
     it.revoke("anna");
-    let mut revoked = forward(&second, Role::Peer).body(HttpBody::empty()).unwrap();
+    let mut revoked = forward(&second, Role::Peer)
+        .body(HttpBody::empty())
+        .unwrap();
     assert!(it.authorizer.admit(&mut revoked).await.is_err());
-    assert_eq!(Caller::of(revoked.extensions()).submitter().name, "anna", "for the audit log");
+    assert_eq!(
+        Caller::of(revoked.extensions()).submitter().name,
+        "anna",
+        "for the audit log"
+    );
 }
 
 #[tokio::test]
@@ -218,9 +304,15 @@ async fn the_local_token_is_valid_only_on_this_machine() {
     let local =
         |path, token| request(path, "127.0.0.1:1", None).header(header::AUTHORIZATION, token);
     it.admit(local(LIST, "Bearer secret")).await.unwrap();
-    it.assert_refuses(local(LIST, "Bearer secreT"), "no valid token").await;
-    it.assert_refuses(local("/dagmar.v1.RunService/Drop", "Bearer secret"), "unknown method").await;
-    it.assert_refuses(with_token(LIST, "secret"), "not a valid API token").await;
+    it.assert_refuses(local(LIST, "Bearer secreT"), "no valid token")
+        .await;
+    it.assert_refuses(
+        local("/dagmar.v1.RunService/Drop", "Bearer secret"),
+        "unknown method",
+    )
+    .await;
+    it.assert_refuses(with_token(LIST, "secret"), "not a valid API token")
+        .await;
 }
 
 #[tokio::test]
@@ -237,17 +329,29 @@ async fn a_certificate_is_valid_only_until_expiry_and_in_its_cluster() {
     let mut foreign = admin("anna");
     foreign.member.as_mut().unwrap().cluster = "d".into();
     for (certificate, reason) in [
-        (CertificateClaims { not_after: WallTime(0), ..admin("anna") }, "credentials expired at"),
+        (
+            CertificateClaims {
+                not_after: WallTime(0),
+                ..admin("anna")
+            },
+            "credentials expired at",
+        ),
         (foreign, "does not identify a member of this cluster"),
         (admin("bob"), "you were removed from this cluster"),
         (admin("grafana"), "belongs to another member"),
         (admin("coordinator"), "reserved"),
     ] {
-        it.assert_refuses(with_certificate(LIST, certificate), reason).await;
+        it.assert_refuses(with_certificate(LIST, certificate), reason)
+            .await;
     }
     // The clock of the coordinator went back since the certificate was signed.
-    let early = CertificateClaims { not_before: WallTime(i64::MAX), ..admin("anna") };
+    let early = CertificateClaims {
+        not_before: WallTime(i64::MAX),
+        ..admin("anna")
+    };
     it.admit(with_certificate(LIST, early)).await.unwrap();
     let peer = it.certificate(Role::Peer, "bob");
-    it.admit(with_certificate("/dagmar.v1.PeerService/Handshake", peer)).await.unwrap();
+    it.admit(with_certificate("/dagmar.v1.PeerService/Handshake", peer))
+        .await
+        .unwrap();
 }

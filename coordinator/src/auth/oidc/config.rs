@@ -96,15 +96,27 @@ struct ProviderTable {
 pub fn parse(path: &Path, text: &str) -> Result<Vec<ProviderConfig>, Error> {
     let file: File = toml::from_str(text).map_err(|error| {
         // The line itself may hold the client secret.
-        let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+        let before = error
+            .span()
+            .and_then(|span| text.get(..span.start))
+            .unwrap_or_default();
         let line = before.matches('\n').count() + 1;
         invalid(path, format_args!("line {line}: {}", error.message()))
     })?;
     // Two providers would share a redirect URI, so one could get the other's authorization codes.
-    if file.providers.values().filter(|table| table.client_id.is_some()).count() > 1 {
+    if file
+        .providers
+        .values()
+        .filter(|table| table.client_id.is_some())
+        .count()
+        > 1
+    {
         return Err(invalid(path, "only one provider can have a `client_id`"));
     }
-    file.providers.into_iter().map(|(name, table)| table.validate(path, name)).collect()
+    file.providers
+        .into_iter()
+        .map(|(name, table)| table.validate(path, name))
+        .collect()
 }
 
 fn invalid(path: &Path, reason: impl Display) -> Error {
@@ -120,7 +132,11 @@ impl ProviderTable {
             )));
         }
         // Anybody can get a token for any audience from a public provider.
-        if self.bindings.iter().any(|it| it.group.is_none() && it.claims.is_empty()) {
+        if self
+            .bindings
+            .iter()
+            .any(|it| it.group.is_none() && it.claims.is_empty())
+        {
             return Err(error("every binding needs a `group` or `claims`"));
         }
         let base = self.issuer.trim_end_matches('/');
@@ -128,16 +144,26 @@ impl ProviderTable {
             .map_err(|reason| error(&format!("invalid `issuer`: {reason}")))?;
         let (kind, name_claim, lifetime) = match (self.client_id, self.audience) {
             (Some(id), None) => {
-                let scopes = self.scopes.map_or("email profile".to_owned(), |it| it.join(" "));
+                let scopes = self
+                    .scopes
+                    .map_or("email profile".to_owned(), |it| it.join(" "));
                 let scope = format!("openid {scopes}").trim_end().to_owned();
-                let client = OAuthClient { id, secret: self.client_secret, scope };
+                let client = OAuthClient {
+                    id,
+                    secret: self.client_secret,
+                    scope,
+                };
                 (ProviderKind::Users(client), "email", USER_SESSION)
             }
             (None, Some(_)) if self.client_secret.is_some() || self.scopes.is_some() => {
                 return Err(error("`client_secret` and `scopes` need a `client_id`"));
             }
             (None, Some(audience)) => (ProviderKind::Jobs { audience }, "sub", JOB_SESSION),
-            _ => return Err(error("set either `client_id` for people, or `audience` for CI jobs")),
+            _ => {
+                return Err(error(
+                    "set either `client_id` for people, or `audience` for CI jobs",
+                ));
+            }
         };
         Ok(ProviderConfig {
             name,
@@ -165,7 +191,9 @@ impl ProviderConfig {
 impl Pattern {
     pub fn matches(&self, text: &str) -> bool {
         match self.0.split_once('*') {
-            Some((start, end)) => text.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
+            Some((start, end)) => text
+                .strip_prefix(start)
+                .is_some_and(|rest| rest.ends_with(end)),
             None => text == self.0,
         }
     }
@@ -175,7 +203,9 @@ impl TryFrom<String> for Pattern {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        (text.matches('*').count() <= 1).then_some(Pattern(text)).ok_or("expected at most one `*`")
+        (text.matches('*').count() <= 1)
+            .then_some(Pattern(text))
+            .ok_or("expected at most one `*`")
     }
 }
 
@@ -200,7 +230,11 @@ impl TryFrom<String> for SecureUrl {
         let is_secure = |url: &SecureUrl| {
             url.0.scheme() == "https" || (url.0.scheme() == "http" && url.is_loopback())
         };
-        Url::parse(&text).ok().map(SecureUrl).filter(is_secure).ok_or("expected an https:// URL")
+        Url::parse(&text)
+            .ok()
+            .map(SecureUrl)
+            .filter(is_secure)
+            .ok_or("expected an https:// URL")
     }
 }
 

@@ -53,11 +53,15 @@ impl UserFlows<'_> {
     }
 
     pub async fn start_device(&self) -> Result<v1::StartDeviceLoginResponse, Error> {
-        let url = self.endpoint("device", |it| &it.device_authorization_endpoint).await?;
+        let url = self
+            .endpoint("device", |it| &it.device_authorization_endpoint)
+            .await?;
         let device: DeviceAuthorization =
             self.post(url, &[("scope", &self.client.scope)]).await??;
         let seconds = |count: u32| Some(duration(Span::from_secs(count.into())));
-        let url = device.verification_uri_complete.unwrap_or(device.verification_uri);
+        let url = device
+            .verification_uri_complete
+            .unwrap_or(device.verification_uri);
         Ok(v1::StartDeviceLoginResponse {
             device_code: device.device_code,
             user_code: device.user_code,
@@ -69,16 +73,24 @@ impl UserFlows<'_> {
 
     pub async fn poll_device(&self, device_code: &str) -> Result<LoginOutcome, Error> {
         let pending = |slow_down| Ok(LoginOutcome::Pending(v1::PendingLogin { slow_down }));
-        match self.redeem(&[("grant_type", DEVICE_GRANT), ("device_code", device_code)]).await? {
+        match self
+            .redeem(&[("grant_type", DEVICE_GRANT), ("device_code", device_code)])
+            .await?
+        {
             Err(rejection) if rejection.error == "authorization_pending" => pending(false),
             Err(rejection) if rejection.error == "slow_down" => pending(true),
-            tokens => self.verify(&tokens?, None).await.map(LoginOutcome::Verified),
+            tokens => self
+                .verify(&tokens?, None)
+                .await
+                .map(LoginOutcome::Verified),
         }
     }
 
     /// The provider checks the redirect URI against those that are registered for the client.
     pub async fn start_browser(&self, login: &v1::StartBrowserLoginRequest) -> Result<Url, Error> {
-        let mut url = self.endpoint("authorization", |it| &it.authorization_endpoint).await?;
+        let mut url = self
+            .endpoint("authorization", |it| &it.authorization_endpoint)
+            .await?;
         url.query_pairs_mut().extend_pairs([
             ("response_type", "code"),
             ("client_id", &self.client.id),
@@ -99,11 +111,16 @@ impl UserFlows<'_> {
             ("code_verifier", &code.code_verifier),
             ("redirect_uri", &code.redirect_uri),
         ];
-        self.verify(&self.redeem(&grant).await??, Some(&code.nonce)).await
+        self.verify(&self.redeem(&grant).await??, Some(&code.nonce))
+            .await
     }
 
     async fn redeem(&self, grant: &[(&str, &str)]) -> Result<Result<Tokens, Rejection>, Error> {
-        self.post(self.endpoint("token", |it| &it.token_endpoint).await?, grant).await
+        self.post(
+            self.endpoint("token", |it| &it.token_endpoint).await?,
+            grant,
+        )
+        .await
     }
 
     async fn verify(&self, tokens: &Tokens, nonce: Option<&str>) -> Result<SsoIdentity, Error> {
@@ -117,14 +134,17 @@ impl UserFlows<'_> {
         select: fn(&Discovery) -> &Option<SecureUrl>,
     ) -> Result<Url, Error> {
         let metadata = self.provider.metadata(Instant::now()).await?;
-        select(&metadata.discovery).as_ref().map(SecureUrl::to_url).ok_or_else(|| {
-            let issuer = &self.provider.config.issuer;
-            Error::new(
-                Code::Usage,
-                format!("the identity provider {issuer} has no {name} endpoint"),
-            )
-            .with_help("ask an admin to enable it at the provider")
-        })
+        select(&metadata.discovery)
+            .as_ref()
+            .map(SecureUrl::to_url)
+            .ok_or_else(|| {
+                let issuer = &self.provider.config.issuer;
+                Error::new(
+                    Code::Usage,
+                    format!("the identity provider {issuer} has no {name} endpoint"),
+                )
+                .with_help("ask an admin to enable it at the provider")
+            })
     }
 
     async fn post<T: DeserializeOwned>(
@@ -135,9 +155,16 @@ impl UserFlows<'_> {
         let form = form_urlencoded::Serializer::new(String::new())
             .extend_pairs(fields)
             .append_pair("client_id", &self.client.id)
-            .extend_pairs(self.client.secret.iter().map(|secret| ("client_secret", secret)))
+            .extend_pairs(
+                self.client
+                    .secret
+                    .iter()
+                    .map(|secret| ("client_secret", secret)),
+            )
             .finish();
         let request = self.provider.http.post(url).body(form);
-        self.provider.send(request.header(CONTENT_TYPE, "application/x-www-form-urlencoded")).await
+        self.provider
+            .send(request.header(CONTENT_TYPE, "application/x-www-form-urlencoded"))
+            .await
     }
 }

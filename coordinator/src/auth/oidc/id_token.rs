@@ -44,12 +44,20 @@ impl<'a> UnverifiedToken<'a> {
         if header.alg.family() == AlgorithmFamily::Hmac {
             return Err(refused("it is not signed with an asymmetric algorithm"));
         }
-        Ok(UnverifiedToken { text, header, claims })
+        Ok(UnverifiedToken {
+            text,
+            header,
+            claims,
+        })
     }
 
     pub fn is_addressed_to(&self, provider: &ProviderConfig) -> bool {
         self.claims.text("iss") == Some(&provider.issuer)
-            && self.claims.values("aud").iter().any(|it| it == provider.audience())
+            && self
+                .claims
+                .values("aud")
+                .iter()
+                .any(|it| it == provider.audience())
     }
 
     pub fn unknown_provider_error(&self) -> Error {
@@ -72,7 +80,9 @@ impl<'a> UnverifiedToken<'a> {
         keys: &[Jwk],
         nonce: Option<&str>,
     ) -> Result<SsoIdentity, Error> {
-        let key = self.find_key(keys).ok_or_else(|| refused("its signing key is unknown"))?;
+        let key = self
+            .find_key(keys)
+            .ok_or_else(|| refused("its signing key is unknown"))?;
         let mut validation = Validation::new(self.header.alg);
         validation.set_required_spec_claims(&["iss", "sub", "aud", "exp"]);
         validation.set_issuer(&[&provider.issuer]);
@@ -129,9 +139,10 @@ impl Claims {
         let (name, subject) = match provider.kind {
             ProviderKind::Users(_) => (member_name(claimed, ""), required("sub")?),
             // The jobs of one repository have a `sub` for each branch.
-            ProviderKind::Jobs { .. } => {
-                (member_name(claimed, &format!("@{}", provider.name)), claimed)
-            }
+            ProviderKind::Jobs { .. } => (
+                member_name(claimed, &format!("@{}", provider.name)),
+                claimed,
+            ),
         };
         let grants = self.grants(provider);
         if grants == Grants::default() {
@@ -148,23 +159,43 @@ impl Claims {
                 )));
         }
         let (issuer, session_lifetime) = (provider.issuer.clone(), provider.session_lifetime);
-        Ok(SsoIdentity { name, issuer, subject: subject.to_owned(), grants, session_lifetime })
+        Ok(SsoIdentity {
+            name,
+            issuer,
+            subject: subject.to_owned(),
+            grants,
+            session_lifetime,
+        })
     }
 
     /// The highest roles of all matching bindings.
     fn grants(&self, provider: &ProviderConfig) -> Grants {
         let has = |claim: &str, pattern: &Pattern| {
-            self.values(claim).iter().any(|value| pattern.matches(value))
+            self.values(claim)
+                .iter()
+                .any(|value| pattern.matches(value))
         };
         let is_match = |binding: &&Binding| {
-            binding.group.iter().all(|group| has(&provider.groups_claim, group))
-                && binding.claims.iter().all(|(claim, pattern)| has(claim, pattern))
+            binding
+                .group
+                .iter()
+                .all(|group| has(&provider.groups_claim, group))
+                && binding
+                    .claims
+                    .iter()
+                    .all(|(claim, pattern)| has(claim, pattern))
         };
         let mut matching: Vec<_> = provider.bindings.iter().filter(is_match).collect();
         matching.sort_by_key(|binding| binding.role);
         let mut grants = Grants::default();
-        for Binding { role, namespace, .. } in matching {
-            grants.set(Some(*role), namespace.as_ref().unwrap_or(&role.default_scope()));
+        for Binding {
+            role, namespace, ..
+        } in matching
+        {
+            grants.set(
+                Some(*role),
+                namespace.as_ref().unwrap_or(&role.default_scope()),
+            );
         }
         grants
     }
@@ -200,6 +231,9 @@ fn missing_claim_error(claim: &str) -> Error {
 }
 
 fn refused(reason: &str) -> Error {
-    Error::new(Code::Forbidden, format!("the ID token was refused: {reason}"))
-        .with_help("dagmar help sso")
+    Error::new(
+        Code::Forbidden,
+        format!("the ID token was refused: {reason}"),
+    )
+    .with_help("dagmar help sso")
 }

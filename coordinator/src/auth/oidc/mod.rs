@@ -30,10 +30,13 @@ impl IdentityProviders {
     }
 
     pub fn for_users(&self) -> Result<UserFlows<'_>, Error> {
-        let flows = self.0.iter().find_map(|provider| match &provider.config.kind {
-            ProviderKind::Users(client) => Some(UserFlows { provider, client }),
-            ProviderKind::Jobs { .. } => None,
-        });
+        let flows = self
+            .0
+            .iter()
+            .find_map(|provider| match &provider.config.kind {
+                ProviderKind::Users(client) => Some(UserFlows { provider, client }),
+                ProviderKind::Jobs { .. } => None,
+            });
         flows.ok_or_else(|| {
             Error::new(Code::Usage, "this cluster has no single sign-on for users")
                 .with_help("ask an admin for a token")

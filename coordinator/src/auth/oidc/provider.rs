@@ -69,9 +69,12 @@ impl Provider {
     /// Does not contact the provider, so a coordinator also starts while it is down.
     pub fn new(config: ProviderConfig) -> Result<Provider, Error> {
         let setup_error = |error: reqwest::Error| {
-            Error::new(Code::Usage, format!("cannot set up TLS for providers.{}", config.name))
-                .with_detail(root_cause(&error))
-                .with_help("check its `ca_file`, or install the package ca-certificates")
+            Error::new(
+                Code::Usage,
+                format!("cannot set up TLS for providers.{}", config.name),
+            )
+            .with_detail(root_cause(&error))
+            .with_help("check its `ca_file`, or install the package ca-certificates")
         };
         let mut http = Client::builder()
             .user_agent(concat!("dagmar/", env!("CARGO_PKG_VERSION")))
@@ -86,7 +89,12 @@ impl Provider {
             http = http.tls_certs_only(Certificate::from_pem_bundle(&pem).map_err(setup_error)?);
         }
         let http = http.build().map_err(setup_error)?;
-        Ok(Provider { config, http, cached: Mutex::default(), last_refresh: Default::default() })
+        Ok(Provider {
+            config,
+            http,
+            cached: Mutex::default(),
+            last_refresh: Default::default(),
+        })
     }
 
     pub async fn verify(
@@ -103,7 +111,11 @@ impl Provider {
     }
 
     pub async fn metadata(&self, now: Instant) -> Result<Arc<Metadata>, Error> {
-        let cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let cached = self
+            .cached
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         match cached {
             Some(metadata) if now < metadata.expires_at => Ok(metadata),
             _ => self.refresh(now).await,
@@ -112,7 +124,10 @@ impl Provider {
 
     async fn refresh(&self, now: Instant) -> Result<Arc<Metadata>, Error> {
         let mut last = self.last_refresh.lock().await;
-        if let Some(last) = last.as_ref().filter(|it| now < it.started_at + REFRESH_INTERVAL_MIN) {
+        if let Some(last) = last
+            .as_ref()
+            .filter(|it| now < it.started_at + REFRESH_INTERVAL_MIN)
+        {
             return last.result.clone();
         }
         let result = self.fetch_metadata(now).await.map(Arc::new);
@@ -123,20 +138,33 @@ impl Provider {
             }
             Err(error) => tracing::warn!(cause = error.details.join("; "), "{error}"),
         }
-        *last = Some(Refresh { started_at: now, result: result.clone() });
+        *last = Some(Refresh {
+            started_at: now,
+            result: result.clone(),
+        });
         result
     }
 
     async fn fetch_metadata(&self, now: Instant) -> Result<Metadata, Error> {
         let discovery: Discovery = self.get(&self.config.discovery_url).await?;
         if discovery.issuer != self.config.issuer {
-            let cause = format!("its discovery document names the issuer {}", discovery.issuer);
+            let cause = format!(
+                "its discovery document names the issuer {}",
+                discovery.issuer
+            );
             return Err(self.unavailable(cause));
         }
         let KeySet { keys } = self.get(&discovery.jwks_uri).await?;
         // A key of an unknown kind must not hide the others.
-        let keys = keys.into_iter().filter_map(|key| serde_json::from_value(key).ok()).collect();
-        Ok(Metadata { discovery, keys, expires_at: now + METADATA_LIFETIME })
+        let keys = keys
+            .into_iter()
+            .filter_map(|key| serde_json::from_value(key).ok())
+            .collect();
+        Ok(Metadata {
+            discovery,
+            keys,
+            expires_at: now + METADATA_LIFETIME,
+        })
     }
 
     async fn get<T: DeserializeOwned>(&self, url: &SecureUrl) -> Result<T, Error> {
@@ -152,8 +180,12 @@ impl Provider {
         let response = request.header(ACCEPT, "application/json").send().await;
         let response = response.map_err(|error| self.unavailable(root_cause(&error)))?;
         let (status, url) = (response.status(), response.url().clone());
-        let body = Limited::new(Body::from(response), RESPONSE_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| self.unavailable(root_cause(&*error)))?.to_bytes();
+        let body = Limited::new(Body::from(response), RESPONSE_BYTES_MAX)
+            .collect()
+            .await;
+        let body = body
+            .map_err(|error| self.unavailable(root_cause(&*error)))?
+            .to_bytes();
         if status.is_success() {
             let parsed = serde_json::from_slice(&body).map(Ok);
             return parsed.map_err(|error| self.unavailable(format_args!("{url}: {error}")));
@@ -165,7 +197,10 @@ impl Provider {
     }
 
     fn unavailable(&self, cause: impl Display) -> Error {
-        let message = format!("the identity provider {} is unavailable", self.config.issuer);
+        let message = format!(
+            "the identity provider {} is unavailable",
+            self.config.issuer
+        );
         Error::new(Code::Unreachable, message)
             .with_detail(escape_invisible(&cause.to_string()))
             .with_help("try again later, or ask an admin to check the coordinator's --sso file")
@@ -173,11 +208,22 @@ impl Provider {
 }
 
 impl From<Rejection> for Error {
-    fn from(Rejection { error, error_description }: Rejection) -> Error {
-        let message = format!("the identity provider refused the sign-in: {}", sanitize(&error));
+    fn from(
+        Rejection {
+            error,
+            error_description,
+        }: Rejection,
+    ) -> Error {
+        let message = format!(
+            "the identity provider refused the sign-in: {}",
+            sanitize(&error)
+        );
         let details = Vec::from_iter(error_description.as_deref().map(escape_invisible));
-        Error { details, ..Error::new(Code::Forbidden, message) }
-            .with_help("sign in again, or ask an admin to check the client at the provider")
+        Error {
+            details,
+            ..Error::new(Code::Forbidden, message)
+        }
+        .with_help("sign in again, or ask an admin to check the client at the provider")
     }
 }
 

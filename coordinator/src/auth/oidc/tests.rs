@@ -52,7 +52,11 @@ impl Key {
     /// The header offers its own key, which a verifier must ignore.
     fn sign(&self, changes: Json) -> String {
         let (kid, jwk) = (self.public.common.key_id.clone(), Some(self.public.clone()));
-        let header = Header { kid, jwk, ..Header::new(Algorithm::ES256) };
+        let header = Header {
+            kid,
+            jwk,
+            ..Header::new(Algorithm::ES256)
+        };
         encode(&header, &claims(changes), &self.private).unwrap()
     }
 
@@ -86,12 +90,18 @@ fn signed_tokens_with_wrong_claims_are_refused() {
     let anna = key.verify(USERS, &key.sign(json!({}))).unwrap();
     assert_eq!((&*anna.name, &*anna.subject), ("anna@example.com", "17"));
     for (changes, reason) in [
-        (json!({"iss": "https://login.example.com.evil"}), "another issuer"),
+        (
+            json!({"iss": "https://login.example.com.evil"}),
+            "another issuer",
+        ),
         (json!({"iss": null}), "no valid `iss`"),
         (json!({"aud": "wiki"}), "another audience"),
         (json!({"aud": []}), "another audience"),
         (json!({"aud": null}), "no valid `aud`"),
-        (json!({"aud": ["dagmar", "wiki"], "azp": "wiki"}), "another client"),
+        (
+            json!({"aud": ["dagmar", "wiki"], "azp": "wiki"}),
+            "another client",
+        ),
         (json!({"exp": now - 3_600}), "expired"),
         (json!({"exp": null}), "no valid `exp`"),
         (json!({"exp": "never"}), "no valid `exp`"),
@@ -110,16 +120,24 @@ fn signed_tokens_with_wrong_claims_are_refused() {
 fn forged_tokens_are_refused() {
     let mut key = Key::new("a");
     let genuine = key.sign(json!({}));
-    let [header, payload, signature] = genuine.split('.').collect::<Vec<_>>()[..] else { panic!() };
+    let [header, payload, signature] = genuine.split('.').collect::<Vec<_>>()[..] else {
+        panic!()
+    };
     let part = |json: Json| URL_SAFE_NO_PAD.encode(json.to_string());
     let secret = EncodingKey::from_secret(json!(key.public).to_string().as_bytes()).unwrap();
     let promoted = part(claims(json!({"groups": ["leads"]})));
     for (token, reason) in [
         (String::new(), "not a signed JWT"),
-        (format!("{}.{payload}.", part(json!({"alg": "none"}))), "not a signed JWT"),
+        (
+            format!("{}.{payload}.", part(json!({"alg": "none"}))),
+            "not a signed JWT",
+        ),
         (format!("{header}.{payload}."), "signature"),
         (format!("{header}.{promoted}.{signature}"), "signature"),
-        (format!("{}.{payload}.{signature}", part(json!({"alg": "RS256"}))), "signature"),
+        (
+            format!("{}.{payload}.{signature}", part(json!({"alg": "RS256"}))),
+            "signature",
+        ),
         (
             encode(&Header::new(Algorithm::HS256), &claims(json!({})), &secret).unwrap(),
             "asymmetric",
@@ -140,12 +158,28 @@ fn matching_bindings_grant_their_highest_roles() {
         let grants = key.verify(&jobs(), &key.sign(changes))?.grants;
         Ok::<_, Error>((grants.cluster, grants.namespaces.get(&ml).copied()))
     };
-    assert_eq!(roles(json!({"groups": "ml"})), Ok((None, Some(Role::Submitter))));
-    assert_eq!(roles(json!({"groups": ["ml", "leads"]})), Ok((None, Some(Role::Operator))));
-    assert_eq!(roles(json!({"groups": ["ops"], "mfa": true})), Ok((Some(Role::Admin), None)));
-    assert_eq!(roles(json!({"groups": ["staff"]})), Ok((None, None)), "only in `default`");
+    assert_eq!(
+        roles(json!({"groups": "ml"})),
+        Ok((None, Some(Role::Submitter)))
+    );
+    assert_eq!(
+        roles(json!({"groups": ["ml", "leads"]})),
+        Ok((None, Some(Role::Operator)))
+    );
+    assert_eq!(
+        roles(json!({"groups": ["ops"], "mfa": true})),
+        Ok((Some(Role::Admin), None))
+    );
+    assert_eq!(
+        roles(json!({"groups": ["staff"]})),
+        Ok((None, None)),
+        "only in `default`"
+    );
     let auditor = json!({"email": "bo@audit.example.com"});
-    assert_eq!(roles(auditor), Ok((Some(Role::Viewer), Some(Role::Submitter))));
+    assert_eq!(
+        roles(auditor),
+        Ok((Some(Role::Viewer), Some(Role::Submitter)))
+    );
     for unbound in [
         json!({"groups": null}),
         json!({"groups": ["ml-interns", "ML", "*"]}),
@@ -160,10 +194,17 @@ fn matching_bindings_grant_their_highest_roles() {
 #[test]
 fn any_claim_becomes_a_valid_name() {
     let key = Key::new("a");
-    let name = |sub: &str| key.verify(&jobs(), &key.sign(json!({"sub": sub}))).unwrap().name;
+    let name = |sub: &str| {
+        key.verify(&jobs(), &key.sign(json!({"sub": sub})))
+            .unwrap()
+            .name
+    };
     assert_eq!(name("acme/etl"), "acme-etl@corp");
     let [first, second] = ["1", "2"].map(|end| name(&("é\n".repeat(40) + end)));
-    assert!(is_name(&first) && first.ends_with("@corp") && first != second, "{first}");
+    assert!(
+        is_name(&first) && first.ends_with("@corp") && first != second,
+        "{first}"
+    );
 }
 
 #[test]
@@ -172,15 +213,26 @@ fn unsafe_configurations_are_refused() {
         ("https://", "http://", "expected an https:// URL"),
         ("https://", "http://localhost@", "expected an https:// URL"),
         ("group = \"ml\",", "", "needs a `group` or `claims`"),
-        ("namespace", "namespaces", "line 6: unknown field `namespaces`"),
+        (
+            "namespace",
+            "namespaces",
+            "line 6: unknown field `namespaces`",
+        ),
         ("\"admin\"", "\"peer\"", "line 9: expected viewer"),
         ("client_id", "audience = 'x'\nclient_id", "set either"),
-        ("client_id", "session_lifetime = '8d'\nclient_id", "from 1s to 7d"),
+        (
+            "client_id",
+            "session_lifetime = '8d'\nclient_id",
+            "from 1s to 7d",
+        ),
         ("*@", "*@*", "at most one `*`"),
     ] {
         assert_refused(parse(&USERS.replace(from, to)), reason);
     }
-    assert_refused(parse(&(USERS.replace("corp", "other") + USERS)), "only one provider");
+    assert_refused(
+        parse(&(USERS.replace("corp", "other") + USERS)),
+        "only one provider",
+    );
 }
 
 /// Serves a discovery document and a key set, which tests replace.
@@ -195,8 +247,14 @@ impl FakeIssuer {
     async fn start(key: &Key) -> FakeIssuer {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let issuer = FakeIssuer { url: url.clone(), documents: Arc::default() };
-        issuer.serve(Self::DISCOVERY, json!({"issuer": url, "jwks_uri": format!("{url}/keys")}));
+        let issuer = FakeIssuer {
+            url: url.clone(),
+            documents: Arc::default(),
+        };
+        issuer.serve(
+            Self::DISCOVERY,
+            json!({"issuer": url, "jwks_uri": format!("{url}/keys")}),
+        );
         issuer.publish(key);
         let documents = issuer.documents.clone();
         let respond =
@@ -210,7 +268,10 @@ impl FakeIssuer {
     }
 
     fn publish(&self, key: &Key) {
-        self.serve("/keys", json!({"keys": [{"kty": "future", "kid": 1}, key.public]}));
+        self.serve(
+            "/keys",
+            json!({"keys": [{"kty": "future", "kid": 1}, key.public]}),
+        );
     }
 
     fn provider(&self, config: &str) -> Provider {
@@ -225,7 +286,9 @@ async fn keys_are_refreshed_at_a_limited_rate_and_outlast_a_short_outage() {
     let provider = issuer.provider(USERS);
     let verify = async |key: &Key, now| {
         let token = key.sign(json!({"iss": issuer.url}));
-        provider.verify(&UnverifiedToken::parse(&token)?, None, now).await
+        provider
+            .verify(&UnverifiedToken::parse(&token)?, None, now)
+            .await
     };
     let mut now = Instant::now();
     verify(&old, now).await.unwrap();
@@ -252,11 +315,20 @@ async fn keys_are_refreshed_at_a_limited_rate_and_outlast_a_short_outage() {
 async fn discovery_must_name_the_issuer_and_secure_urls() {
     let issuer = FakeIssuer::start(&Key::new("a")).await;
     for (document, reason) in [
-        (json!({"issuer": ISSUER, "jwks_uri": format!("{}/keys", issuer.url)}), "names the issuer"),
-        (json!({"issuer": issuer.url, "jwks_uri": "http://example.com/"}), "an https:// URL"),
+        (
+            json!({"issuer": ISSUER, "jwks_uri": format!("{}/keys", issuer.url)}),
+            "names the issuer",
+        ),
+        (
+            json!({"issuer": issuer.url, "jwks_uri": "http://example.com/"}),
+            "an https:// URL",
+        ),
     ] {
         issuer.serve(FakeIssuer::DISCOVERY, document);
-        assert_refused(issuer.provider(USERS).metadata(Instant::now()).await, reason);
+        assert_refused(
+            issuer.provider(USERS).metadata(Instant::now()).await,
+            reason,
+        );
     }
 }
 
@@ -266,7 +338,10 @@ async fn only_jobs_can_present_an_id_token() {
     let issuer = FakeIssuer::start(&key).await;
     let token = key.sign(json!({"iss": issuer.url}));
     let mut providers = IdentityProviders(vec![issuer.provider(USERS)]);
-    assert_refused(providers.verify_job(&token).await, "no provider for CI jobs");
+    assert_refused(
+        providers.verify_job(&token).await,
+        "no provider for CI jobs",
+    );
     providers.0.push(issuer.provider(&jobs()));
     assert_eq!(providers.verify_job(&token).await.unwrap().name, "17@corp");
 }

@@ -28,7 +28,10 @@ impl PublicCertificate {
         let paths = [certificate.to_owned(), key.to_owned()];
         let contents = read(&paths);
         let key = parse(&paths, &contents)?;
-        Ok(PublicCertificate { paths, loaded: Mutex::new(Loaded { contents, key }) })
+        Ok(PublicCertificate {
+            paths,
+            loaded: Mutex::new(Loaded { contents, key }),
+        })
     }
 
     /// The latest valid certificate. A renewal replaces two files, which do not match in between.
@@ -63,16 +66,22 @@ fn parse(paths: &[PathBuf; 2], contents: &Contents) -> Result<Arc<CertifiedKey>,
         Error::new(Code::Usage, message)
             .with_help("--tls-cert takes a certificate chain, and --tls-key its unencrypted key")
     };
-    let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>().ok();
-    let chain = chain
-        .filter(|chain| !chain.is_empty())
-        .ok_or_else(|| invalid(format!("{chain_path} contains no certificate in PEM format")))?;
+    let chain = CertificateDer::pem_slice_iter(chain)
+        .collect::<Result<Vec<_>, _>>()
+        .ok();
+    let chain = chain.filter(|chain| !chain.is_empty()).ok_or_else(|| {
+        invalid(format!(
+            "{chain_path} contains no certificate in PEM format"
+        ))
+    })?;
     let key = PrivateKeyDer::from_pem_slice(key)
         .map_err(|_| invalid(format!("{key_path} contains no private key in PEM format")))?;
     let certified = CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider());
     certified.map(Arc::new).map_err(|error| {
-        invalid(format!("the key in {key_path} does not fit the certificate in {chain_path}"))
-            .with_detail(error.to_string())
+        invalid(format!(
+            "the key in {key_path} does not fit the certificate in {chain_path}"
+        ))
+        .with_detail(error.to_string())
     })
 }
 

@@ -51,14 +51,25 @@ async fn external_certificates_work_if_both_ends_have_them() {
     let (server, client) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let authority = external_ca();
     let host = SanType::IpAddress([127, 0, 0, 1].into());
-    write_certificate(&server.path().join(CERTIFICATE_FILE), &authority, host.clone());
+    write_certificate(
+        &server.path().join(CERTIFICATE_FILE),
+        &authority,
+        host.clone(),
+    );
     let anna = "dagmar://c/viewer/anna";
     let file = client.path().join("anna.pem");
     write_certificate(&file, &authority, SanType::URI(anna.try_into().unwrap()));
     assert_eq!(handshake(server.path(), &file).await.as_deref(), Ok(anna));
-    assert!(MemberCertificate::read(&file).unwrap().is_externally_issued());
+    assert!(
+        MemberCertificate::read(&file)
+            .unwrap()
+            .is_externally_issued()
+    );
     // A coordinator with a different CA is not trusted.
     write_certificate(&server.path().join(CERTIFICATE_FILE), &external_ca(), host);
     let refused = handshake(server.path(), &file).await.unwrap_err();
-    assert!(refused.message.contains("belongs to another cluster"), "{refused}");
+    assert!(
+        refused.message.contains("belongs to another cluster"),
+        "{refused}"
+    );
 }

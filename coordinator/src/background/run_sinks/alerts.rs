@@ -49,20 +49,28 @@ pub struct LocalAlerts {
 impl LocalAlerts {
     /// `notices` gets the message that the run is late.
     pub fn new(notices: crossbeam_channel::Sender<String>) -> Self {
-        LocalAlerts { notices, failures: Arc::default() }
+        LocalAlerts {
+            notices,
+            failures: Arc::default(),
+        }
     }
 
     /// Waits until each alert has had an attempt, and returns the first failure.
     pub fn flush(&self, driver: &DriverHandle, timeout: Duration) -> Option<String> {
         let deadline = Instant::now() + timeout;
         loop {
-            let pending = driver.read(|state| state.alerts().pending_after(0)).unwrap_or_default();
+            let pending = driver
+                .read(|state| state.alerts().pending_after(0))
+                .unwrap_or_default();
             let failures = self.failures().clone();
             let is_settled = pending.iter().all(|it| failures.contains_key(&it.number));
             if is_settled || Instant::now() >= deadline {
                 let seconds = timeout.as_secs();
                 let silence = format!("cannot send a notification: no response within {seconds} s");
-                return failures.into_values().next().or((!is_settled).then_some(silence));
+                return failures
+                    .into_values()
+                    .next()
+                    .or((!is_settled).then_some(silence));
             }
             std::thread::sleep(FLUSH_POLL_INTERVAL);
         }
@@ -101,7 +109,10 @@ impl AlertDispatcher {
             self.queued = 0;
         }
         if alerts.last_number() > self.queued && !matches!(self.sinks.alerts, AlertMode::Disabled) {
-            alerts.pending_after(self.queued).into_iter().for_each(|it| self.dispatch(term, it));
+            alerts
+                .pending_after(self.queued)
+                .into_iter()
+                .for_each(|it| self.dispatch(term, it));
             self.queued = alerts.last_number();
         }
     }
@@ -112,16 +123,35 @@ impl AlertDispatcher {
 
     fn dispatch(&mut self, term: Term, pending: PendingAlert) {
         let (namespace, run) = (&pending.alert.namespace, pending.alert.run().cloned());
-        if run.as_ref().is_some_and(|run| self.sinks.quarantine.contains(namespace, run)) {
+        if run
+            .as_ref()
+            .is_some_and(|run| self.sinks.quarantine.contains(namespace, run))
+        {
             return;
         }
         let sinks = self.sinks_by_namespace.entry(namespace.clone());
-        let sinks = sinks.or_insert_with(|| self.sinks.for_namespace(namespace)).clone();
+        let sinks = sinks
+            .or_insert_with(|| self.sinks.for_namespace(namespace))
+            .clone();
         let (key, sink) = match self.destination(&sinks.destinations, &pending) {
-            Some(Destination { sink, identity, shared_host }) => {
-                (QueueKey { dedicated: identity, shared: shared_host }, Some(sink))
-            }
-            None => (QueueKey { dedicated: DISCARD_QUEUE.to_owned(), shared: None }, None),
+            Some(Destination {
+                sink,
+                identity,
+                shared_host,
+            }) => (
+                QueueKey {
+                    dedicated: identity,
+                    shared: shared_host,
+                },
+                Some(sink),
+            ),
+            None => (
+                QueueKey {
+                    dedicated: DISCARD_QUEUE.to_owned(),
+                    shared: None,
+                },
+                None,
+            ),
         };
         let (driver, mode) = (self.driver.clone(), self.sinks.alerts.clone());
         let leading_term = self.leading_term.clone();
@@ -129,15 +159,20 @@ impl AlertDispatcher {
             let number = pending.number;
             // A full outbox may have dropped the alert.
             let is_wanted = leading_term.load(Ordering::Relaxed) == term.0
-                && driver.read(move |state| state.alerts().is_pending(number)).unwrap_or(false);
+                && driver
+                    .read(move |state| state.alerts().is_pending(number))
+                    .unwrap_or(false);
             if is_wanted {
-                sink.as_deref().map_or(Ok(()), |sink| send(sink, &pending, &mode))?;
+                sink.as_deref()
+                    .map_or(Ok(()), |sink| send(sink, &pending, &mode))?;
                 // If this fails, the next leader delivers the alert again.
                 let _ = driver.propose(Command::AlertDone { number });
             }
             Ok(())
         };
-        sinks.queues.push(key, Delivery::until_done(run, Box::new(attempt)));
+        sinks
+            .queues
+            .push(key, Delivery::until_done(run, Box::new(attempt)));
     }
 
     /// Applies the operator's current rules, which may differ from those at the submission.
@@ -170,7 +205,10 @@ impl AlertDispatcher {
 
     /// Shows that something is late or missed, even if no notifier gets the alert.
     fn report(&self, PendingAlert { alert, .. }: &PendingAlert) {
-        if matches!(alert.subject, AlertSubject::Ended { .. } | AlertSubject::Approval { .. }) {
+        if matches!(
+            alert.subject,
+            AlertSubject::Ended { .. } | AlertSubject::Approval { .. }
+        ) {
             return;
         }
         let text = notifier::alert_text(alert, None);
@@ -188,7 +226,11 @@ fn send(sink: &dyn RunSink, pending: &PendingAlert, mode: &AlertMode) -> Result<
         AlertMode::Cluster { ui_url } => ui_url.as_deref(),
         _ => None,
     };
-    let sent = sink.notify(&notifier::alert_message(&pending.alert, pending.event, ui_url));
+    let sent = sink.notify(&notifier::alert_message(
+        &pending.alert,
+        pending.event,
+        ui_url,
+    ));
     if let AlertMode::Local(local) = mode {
         match &sent {
             Ok(()) => local.failures().remove(&pending.number),

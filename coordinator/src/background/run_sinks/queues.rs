@@ -63,14 +63,18 @@ impl DeliveryQueues {
             let (sender, deliveries) = unbounded();
             let (queues, queue_name) = (self.clone(), name.clone());
             let work = move || queues.serve(&queue_name, &deliveries);
-            if let Err(error) = std::thread::Builder::new().name("delivery".to_owned()).spawn(work)
+            if let Err(error) = std::thread::Builder::new()
+                .name("delivery".to_owned())
+                .spawn(work)
             {
                 tracing::warn!(run, %error, "not delivered: cannot start a thread");
                 return;
             }
             by_name.insert(name.clone(), Queue { sender, pending: 0 });
         }
-        let Some(queue) = by_name.get_mut(&name).filter(|queue| queue.pending < QUEUE_CAPACITY)
+        let Some(queue) = by_name
+            .get_mut(&name)
+            .filter(|queue| queue.pending < QUEUE_CAPACITY)
         else {
             tracing::warn!(
                 run,
@@ -104,7 +108,9 @@ impl DeliveryQueues {
     /// Removing the queue disconnects its thread.
     fn finish(&self, name: &str) {
         let mut by_name = self.lock();
-        let Some(queue) = by_name.get_mut(name) else { return };
+        let Some(queue) = by_name.get_mut(name) else {
+            return;
+        };
         queue.pending -= 1;
         if queue.pending == 0 {
             by_name.remove(name);
@@ -118,12 +124,20 @@ impl DeliveryQueues {
 
 impl Delivery {
     pub fn new(run: Option<RunId>, attempt: DeliveryFn) -> Delivery {
-        Delivery { run, attempt, failures: 0, is_endless: false }
+        Delivery {
+            run,
+            attempt,
+            failures: 0,
+            is_endless: false,
+        }
     }
 
     /// A delivery without an attempt limit: `attempt` gives up by returning `Ok`.
     pub fn until_done(run: Option<RunId>, attempt: DeliveryFn) -> Delivery {
-        Delivery { is_endless: true, ..Delivery::new(run, attempt) }
+        Delivery {
+            is_endless: true,
+            ..Delivery::new(run, attempt)
+        }
     }
 
     /// Returns the delay before the next attempt, if there is to be one.
@@ -160,7 +174,10 @@ mod tests {
         (name, host): (&str, Option<&str>),
         work: impl Fn() + Send + 'static,
     ) {
-        let key = QueueKey { dedicated: name.to_owned(), shared: host.map(str::to_owned) };
+        let key = QueueKey {
+            dedicated: name.to_owned(),
+            shared: host.map(str::to_owned),
+        };
         let attempt = move || {
             work();
             Ok(())
@@ -181,7 +198,11 @@ mod tests {
         let (queues, (_release, blocked)) = (DeliveryQueues::default(), unbounded::<()>());
         for number in 0..QUEUES_MAX + QUEUE_CAPACITY + 5 {
             let blocked = blocked.clone();
-            push(&queues, (&format!("url {number}"), Some("host")), move || _ = blocked.recv());
+            push(
+                &queues,
+                (&format!("url {number}"), Some("host")),
+                move || _ = blocked.recv(),
+            );
         }
         assert_eq!(queues.lock().len(), QUEUES_MAX + 1);
         assert_eq!(queues.lock()["host"].pending, QUEUE_CAPACITY);

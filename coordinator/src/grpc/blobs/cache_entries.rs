@@ -27,7 +27,10 @@ impl ClusterBlobs {
                 entries.insert(key, CacheEntry::from_bytes(&bytes).unwrap_or_default());
             };
             store.read_by_digest(RESULTS_DIR, add).await?;
-            let traces = entries.values().flat_map(|entry| &entry.results).map(|it| it.trace);
+            let traces = entries
+                .values()
+                .flat_map(|entry| &entry.results)
+                .map(|it| it.trace);
             let traces = Vec::from_iter(traces.collect::<HashSet<_>>());
             let stored: HashSet<_> = store.sizes(&traces).await?.iter().map(|it| it.0).collect();
             for (key, entry) in CacheEntry::prune(entries, |trace| stored.contains(&trace)) {
@@ -61,13 +64,18 @@ impl ClusterBlobs {
     /// The first coordinator that is asked gives its own salt to the shared store.
     pub(super) async fn cache_salt(&self) -> Result<Salt, Error> {
         let own = || block_in_place(|| self.result_cache().salt());
-        let Some(store) = self.shared_store() else { return own() };
+        let Some(store) = self.shared_store() else {
+            return own();
+        };
         let shared = store.get_bytes_if_exists(SALT_FILE).await?;
         if let Some(salt) = shared.and_then(|bytes| bytes.try_into().ok()) {
             return Ok(Salt(salt));
         }
         let salt = own()?;
-        store.put_bytes(SALT_FILE, salt.0.to_vec()).await.map(|()| salt)
+        store
+            .put_bytes(SALT_FILE, salt.0.to_vec())
+            .await
+            .map(|()| salt)
     }
 
     fn result_cache(&self) -> ResultCache {
@@ -76,8 +84,12 @@ impl ClusterBlobs {
 }
 
 async fn read_entry(store: &SharedStore, key: Digest) -> Result<CacheEntry, Error> {
-    let bytes = store.get_bytes_if_exists(&format!("{RESULTS_DIR}/{key}")).await?;
-    Ok(bytes.and_then(|bytes| CacheEntry::from_bytes(&bytes)).unwrap_or_default())
+    let bytes = store
+        .get_bytes_if_exists(&format!("{RESULTS_DIR}/{key}"))
+        .await?;
+    Ok(bytes
+        .and_then(|bytes| CacheEntry::from_bytes(&bytes))
+        .unwrap_or_default())
 }
 
 async fn write_entry(store: &SharedStore, key: Digest, entry: &CacheEntry) -> Result<(), Error> {

@@ -33,7 +33,9 @@ impl ClusterBlobs {
     /// Records the checkpoints of a transferred run. Those from this cluster's own leases win.
     pub fn import_checkpoints(&self, submission: &mut Submission) -> Result<(), Error> {
         let run = submission.run.as_str();
-        let Some(transfer) = &mut submission.context.transfer else { return Ok(()) };
+        let Some(transfer) = &mut submission.context.transfer else {
+            return Ok(());
+        };
         for (key, listing) in transfer
             .checkpoints
             .drain(..)
@@ -50,8 +52,12 @@ impl ClusterBlobs {
     /// Like [`checkpoints_of`](Self::checkpoints_of), for all runs.
     pub fn all_checkpoints(&self) -> Result<Vec<Digest>, Error> {
         let markers = self.all_markers()?;
-        let shared = markers.iter().filter_map(|name| Digest::from_hex(name.rsplit('/').next()?));
-        let listings = checkpoints::all_histories(&self.store)?.into_iter().chain(shared);
+        let shared = markers
+            .iter()
+            .filter_map(|name| Digest::from_hex(name.rsplit('/').next()?));
+        let listings = checkpoints::all_histories(&self.store)?
+            .into_iter()
+            .chain(shared);
         Ok(listings.collect::<BTreeSet<_>>().into_iter().collect())
     }
 
@@ -61,10 +67,15 @@ impl ClusterBlobs {
     }
 
     pub fn remove_shared_checkpoints(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
-        let Some(store) = self.shared_store() else { return Ok(()) };
+        let Some(store) = self.shared_store() else {
+            return Ok(());
+        };
         let directories: BTreeSet<String> = runs.iter().map(|it| marker_dir(it.as_str())).collect();
         for marker in self.all_markers()? {
-            if marker.rsplit_once('/').is_some_and(|(dir, _)| directories.contains(dir)) {
+            if marker
+                .rsplit_once('/')
+                .is_some_and(|(dir, _)| directories.contains(dir))
+            {
                 self.runtime.block_on(store.remove_file(&marker))?;
             }
         }
@@ -73,22 +84,38 @@ impl ClusterBlobs {
 
     /// One listing instead of one for each run, since few runs have checkpoints.
     fn all_markers(&self) -> Result<Vec<String>, Error> {
-        let Some(store) = self.shared_store() else { return Ok(Vec::new()) };
+        let Some(store) = self.shared_store() else {
+            return Ok(Vec::new());
+        };
         let names = self.runtime.block_on(store.list_after(MARKERS_DIR, ""))?;
-        Ok(names.iter().map(|name| format!("{MARKERS_DIR}/{name}")).collect())
+        Ok(names
+            .iter()
+            .map(|name| format!("{MARKERS_DIR}/{name}"))
+            .collect())
     }
 
     /// Shares a listing with the other coordinators, since any of them may remove the run.
     pub(crate) async fn share_checkpoint(&self, run: &str, listing: Digest) -> Result<(), Error> {
-        let Some(store) = self.shared_store() else { return Ok(()) };
-        store.put_marker(&format!("{}/{listing}", marker_dir(run))).await
+        let Some(store) = self.shared_store() else {
+            return Ok(());
+        };
+        store
+            .put_marker(&format!("{}/{listing}", marker_dir(run)))
+            .await
     }
 
     /// The listings of a run that any coordinator has recorded.
     fn shared_checkpoints(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
-        let Some(store) = self.shared_store() else { return Ok(Vec::new()) };
-        let names = self.runtime.block_on(store.list_after(&marker_dir(run.as_str()), ""))?;
-        Ok(names.iter().filter_map(|name| Digest::from_hex(name)).collect())
+        let Some(store) = self.shared_store() else {
+            return Ok(Vec::new());
+        };
+        let names = self
+            .runtime
+            .block_on(store.list_after(&marker_dir(run.as_str()), ""))?;
+        Ok(names
+            .iter()
+            .filter_map(|name| Digest::from_hex(name))
+            .collect())
     }
 }
 

@@ -52,26 +52,40 @@ impl ClusterBlobs {
         uses.retain(|blob| maybe_removed.contains(&blob));
         let find_missing = |blobs: &[Digest]| {
             let present: HashSet<Digest> = self.sizes(blobs)?.into_iter().map(|it| it.0).collect();
-            Ok(blobs.iter().copied().filter(|blob| !present.contains(blob)).collect())
+            Ok(blobs
+                .iter()
+                .copied()
+                .filter(|blob| !present.contains(blob))
+                .collect())
         };
         if uses.unsatisfied(&find_missing)?.is_empty() {
             return Ok(guard);
         }
-        Err(Error::new(Code::FilesMissing, "files of this project were deleted during the upload")
-            .with_detail("a removed run had the same files")
-            .with_help("submit again to upload the files again"))
+        Err(Error::new(
+            Code::FilesMissing,
+            "files of this project were deleted during the upload",
+        )
+        .with_detail("a removed run had the same files")
+        .with_help("submit again to upload the files again"))
     }
 
     /// Returns the blobs that are not stored. The others count as just used.
     pub(super) fn renew_or_miss(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
         let blobs_without = |is_stored: &dyn Fn(Digest) -> bool| {
-            blobs.iter().copied().filter(|blob| !is_stored(*blob)).collect()
+            blobs
+                .iter()
+                .copied()
+                .filter(|blob| !is_stored(*blob))
+                .collect()
         };
         if !self.is_shared() {
             return Ok(blobs_without(&|blob| self.store.renew(blob)));
         }
-        let stored: HashSet<Digest> =
-            self.sizes(blobs)?.into_iter().map(|(blob, _)| blob).collect();
+        let stored: HashSet<Digest> = self
+            .sizes(blobs)?
+            .into_iter()
+            .map(|(blob, _)| blob)
+            .collect();
         let (now, mut renewed) = (clock::wall(), self.renewed());
         renewed.retain(|_, at| u128::from(now.since(*at).0) < RECENT_REMOVAL_WINDOW.as_micros());
         renewed.extend(stored.iter().map(|blob| (*blob, now)));
@@ -79,7 +93,10 @@ impl ClusterBlobs {
     }
 
     pub(super) fn renewed(&self) -> MutexGuard<'_, HashMap<Digest, WallTime>> {
-        self.deletion_lock.renewed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.deletion_lock
+            .renewed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Blocks runs from starting, and returns how many have started so far. Call it outside the
@@ -92,7 +109,11 @@ impl ClusterBlobs {
 
     /// Recently deleted blobs that a client may still believe to exist, with their deletion times.
     pub(crate) fn recently_removed(&self) -> MutexGuard<'_, Vec<(Instant, Vec<Digest>)>> {
-        let mut removed = self.deletion_lock.removed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut removed = self
+            .deletion_lock
+            .removed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         removed.retain(|(at, blobs)| !blobs.is_empty() && at.elapsed() < RECENT_REMOVAL_WINDOW);
         removed
     }

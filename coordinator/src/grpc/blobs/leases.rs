@@ -12,8 +12,12 @@ use crate::grpc::forward::LEADER_TIMEOUT;
 impl ClusterBlobs {
     /// The run of this namespace in which the caller holds the lease.
     pub(super) async fn leased_run(&self, caller: Caller, fence: Fence) -> Result<RunId, Error> {
-        let not_held =
-            || Error::new(Code::Usage, format!("this worker does not hold lease {fence}"));
+        let not_held = || {
+            Error::new(
+                Code::Usage,
+                format!("this worker does not hold lease {fence}"),
+            )
+        };
         let driver = self.driver.as_ref().ok_or_else(not_held)?;
         let namespace = driver.namespace().clone();
 

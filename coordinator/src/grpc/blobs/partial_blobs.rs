@@ -30,7 +30,11 @@ pub fn offset(store: &BlobStore, uploader: &str, blob: Digest) -> u64 {
 }
 
 pub fn remove_expired(store: &BlobStore) -> Result<(), Error> {
-    for entry in fs::read_dir(directory(store)).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(directory(store))
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
         let modified = entry.metadata().and_then(|metadata| metadata.modified());
         if modified.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > RETENTION)) {
             files::remove_if_exists(&entry.path())?;
@@ -63,7 +67,12 @@ impl<'a> PartialBlob<'a> {
         let path = path_of(store, uploader, blob);
         let open = || -> io::Result<Option<File>> {
             let mut options = File::options();
-            let file = options.read(true).write(true).create(true).truncate(false).open(&path)?;
+            let file = options
+                .read(true)
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .open(&path)?;
             match file.try_lock() {
                 Err(TryLockError::WouldBlock) => return Ok(None),
                 locked => locked?,
@@ -78,11 +87,20 @@ impl<'a> PartialBlob<'a> {
         };
         let file = open().map_err(|error| Error::storage("write", &path, &error))?;
         let file = file.ok_or_else(|| {
-            Error::new(Code::Busy, format!("cannot continue blob {blob} at byte {offset}"))
-                .with_detail("another upload of the same blob has interfered")
-                .with_help("send the whole blob with PutBlobs")
+            Error::new(
+                Code::Busy,
+                format!("cannot continue blob {blob} at byte {offset}"),
+            )
+            .with_detail("another upload of the same blob has interfered")
+            .with_help("send the whole blob with PutBlobs")
         })?;
-        Ok(PartialBlob { store, blob, path, file, length: offset })
+        Ok(PartialBlob {
+            store,
+            blob,
+            path,
+            file,
+            length: offset,
+        })
     }
 
     pub fn append(&mut self, blob: Digest, offset: u64, bytes: &[u8]) -> Result<(), Error> {
@@ -129,7 +147,10 @@ mod tests {
     fn store_with_part(dir: &TempDir, part: &[u8]) -> (BlobStore, Digest) {
         let store = BlobStore::open(&dir.path().join("blobs")).unwrap();
         let blob = Digest::of(b"one two");
-        PartialBlob::open(&store, "anna", blob, 0).unwrap().append(blob, 0, part).unwrap();
+        PartialBlob::open(&store, "anna", blob, 0)
+            .unwrap()
+            .append(blob, 0, part)
+            .unwrap();
         (store, blob)
     }
 
@@ -137,11 +158,23 @@ mod tests {
     fn only_its_uploader_continues_a_blob_and_only_once() {
         let dir = TempDir::new().unwrap();
         let (store, blob) = store_with_part(&dir, b"one ");
-        assert_eq!(["anna", "bert"].map(|name| offset(&store, name, blob)), [4, 0]);
-        assert_eq!(PartialBlob::open(&store, "bert", blob, 4).unwrap_err().code, Code::Busy);
+        assert_eq!(
+            ["anna", "bert"].map(|name| offset(&store, name, blob)),
+            [4, 0]
+        );
+        assert_eq!(
+            PartialBlob::open(&store, "bert", blob, 4).unwrap_err().code,
+            Code::Busy
+        );
         let mut partial = PartialBlob::open(&store, "anna", blob, 4).unwrap();
-        assert_eq!(PartialBlob::open(&store, "anna", blob, 0).unwrap_err().code, Code::Busy);
-        assert_eq!(partial.append(blob, 5, b"wo").unwrap_err().code, Code::Usage);
+        assert_eq!(
+            PartialBlob::open(&store, "anna", blob, 0).unwrap_err().code,
+            Code::Busy
+        );
+        assert_eq!(
+            partial.append(blob, 5, b"wo").unwrap_err().code,
+            Code::Usage
+        );
         partial.append(blob, 4, b"two").unwrap();
         partial.commit().unwrap();
         assert_eq!(store.content(blob).unwrap(), b"one two");
@@ -155,7 +188,10 @@ mod tests {
         let mut partial = PartialBlob::open(&store, "anna", blob, 4).unwrap();
         partial.append(blob, 4, b"two").unwrap();
         assert_eq!(partial.commit().unwrap_err().code, Code::Damaged);
-        assert_eq!((store.list().unwrap(), offset(&store, "anna", blob)), (vec![], 0));
+        assert_eq!(
+            (store.list().unwrap(), offset(&store, "anna", blob)),
+            (vec![], 0)
+        );
     }
 
     #[test]
@@ -164,7 +200,8 @@ mod tests {
         let (store, blob) = store_with_part(&dir, b"one ");
         remove_expired(&store).unwrap();
         let file = File::open(path_of(&store, "anna", blob)).unwrap();
-        file.set_modified(SystemTime::now() - 2 * RETENTION).unwrap();
+        file.set_modified(SystemTime::now() - 2 * RETENTION)
+            .unwrap();
         remove_expired(&store).unwrap();
         assert_eq!(offset(&store, "anna", blob), 0);
     }

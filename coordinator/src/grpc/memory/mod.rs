@@ -81,7 +81,10 @@ impl Default for RequestMemory {
 
 impl RequestMemory {
     pub fn new(bytes: u64) -> RequestMemory {
-        RequestMemory { shared: Pools::new(bytes), peers: Pools::new(REQUEST_MEMORY_DEFAULT) }
+        RequestMemory {
+            shared: Pools::new(bytes),
+            peers: Pools::new(REQUEST_MEMORY_DEFAULT),
+        }
     }
 
     /// The allowance of a call that the auth middleware has admitted.
@@ -107,15 +110,26 @@ fn account(caller: &Caller, rule: Option<&MethodRule>, request: &Extensions) -> 
     let is_namespaced = rule.is_some_and(|rule| rule.scope == Scope::Namespace);
     let machine_account = |name, fleet| {
         // The files of a step count against its namespace, so that they cannot displace the leases.
-        let group =
-            if is_namespaced { Group::Namespace(requested.clone()) } else { Group::Fleet(fleet) };
-        Account { holder: Holder::Machine(name, group.clone()), group }
+        let group = if is_namespaced {
+            Group::Namespace(requested.clone())
+        } else {
+            Group::Fleet(fleet)
+        };
+        Account {
+            holder: Holder::Machine(name, group.clone()),
+            group,
+        }
     };
 
     match caller {
         Caller::Anonymous => {
-            let address = request.get().map(|ClientAddress(address)| address.ip().to_canonical());
-            Account { holder: Holder::Address(address), group: Group::Anonymous }
+            let address = request
+                .get()
+                .map(|ClientAddress(address)| address.ip().to_canonical());
+            Account {
+                holder: Holder::Address(address),
+                group: Group::Anonymous,
+            }
         }
         Caller::Local => machine_account(None, None),
         Caller::Member(member) if member.role == Role::Worker => {
@@ -129,7 +143,10 @@ fn account(caller: &Caller, rule: Option<&MethodRule>, request: &Extensions) -> 
                 _ => requested,
             };
             let holder = Holder::Member(member.name.clone());
-            Account { holder, group: Group::Namespace(namespace) }
+            Account {
+                holder,
+                group: Group::Namespace(namespace),
+            }
         }
     }
 }
@@ -150,7 +167,10 @@ struct Reservations {
 impl Allowance {
     /// The web UI of a local user has no auth middleware. Each of its calls has a budget of its own.
     pub fn of(request: &Extensions) -> Allowance {
-        request.get().cloned().unwrap_or_else(|| RequestMemory::default().open(None, request))
+        request
+            .get()
+            .cloned()
+            .unwrap_or_else(|| RequestMemory::default().open(None, request))
     }
 
     /// That of the call on whose behalf this task or thread works.
@@ -184,7 +204,11 @@ impl Allowance {
     /// Holds at least this much from now on, or fails at once. What the coordinator has accepted
     /// earlier must stay readable, so an amount above the limit counts as the limit.
     pub fn try_hold(&self, bytes: usize) -> Result<(), Error> {
-        if self.try_grow_to(bytes) { Ok(()) } else { Err(busy_error()) }
+        if self.try_grow_to(bytes) {
+            Ok(())
+        } else {
+            Err(busy_error())
+        }
     }
 
     /// Like [`Self::try_hold`], but waits if the call holds nothing yet.
@@ -229,25 +253,33 @@ impl Allowance {
 
 /// The middleware that makes a call's allowance the current one for its handler.
 pub(crate) async fn enter_allowance(request: Request, next: Next) -> Response {
-    CURRENT.scope(request.extensions().get().cloned(), next.run(request)).await
+    CURRENT
+        .scope(request.extensions().get().cloned(), next.run(request))
+        .await
 }
 
 /// Counts stored data against the current call, if there is one, before that call loads it. Call it
 /// outside the async runtime.
 pub(crate) fn before_loading(bytes: u64) -> Result<(), Error> {
-    let Some(allowance) = Allowance::current() else { return Ok(()) };
+    let Some(allowance) = Allowance::current() else {
+        return Ok(());
+    };
     allowance.hold_blocking(stored_footprint(bytes))
 }
 
 /// For data whose size is known only once it is in memory, and which therefore must not wait.
 pub(crate) fn after_loading(bytes: u64) -> Result<(), Error> {
-    let Some(allowance) = Allowance::current() else { return Ok(()) };
+    let Some(allowance) = Allowance::current() else {
+        return Ok(());
+    };
     allowance.try_hold(stored_footprint(bytes))
 }
 
 /// Measures a submission that the current call has compiled, as if its client had sent it that way.
 pub(crate) fn after_compiling(submission: &v1::SubmitRunRequest) -> Result<(), Error> {
-    let Some(allowance) = Allowance::current() else { return Ok(()) };
+    let Some(allowance) = Allowance::current() else {
+        return Ok(());
+    };
     let footprint = RequestType::submission().footprint(&submission.encode_to_vec());
     let footprint = footprint.map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
     allowance.check_footprint(footprint)?;
@@ -255,11 +287,16 @@ pub(crate) fn after_compiling(submission: &v1::SubmitRunRequest) -> Result<(), E
 }
 
 fn stored_footprint(bytes: u64) -> usize {
-    usize::try_from(bytes).unwrap_or(usize::MAX).saturating_mul(STORED_COPIES)
+    usize::try_from(bytes)
+        .unwrap_or(usize::MAX)
+        .saturating_mul(STORED_COPIES)
 }
 
 fn busy_error() -> Error {
-    Error::new(Code::Busy, "the coordinator has no memory left for this request")
-        .with_detail("other requests hold your share of `--request-memory`, or your namespace's")
-        .with_help("try again when some of them have finished")
+    Error::new(
+        Code::Busy,
+        "the coordinator has no memory left for this request",
+    )
+    .with_detail("other requests hold your share of `--request-memory`, or your namespace's")
+    .with_help("try again when some of them have finished")
 }

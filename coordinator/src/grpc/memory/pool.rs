@@ -52,7 +52,11 @@ struct Ledger {
 
 impl Pool {
     pub fn new(capacity: usize, uncounted_bytes: usize) -> Arc<Pool> {
-        Arc::new(Pool { capacity, uncounted_bytes, ledger: Mutex::default() })
+        Arc::new(Pool {
+            capacity,
+            uncounted_bytes,
+            ledger: Mutex::default(),
+        })
     }
 
     /// The largest reservation. It fits while another group holds all that it may.
@@ -88,7 +92,11 @@ pub struct Reservation {
 
 impl Reservation {
     pub fn new(pool: &Arc<Pool>, account: Account) -> Reservation {
-        Reservation { pool: pool.clone(), account, counted: Mutex::new(0) }
+        Reservation {
+            pool: pool.clone(),
+            account,
+            counted: Mutex::new(0),
+        }
     }
 
     pub fn bytes_max(&self) -> usize {
@@ -114,7 +122,10 @@ impl Reservation {
         }
         ledger.total += added;
         *ledger.groups.entry(self.account.group.clone()).or_default() += added;
-        *ledger.holders.entry(self.account.holder.clone()).or_default() += added;
+        *ledger
+            .holders
+            .entry(self.account.holder.clone())
+            .or_default() += added;
         *counted = bytes;
         true
     }
@@ -122,7 +133,11 @@ impl Reservation {
     /// Moves all that this holds to a new reservation.
     pub fn take(&self) -> Reservation {
         let counted = Mutex::new(std::mem::take(&mut *lock(&self.counted)));
-        Reservation { pool: self.pool.clone(), account: self.account.clone(), counted }
+        Reservation {
+            pool: self.pool.clone(),
+            account: self.account.clone(),
+            counted,
+        }
     }
 
     /// Shrinks to at most this size.

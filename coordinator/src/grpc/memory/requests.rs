@@ -44,7 +44,9 @@ pub(crate) async fn admit_messages(request: Request, next: Next) -> Response {
 
     let response = next.run(request).await;
     // To a follower that forwards the call, a refusal looks like a broken connection to the leader.
-    refusal.get().map_or(response, |error| to_status(error).into_http())
+    refusal
+        .get()
+        .map_or(response, |error| to_status(error).into_http())
 }
 
 /// Reads a request in JSON, and reserves the memory to transcode it.
@@ -98,18 +100,30 @@ struct BodyReader {
 
 impl BodyReader {
     fn new(body: Body, allowance: Allowance) -> BodyReader {
-        BodyReader { body, unread: Bytes::new(), allowance, retained_bytes: 0 }
+        BodyReader {
+            body,
+            unread: Bytes::new(),
+            allowance,
+            retained_bytes: 0,
+        }
     }
 
     /// Reads until `buffer` has this length, or the body ends.
     async fn fill(&mut self, buffer: &mut Vec<u8>, length: usize) -> Result<(), ReadError> {
         while buffer.len() < length {
             if self.unread.is_empty() {
-                let Some(frame) = self.body.frame().await else { break };
-                self.unread = frame.map_err(ReadError::Broken)?.into_data().unwrap_or_default();
+                let Some(frame) = self.body.frame().await else {
+                    break;
+                };
+                self.unread = frame
+                    .map_err(ReadError::Broken)?
+                    .into_data()
+                    .unwrap_or_default();
             }
 
-            let part = self.unread.split_to(self.unread.len().min(length - buffer.len()));
+            let part = self
+                .unread
+                .split_to(self.unread.len().min(length - buffer.len()));
             let needed = buffer.len() + part.len();
             if needed > buffer.capacity() {
                 let capacity = (2 * buffer.capacity()).clamp(needed, length);
@@ -122,7 +136,11 @@ impl BodyReader {
     }
 
     fn count(&self, bytes: usize) -> Result<(), Error> {
-        let has_room = self.allowance.0.buffers.try_grow_to(self.retained_bytes + bytes);
+        let has_room = self
+            .allowance
+            .0
+            .buffers
+            .try_grow_to(self.retained_bytes + bytes);
         if has_room { Ok(()) } else { Err(busy_error()) }
     }
 
@@ -133,9 +151,12 @@ impl BodyReader {
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
 
         let limit = self.allowance.0.message_bytes_max >> 20;
-        Error::new(Code::Usage, format!("the request is larger than the limit of {limit} MiB"))
-            .with_help("upload a large submission with PutBlobs, and name it in the field `blob`")
-            .with_help("upgrade the CLI or the SDK, which then does that by itself")
+        Error::new(
+            Code::Usage,
+            format!("the request is larger than the limit of {limit} MiB"),
+        )
+        .with_help("upload a large submission with PutBlobs, and name it in the field `blob`")
+        .with_help("upgrade the CLI or the SDK, which then does that by itself")
     }
 }
 
@@ -166,7 +187,9 @@ impl Messages {
             // A handler asks for a message when it is done with the previous one.
             allowance.release();
         }
-        let Some(framed) = self.receive().await? else { return Ok(None) };
+        let Some(framed) = self.receive().await? else {
+            return Ok(None);
+        };
 
         // A transcoded request no longer exists as JSON.
         allowance.release();
@@ -249,7 +272,9 @@ mod tests {
 
     /// A call whose client sends these frames, and then nothing.
     fn call(memory: &RequestMemory, path: &str, frames: Vec<Vec<u8>>) -> Messages {
-        let frames = stream::iter(frames).map(Ok::<_, Infallible>).chain(stream::pending());
+        let frames = stream::iter(frames)
+            .map(Ok::<_, Infallible>)
+            .chain(stream::pending());
         let allowance = memory.open(None, &Extensions::new());
         Messages {
             reader: BodyReader::new(Body::from_stream(frames), allowance),
@@ -289,7 +314,11 @@ mod tests {
         // One caller has 406 kB of buffers.
         let memory = RequestMemory::new(3_000_000);
         let stalled = |sent_bytes| {
-            let mut call = call(&memory, SUBMIT, vec![framed(1 << 20)[..sent_bytes].to_vec()]);
+            let mut call = call(
+                &memory,
+                SUBMIT,
+                vec![framed(1 << 20)[..sent_bytes].to_vec()],
+            );
             let refused = next(&mut call).now_or_never().is_some();
             (!refused).then_some(call)
         };

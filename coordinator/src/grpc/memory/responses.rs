@@ -25,7 +25,13 @@ pub(crate) async fn count_response(request: Request, next: Next) -> Response {
     if allowance.0.is_permanent {
         return response;
     }
-    response.map(|body| Body::new(CountedBody { body, allowance, is_grpc }))
+    response.map(|body| {
+        Body::new(CountedBody {
+            body,
+            allowance,
+            is_grpc,
+        })
+    })
 }
 
 struct CountedBody {
@@ -52,8 +58,12 @@ impl HttpBody for CountedBody {
             self.body = Body::empty();
             return Poll::Ready(Some(last_frame(&to_status(&error), self.is_grpc)));
         }
-        let count =
-            |data| Bytes::from_owner(CountedData { data, _allowance: self.allowance.clone() });
+        let count = |data| {
+            Bytes::from_owner(CountedData {
+                data,
+                _allowance: self.allowance.clone(),
+            })
+        };
         Poll::Ready(Some(Ok(frame.map_data(count))))
     }
 

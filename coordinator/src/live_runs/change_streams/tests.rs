@@ -62,5 +62,8 @@ fn steps_without_a_process_end_at_the_wall_time_of_the_log() {
         })
         .collect();
     let first = |name: &str| (name.to_owned(), wall(LogIndex(1)).0);
-    assert_eq!(times, [first("started"), first("a"), first("b"), first("ended")]);
+    assert_eq!(
+        times,
+        [first("started"), first("a"), first("b"), first("ended")]
+    );
 }

@@ -17,10 +17,17 @@ use crate::raft::handle::{DriverHandle, DriverInput};
 fn large_graph() -> Bytes {
     let mut section = SectionBuilder::default();
     for number in 0..6_000 {
-        section.node(&format!("a-step-with-quite-a-long-name-{number}"), NodeKind::Stub, true);
+        section.node(
+            &format!("a-step-with-quite-a-long-name-{number}"),
+            NodeKind::Stub,
+            true,
+        );
     }
-    let graph =
-        Graph { name: "large".into(), sections: vec![section.finish()], ..Graph::default() };
+    let graph = Graph {
+        name: "large".into(),
+        sections: vec![section.finish()],
+        ..Graph::default()
+    };
     let bytes = encode(&graph.finish());
     assert!(bytes.len() > STAGE_CHUNK_BYTES);
     bytes.into()
@@ -65,11 +72,17 @@ fn serve(
 fn submit_with_stolen_parts(times: u128) -> Result<RunId, Error> {
     let mut thefts = 0;
     let (live, thread) = serve(move |state, command| {
-        let Command::Submit(submit) = command else { return None };
+        let Command::Submit(submit) = command else {
+            return None;
+        };
         if thefts < times {
             thefts += 1;
             let (request, run) = (RequestId(thefts), RunId::new(&format!("other-{thefts}")));
-            let other = SubmitRun { request, run, ..submit.clone() };
+            let other = SubmitRun {
+                request,
+                run,
+                ..submit.clone()
+            };
             let reply = apply(state, Command::Submit(other));
             assert!(matches!(reply, Reply::Submitted { .. }), "{reply:?}");
         }
@@ -78,7 +91,10 @@ fn submit_with_stolen_parts(times: u128) -> Result<RunId, Error> {
     let submitted = live.submit(submission("mine", 1 << 90));
     drop(live);
     let runs = thread.join().unwrap().runs().count() as u128;
-    assert_eq!(runs, times.min(PROPOSAL_ATTEMPTS_MAX.into()) + u128::from(submitted.is_ok()));
+    assert_eq!(
+        runs,
+        times.min(PROPOSAL_ATTEMPTS_MAX.into()) + u128::from(submitted.is_ok())
+    );
     submitted
 }
 
@@ -90,7 +106,9 @@ fn a_graph_consumed_by_another_submission_is_restaged_up_to_a_limit() {
         Ok(RunId::new("mine"))
     );
     assert_eq!(
-        submit_with_stolen_parts(u128::from(PROPOSAL_ATTEMPTS_MAX)).unwrap_err().code,
+        submit_with_stolen_parts(u128::from(PROPOSAL_ATTEMPTS_MAX))
+            .unwrap_err()
+            .code,
         Code::Busy
     );
 }

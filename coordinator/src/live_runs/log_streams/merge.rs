@@ -21,7 +21,12 @@ pub struct LogMerger<'a> {
 
 impl<'a> LogMerger<'a> {
     pub fn new(client: &'a Sender<Result<LogFragment, Error>>) -> Self {
-        LogMerger { client, window: Vec::new(), bytes: 0, latest: HashMap::new() }
+        LogMerger {
+            client,
+            window: Vec::new(),
+            bytes: 0,
+            latest: HashMap::new(),
+        }
     }
 
     /// Adds the next fragment of a step; false if the client has gone.
@@ -38,6 +43,8 @@ impl<'a> LogMerger<'a> {
         self.bytes = 0;
         self.latest.clear();
         self.window.sort_by_key(|(at, _)| *at);
-        self.window.drain(..).all(|(_, fragment)| self.client.send(Ok(fragment)).is_ok())
+        self.window
+            .drain(..)
+            .all(|(_, fragment)| self.client.send(Ok(fragment)).is_ok())
     }
 }

@@ -26,16 +26,26 @@ impl LogReader for ChattyLogs {
     }
 
     fn live(&self, _: &LogRange, from: u64) -> Result<Option<LiveOutput>, Error> {
-        let text =
-            LogText { stream: LogStream::Stdout, at: None, omitted_bytes: 0, bytes: vec![b'x'] };
-        Ok(Some(LiveOutput { records: vec![text], next: from + 1 }))
+        let text = LogText {
+            stream: LogStream::Stdout,
+            at: None,
+            omitted_bytes: 0,
+            bytes: vec![b'x'],
+        };
+        Ok(Some(LiveOutput {
+            records: vec![text],
+            next: from + 1,
+        }))
     }
 }
 
 fn worker() -> WorkerHello {
     WorkerHello {
         worker: WorkerId(1),
-        incarnation: Incarnation { number: 1, nonce: 1 },
+        incarnation: Incarnation {
+            number: 1,
+            nonce: 1,
+        },
         name: "one".to_owned(),
         cpu_millis: 1_000,
         labels: Vec::new(),
@@ -91,7 +101,12 @@ fn one_task() -> Graph {
         ..Task::default()
     };
     let sections = vec![section.finish()];
-    Graph { name: "s".into(), tasks: vec![task], sections, ..Graph::default() }
+    Graph {
+        name: "s".into(),
+        tasks: vec![task],
+        sections,
+        ..Graph::default()
+    }
 }
 
 #[test]
@@ -99,7 +114,10 @@ fn following_logs_does_not_read_the_state_while_nothing_changes() {
     let reads = Arc::new(AtomicU64::new(0));
     let live = serve(reads.clone());
     live.submit(submission("r", 1, one_task())).unwrap();
-    let query = LogQuery { follow: true, ..LogQuery::default() };
+    let query = LogQuery {
+        follow: true,
+        ..LogQuery::default()
+    };
     let fragments = live.logs(&RunId::new("r"), query).unwrap();
     let next = || fragments.recv().unwrap().unwrap();
     assert_eq!((&*next().path, next().bytes), ("a", b"x".to_vec()));

@@ -40,11 +40,23 @@ pub struct Instruments {
 impl Default for Instruments {
     fn default() -> Self {
         describe_gauge!(TERM, "The current Raft term");
-        describe_gauge!(APPLIED_INDEX, "The last entry of the Raft log that was applied");
-        describe_counter!(LEADER_CHANGES, "Number of new leaders that this coordinator has seen");
+        describe_gauge!(
+            APPLIED_INDEX,
+            "The last entry of the Raft log that was applied"
+        );
+        describe_counter!(
+            LEADER_CHANGES,
+            "Number of new leaders that this coordinator has seen"
+        );
         describe_histogram!(WRITE_SECONDS, "Duration of writes to the Raft log");
-        describe_histogram!(COMMIT_SECONDS, "Time from proposing an entry to applying it");
-        describe_histogram!(QUEUE_WAIT_SECONDS, "Time that steps have waited for a worker");
+        describe_histogram!(
+            COMMIT_SECONDS,
+            "Time from proposing an entry to applying it"
+        );
+        describe_histogram!(
+            QUEUE_WAIT_SECONDS,
+            "Time that steps have waited for a worker"
+        );
         Instruments {
             queue_clock: QueueClock::default(),
             last_leader: None,
@@ -62,7 +74,10 @@ impl Default for Instruments {
 impl Instruments {
     pub fn on_write_started(&mut self, member: &DriverMember) {
         let last = member.status().last;
-        let known = self.proposed.back().map_or(member.applied_index(), |(index, _)| *index);
+        let known = self
+            .proposed
+            .back()
+            .map_or(member.applied_index(), |(index, _)| *index);
         if member.is_leader() && last > known {
             self.proposed.push_back((last, Instant::now()));
         }
@@ -76,11 +91,12 @@ impl Instruments {
         }
         // Each wait counts once: not on followers, and not when the log is replayed.
         let is_own = member.is_leader() && entry.term == member.role_state().term;
-        self.queue_clock.on_applied(member.state(), member.effects(), clock::wall(), |wait| {
-            if is_own {
-                self.queue_wait_seconds.record(wait.as_std());
-            }
-        });
+        self.queue_clock
+            .on_applied(member.state(), member.effects(), clock::wall(), |wait| {
+                if is_own {
+                    self.queue_wait_seconds.record(wait.as_std());
+                }
+            });
     }
 
     /// `roster` is None for a coordinator without peers, whose elections are a formality.
@@ -111,7 +127,11 @@ impl Instruments {
         if role == RaftRole::Leader {
             tracing::info!(term = term.0, "this coordinator was elected leader");
         } else {
-            tracing::info!(term = term.0, leader = roster.name_of(leader), "following the leader");
+            tracing::info!(
+                term = term.0,
+                leader = roster.name_of(leader),
+                "following the leader"
+            );
         }
     }
 }

@@ -105,7 +105,13 @@ impl<L: WorkerTransport> Driver<L> {
             reply_to(&reply_sender, Reply::Dropped);
         }
         let cause = result.as_ref().err().and_then(FailureCause::of_driver);
-        if let Some((Peers { network, roster, .. }, cause)) = self.parts.peers.as_ref().zip(cause) {
+        if let Some((
+            Peers {
+                network, roster, ..
+            },
+            cause,
+        )) = self.parts.peers.as_ref().zip(cause)
+        {
             network.report_failure(roster.addresses().values(), roster.local_id(), cause);
         }
         result
@@ -154,11 +160,16 @@ impl<L: WorkerTransport> Driver<L> {
 
     /// The tasks of a quarantined run stay open.
     fn enqueue(&mut self, task: LeaderTask) -> Result<(), DriverError> {
-        let DriverParts { member, tasks, quarantine, .. } = &mut self.parts;
+        let DriverParts {
+            member,
+            tasks,
+            quarantine,
+            ..
+        } = &mut self.parts;
         match member.state().run(task.run()) {
-            Some(run) if !quarantine.contains(run.namespace(), run.run_id()) => {
-                tasks.enqueue(run.namespace(), task).map_err(DriverError::Thread)
-            }
+            Some(run) if !quarantine.contains(run.namespace(), run.run_id()) => tasks
+                .enqueue(run.namespace(), task)
+                .map_err(DriverError::Thread),
             _ => Ok(()),
         }
     }
@@ -183,15 +194,23 @@ impl<L: WorkerTransport> Driver<L> {
 
     fn next_timeout(&mut self) -> Duration {
         let now = clock::boot();
-        let (transport, member) =
-            (self.parts.transport.next_wakeup(), self.parts.member.next_wakeup(now));
+        let (transport, member) = (
+            self.parts.transport.next_wakeup(),
+            self.parts.member.next_wakeup(now),
+        );
         let deadline = transport.into_iter().fold(member, BootTime::min);
         let timeout = Duration::from_micros(deadline.0.saturating_sub(now.0));
-        if self.watchers.send_resets() { timeout.min(RESET_RETRY_INTERVAL) } else { timeout }
+        if self.watchers.send_resets() {
+            timeout.min(RESET_RETRY_INTERVAL)
+        } else {
+            timeout
+        }
     }
 
     fn handle_input(&mut self, input: DriverInput) -> Result<(), DriverError> {
-        let DriverParts { member, snapshots, .. } = &mut self.parts;
+        let DriverParts {
+            member, snapshots, ..
+        } = &mut self.parts;
         match input {
             DriverInput::Propose(proposals) => {
                 proposals
@@ -248,8 +267,16 @@ impl<L: WorkerTransport> Driver<L> {
         &mut self,
         output: MemberOutput<Sender<Reply>, StateRead>,
     ) -> Result<(), DriverError> {
-        let DriverParts { member, access, disk, snapshots, alerts, transport, peers, .. } =
-            &mut self.parts;
+        let DriverParts {
+            member,
+            access,
+            disk,
+            snapshots,
+            alerts,
+            transport,
+            peers,
+            ..
+        } = &mut self.parts;
         match output {
             MemberOutput::Persist(persist) => {
                 tracing::debug!(token = ?persist.token, "writing to the log");
@@ -275,7 +302,11 @@ impl<L: WorkerTransport> Driver<L> {
             MemberOutput::Reply { ticket, reply } => reply_to(&ticket, reply),
             MemberOutput::ReadReady(read) => read(member.state(), &|| member.running_trials()),
             MemberOutput::LocalWorkerReady { stream, session } => {
-                tracing::debug!(stream = stream.0, session = session.0, "embedded worker is ready");
+                tracing::debug!(
+                    stream = stream.0,
+                    session = session.0,
+                    "embedded worker is ready"
+                );
                 transport.on_local_worker_ready(stream, session);
             }
             MemberOutput::ToWorker { stream, message } => {
@@ -288,9 +319,15 @@ impl<L: WorkerTransport> Driver<L> {
                 transport.close(stream);
             }
             MemberOutput::PollWorkers => {
-                transport.exchange(&mut self.worker_events).map_err(DriverError::Transport)?;
+                transport
+                    .exchange(&mut self.worker_events)
+                    .map_err(DriverError::Transport)?;
                 for (stream, event) in self.worker_events.drain(..) {
-                    tracing::debug!(stream = stream.0, kind = event.name(), "received from worker");
+                    tracing::debug!(
+                        stream = stream.0,
+                        kind = event.name(),
+                        "received from worker"
+                    );
                     member.on_stream_event(stream, event);
                 }
             }
@@ -304,7 +341,8 @@ impl<L: WorkerTransport> Driver<L> {
             MemberOutput::Decide(request) => self.enqueue(LeaderTask::Decide(request))?,
             MemberOutput::RoleChanged(role_state) => {
                 tracing::debug!(?role_state, "role changed");
-                self.instruments.on_role_changed(role_state, peers.as_ref().map(|it| &*it.roster));
+                self.instruments
+                    .on_role_changed(role_state, peers.as_ref().map(|it| &*it.roster));
                 if role_state.role != RaftRole::Leader {
                     transport.close_all();
                     alerts.on_leadership_lost();
@@ -334,7 +372,12 @@ fn handle_peer_input(member: &mut DriverMember, input: PeerInput) {
     match input {
         PeerInput::Message(from, bytes) => member.on_peer_message(from, &bytes),
         PeerInput::Snapshot(received) => {
-            let ReceivedSnapshot { from, raft_message, meta, state } = *received;
+            let ReceivedSnapshot {
+                from,
+                raft_message,
+                meta,
+                state,
+            } = *received;
             member.on_peer_snapshot(from, &raft_message, meta, state);
         }
         PeerInput::Unreachable(peer) => member.report_unreachable(peer),

@@ -20,12 +20,17 @@ pub struct SnapshotWriter {
 
 impl SnapshotWriter {
     pub fn new(store: Box<dyn SnapshotStore>, driver: DriverHandle) -> Self {
-        SnapshotWriter { store: Some(store), driver }
+        SnapshotWriter {
+            store: Some(store),
+            driver,
+        }
     }
 
     /// Starts a thread that packs and writes the snapshot.
     pub fn start(&mut self, frozen: FrozenState, meta: SnapshotMeta) {
-        let Some(store) = self.store.take() else { return };
+        let Some(store) = self.store.take() else {
+            return;
+        };
         let driver = self.driver.clone();
         let work = move || {
             let input = match write(frozen, meta, store) {
@@ -35,7 +40,10 @@ impl SnapshotWriter {
             // A driver that stopped meanwhile finds the snapshot at its next start.
             let _ = driver.send(input);
         };
-        if let Err(error) = std::thread::Builder::new().name("snapshot".to_owned()).spawn(work) {
+        if let Err(error) = std::thread::Builder::new()
+            .name("snapshot".to_owned())
+            .spawn(work)
+        {
             // The store was dropped with the closure, so this process takes no more snapshots and
             // its log grows until the next start.
             tracing::error!("cannot start the snapshot thread: {error}");
@@ -66,7 +74,11 @@ pub fn write(
             let _ = packed.and_then(|_| send(None));
         });
         store.save(&meta, &mut chunks)?;
-        Ok(SavedSnapshot { meta, bytes: chunks.bytes, store })
+        Ok(SavedSnapshot {
+            meta,
+            bytes: chunks.bytes,
+            store,
+        })
     })
 }
 

@@ -40,7 +40,11 @@ impl Watchers {
             WatchFilter::Lifecycle => &mut self.lifecycle,
             WatchFilter::All => &mut self.all_events,
         };
-        watchers.push(Watcher { events, dropped: 0, alive });
+        watchers.push(Watcher {
+            events,
+            dropped: 0,
+            alive,
+        });
     }
 
     pub fn publish(&mut self, event: &RunEvent) {
@@ -134,11 +138,18 @@ mod tests {
     use super::*;
 
     fn started(run: u64) -> RunEvent {
-        RunEvent::RunStarted { run: RunNo(run), index: LogIndex(run) }
+        RunEvent::RunStarted {
+            run: RunNo(run),
+            index: LogIndex(run),
+        }
     }
 
     fn ended(run: u64) -> RunEvent {
-        RunEvent::RunEnded { run: RunNo(run), status: RunStatus::Failed, index: LogIndex(run) }
+        RunEvent::RunEnded {
+            run: RunNo(run),
+            status: RunStatus::Failed,
+            index: LogIndex(run),
+        }
     }
 
     fn node(run: u64) -> RunEvent {
@@ -169,7 +180,10 @@ mod tests {
         assert!(!watchers.send_resets());
         watchers.publish(&started(5));
         let rest = watched.try_iter().collect::<Vec<_>>();
-        assert!(matches!(rest[..], [WatchItem::Reset { missed: 2 }, WatchItem::Event(_)]));
+        assert!(matches!(
+            rest[..],
+            [WatchItem::Reset { missed: 2 }, WatchItem::Event(_)]
+        ));
         drop(watched);
         watchers.publish(&started(6));
         assert!(watchers.lifecycle.is_empty());

@@ -82,13 +82,20 @@ impl JoiningMember {
         let local_id = self.roster.local_id();
         let create_log = |cluster, recovered| {
             self.roster.set_cluster(cluster);
-            let owner = LogOwner { cluster, replica: local_id, storage: self.storage };
+            let owner = LogOwner {
+                cluster,
+                replica: local_id,
+                storage: self.storage,
+            };
             OpenLog::create_from(&self.log_dir, owner, recovered)
         };
         let (mut logged, mut last, mut since) = (String::new(), String::new(), Instant::now());
         while !self.is_stopping.load(Ordering::Relaxed) {
-            let step =
-                next_step(&self.roster.handshake(), &self.addresses, &self.roster.handshakes());
+            let step = next_step(
+                &self.roster.handshake(),
+                &self.addresses,
+                &self.roster.handshakes(),
+            );
             let reason = match self.protect_backups(step) {
                 BootstrapStep::Bootstrap(voters) => {
                     let cluster = ClusterId(random_u128()?);
@@ -121,7 +128,10 @@ impl JoiningMember {
     /// Prevents a bootstrap while there is a backup to restore: the new cluster would overwrite the
     /// old backups.
     fn protect_backups(&self, step: BootstrapStep) -> BootstrapStep {
-        let store = self.store.as_ref().filter(|_| matches!(step, BootstrapStep::Bootstrap(_)));
+        let store = self
+            .store
+            .as_ref()
+            .filter(|_| matches!(step, BootstrapStep::Bootstrap(_)));
         let check = |store| self.network.runtime().block_on(backup::unrestored(store));
         let found = match store.map(check).transpose() {
             Ok(found) => found.flatten(),
@@ -142,17 +152,24 @@ fn next_step(
     let responses = handshakes
         .iter()
         .filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
-    let clustered =
-        responses.clone().filter_map(|(address, reply)| Some((address, reply, reply.cluster?)));
+    let clustered = responses
+        .clone()
+        .filter_map(|(address, reply)| Some((address, reply, reply.cluster?)));
     for (_, handshake, cluster) in clustered.clone() {
-        if handshake.members.iter().any(|(replica, _)| *replica == local.replica) {
+        if handshake
+            .members
+            .iter()
+            .any(|(replica, _)| *replica == local.replica)
+        {
             return BootstrapStep::Join(cluster);
         }
     }
-    let is_listed =
-        responses.clone().any(|(_, handshake)| handshake.instance_id == local.instance_id);
-    if let Some((address, ..)) =
-        clustered.clone().find(|(_, handshake, _)| !handshake.members.is_empty())
+    let is_listed = responses
+        .clone()
+        .any(|(_, handshake)| handshake.instance_id == local.instance_id);
+    if let Some((address, ..)) = clustered
+        .clone()
+        .find(|(_, handshake, _)| !handshake.members.is_empty())
     {
         // If no listed address leads here, the others could not reach this member.
         return if is_listed {
@@ -163,10 +180,16 @@ fn next_step(
     }
     // A member that has just joined knows nobody yet.
     if let Some((address, ..)) = clustered.clone().next() {
-        return BootstrapStep::Wait(format!("waiting for {address} to finish joining its cluster"));
+        return BootstrapStep::Wait(format!(
+            "waiting for {address} to finish joining its cluster"
+        ));
     }
-    let response =
-        |address| handshakes.iter().find(|(source, _)| source == address).map(|(_, reply)| reply);
+    let response = |address| {
+        handshakes
+            .iter()
+            .find(|(source, _)| source == address)
+            .map(|(_, reply)| reply)
+    };
     let mut replicas = Vec::new();
     for address in addresses {
         match response(address) {
@@ -177,7 +200,9 @@ fn next_step(
             None => return BootstrapStep::Wait(format!("waiting for {address}")),
         }
     }
-    let local_position = replicas.iter().position(|(process, _)| *process == local.instance_id);
+    let local_position = replicas
+        .iter()
+        .position(|(process, _)| *process == local.instance_id);
     let (first, voters) = (&addresses[0], replicas.iter().map(|(_, replica)| *replica));
     match local_position {
         Some(0) => BootstrapStep::Bootstrap(voters.collect()),
@@ -208,33 +233,49 @@ mod tests {
 
     /// The next step of coordinator `local`, with the handshakes of `c1`, `c2` and so on.
     fn check(local: u64, responses: &[Option<PeerHandshake>], expected: BootstrapStep) {
-        let addresses: Vec<_> =
-            (1..=responses.len()).map(|number| address(&format!("c{number}"))).collect();
+        let addresses: Vec<_> = (1..=responses.len())
+            .map(|number| address(&format!("c{number}")))
+            .collect();
         let handshakes = addresses.iter().cloned().zip(
             responses
                 .iter()
                 .map(|response| response.clone().ok_or_else(|| "nobody answers".to_owned())),
         );
         let handshakes: Vec<_> = handshakes.collect();
-        assert_eq!(next_step(&handshake(local, None, &[]), &addresses, &handshakes), expected);
+        assert_eq!(
+            next_step(&handshake(local, None, &[]), &addresses, &handshakes),
+            expected
+        );
     }
 
     #[test]
     fn the_first_member_bootstraps_a_cluster_when_all_are_empty() {
         let empty = |number| Some(handshake(number, None, &[]));
         let voters = [empty(1), empty(2), empty(3)];
-        check(1, &voters, BootstrapStep::Bootstrap([1, 2, 3].map(ReplicaId).to_vec()));
+        check(
+            1,
+            &voters,
+            BootstrapStep::Bootstrap([1, 2, 3].map(ReplicaId).to_vec()),
+        );
         let message = "waiting for c1:7420 to bootstrap the cluster";
         check(2, &voters, BootstrapStep::Wait(message.to_owned()));
         let message = "waiting for c3:7420: nobody answers";
-        check(1, &[empty(1), empty(2), None], BootstrapStep::Wait(message.to_owned()));
+        check(
+            1,
+            &[empty(1), empty(2), None],
+            BootstrapStep::Wait(message.to_owned()),
+        );
         check(4, &voters, BootstrapStep::Wait(NOT_LISTED.to_owned()));
     }
 
     #[test]
     fn an_empty_member_joins_the_cluster_of_a_peer() {
         let founder = Some(handshake(1, Some(9), &[1, 2, 3]));
-        check(2, &[founder.clone(), None, None], BootstrapStep::Join(ClusterId(9)));
+        check(
+            2,
+            &[founder.clone(), None, None],
+            BootstrapStep::Join(ClusterId(9)),
+        );
         // The first has lost its disk: it must not bootstrap another cluster.
         let joining = Some(handshake(2, Some(9), &[]));
         let member = Some(handshake(3, Some(9), &[1, 2, 3]));
@@ -244,7 +285,11 @@ mod tests {
             &[local.clone(), joining.clone(), member.clone()],
             BootstrapStep::RequestAdmission(address("c3")),
         );
-        check(4, &[None, joining.clone(), member], BootstrapStep::Wait(NOT_LISTED.to_owned()));
+        check(
+            4,
+            &[None, joining.clone(), member],
+            BootstrapStep::Wait(NOT_LISTED.to_owned()),
+        );
         let message = "waiting for c2:7420 to finish joining its cluster";
         for third in [None, Some(handshake(3, None, &[]))] {
             check(

@@ -82,11 +82,17 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
 /// Loads the members' addresses. An unreadable file counts as empty, since members also exchange
 /// their addresses.
 fn load_addresses(path: &Path) -> BTreeMap<ReplicaId, Address> {
-    let text = files::read_if_exists(path).ok().flatten().unwrap_or_default();
+    let text = files::read_if_exists(path)
+        .ok()
+        .flatten()
+        .unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let parse_line = |line: &str| {
         let (replica, address) = line.split_once(' ')?;
-        Some((ReplicaId(replica.parse().ok()?), Address::parse(address).ok()?))
+        Some((
+            ReplicaId(replica.parse().ok()?),
+            Address::parse(address).ok()?,
+        ))
     };
     text.lines().filter_map(parse_line).collect()
 }
@@ -94,9 +100,13 @@ fn load_addresses(path: &Path) -> BTreeMap<ReplicaId, Address> {
 /// Saves the addresses for the next start. After all coordinators restart, nothing else identifies
 /// a member whose disk is gone.
 fn save_addresses(path: &Path, addresses: &BTreeMap<ReplicaId, Address>) -> bool {
-    let lines = addresses.iter().map(|(replica, address)| format!("{} {address}\n", replica.0));
+    let lines = addresses
+        .iter()
+        .map(|(replica, address)| format!("{} {address}\n", replica.0));
     let written = files::replace(path, lines.collect::<String>().as_bytes());
-    written.inspect_err(|error| tracing::debug!("{error}")).is_ok()
+    written
+        .inspect_err(|error| tracing::debug!("{error}"))
+        .is_ok()
 }
 
 /// Whether the replicated state is at this rule level.
@@ -110,7 +120,10 @@ async fn is_at_level(level: u32, driver: &DriverHandle) -> bool {
 
 /// A member that should take over because the leader cannot accept runs, and the reason.
 fn better_leader(members: &[MemberStatus]) -> Option<(&MemberStatus, &str)> {
-    let reason = members.iter().find(|member| member.is_leader).and_then(impairment)?;
+    let reason = members
+        .iter()
+        .find(|member| member.is_leader)
+        .and_then(impairment)?;
     let can_lead = |member: &&MemberStatus| {
         member.is_voter && member.is_reachable && impairment(member).is_none()
     };
@@ -118,7 +131,10 @@ fn better_leader(members: &[MemberStatus]) -> Option<(&MemberStatus, &str)> {
 }
 
 fn impairment(member: &MemberStatus) -> Option<&str> {
-    let is_full = member.report.is_disk_low.then_some("the disk is nearly full");
+    let is_full = member
+        .report
+        .is_disk_low
+        .then_some("the disk is nearly full");
     is_full.or(member.report.store_error.as_deref())
 }
 
@@ -126,7 +142,9 @@ fn impairment(member: &MemberStatus) -> Option<&str> {
 /// learner that has not responded at its address waits: as a voter, it would be indistinguishable
 /// from the old member.
 fn pending_changes(members: &[MemberStatus]) -> Vec<MembershipChange> {
-    let learners = members.iter().filter(|member| !member.is_voter && member.is_reachable);
+    let learners = members
+        .iter()
+        .filter(|member| !member.is_voter && member.is_reachable);
     let next = |learner: &MemberStatus| {
         let is_old =
             |member: &&MemberStatus| member.address == learner.address && !member.is_reachable;
@@ -145,7 +163,9 @@ impl Peers {
         change: MembershipChange,
     ) -> Option<Result<(), MembershipChangeError>> {
         let (sender, changed) = bounded(1);
-        driver.send(DriverInput::Peer(PeerInput::Change(change, sender))).ok()?;
+        driver
+            .send(DriverInput::Peer(PeerInput::Change(change, sender)))
+            .ok()?;
         let changed = tokio::task::spawn_blocking(move || changed.recv()).await;
         Some(changed.ok()?.ok()?.map(|_| ()))
     }
@@ -160,8 +180,9 @@ mod tests {
     type Member = (u64, &'static str, bool, bool);
 
     fn check(members: &[Member], expected: &[MembershipChange]) {
-        let statuses =
-            members.iter().map(|(replica, address, is_voter, is_reachable)| MemberStatus {
+        let statuses = members
+            .iter()
+            .map(|(replica, address, is_voter, is_reachable)| MemberStatus {
                 replica: ReplicaId(*replica),
                 address: Address::parse(address).ok(),
                 is_leader: false,
@@ -177,7 +198,10 @@ mod tests {
         let (one, two) = ((1, "c1", true, true), (2, "c2", true, true));
         check(&[one, two, (3, "c3", true, true)], &[]);
         let (old, new) = ((3, "c3", true, false), (4, "c3", false, true));
-        check(&[one, two, old, new], &[MembershipChange::Remove(ReplicaId(3))]);
+        check(
+            &[one, two, old, new],
+            &[MembershipChange::Remove(ReplicaId(3))],
+        );
         check(&[one, two, new], &[MembershipChange::Promote(ReplicaId(4))]);
         // The disk was wiped twice, and the first new member was never promoted.
         let newest = (5, "c3", false, true);
@@ -189,13 +213,19 @@ mod tests {
 
     #[test]
     fn a_learner_is_not_promoted_until_it_is_reachable() {
-        let (one, two, old) =
-            ((1, "c1", true, true), (2, "c2", true, true), (3, "c3", true, false));
+        let (one, two, old) = (
+            (1, "c1", true, true),
+            (2, "c2", true, true),
+            (3, "c3", true, false),
+        );
         check(&[one, two, old, (4, "", false, false)], &[]);
         check(&[one, two, old, (4, "c3", false, false)], &[]);
         // An unreachable learner blocks no other.
         let (dead, new) = ((4, "c4", false, false), (5, "c5", false, true));
-        check(&[one, two, dead, new], &[MembershipChange::Promote(ReplicaId(5))]);
+        check(
+            &[one, two, dead, new],
+            &[MembershipChange::Promote(ReplicaId(5))],
+        );
     }
 
     #[test]

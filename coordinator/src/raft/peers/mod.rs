@@ -51,7 +51,10 @@ pub enum PeerInput {
     /// Whether the snapshot is durable at its receiver.
     SnapshotSent(ReplicaId, bool),
     /// A change of the membership, and the channel for its result.
-    Change(MembershipChange, Sender<Result<ProposalId, MembershipChangeError>>),
+    Change(
+        MembershipChange,
+        Sender<Result<ProposalId, MembershipChangeError>>,
+    ),
     /// Transfers leadership to another member.
     Transfer(ReplicaId),
     /// This member's state differs from the majority's at or before this index.
@@ -116,13 +119,18 @@ impl Peers {
     pub fn publish_checksums(&mut self, checksums: &VecDeque<StateHash>) {
         if self.last_checksum != checksums.back().copied() {
             self.last_checksum = checksums.back().copied();
-            self.roster.set_checksums(checksums.iter().copied().collect());
+            self.roster
+                .set_checksums(checksums.iter().copied().collect());
         }
     }
 
     /// Sends a message, best effort.
     pub fn send(&mut self, message: OutgoingMessage) {
-        let OutgoingMessage { to, snapshot, bytes } = message;
+        let OutgoingMessage {
+            to,
+            snapshot,
+            bytes,
+        } = message;
         if let Some(meta) = snapshot {
             let transfer = snapshot::SnapshotTransfer {
                 network: self.network.clone(),
@@ -148,20 +156,35 @@ impl Peers {
             self.streams.insert(to, stream);
         }
         // Raft resends lost messages.
-        let _ = self.streams.get(&to).map(|stream| stream.try_send(bytes.into()));
+        let _ = self
+            .streams
+            .get(&to)
+            .map(|stream| stream.try_send(bytes.into()));
     }
 
     fn header(&self, to: ReplicaId) -> v1::StreamHeader {
         let cluster_id = self.cluster.0.to_be_bytes().to_vec();
-        v1::StreamHeader { cluster_id, from: self.roster.local_id().0, to: to.0 }
+        v1::StreamHeader {
+            cluster_id,
+            from: self.roster.local_id().0,
+            to: to.0,
+        }
     }
 
     /// Starts the task that keeps a stream to this member open.
     fn open_stream(&self, to: ReplicaId) -> mpsc::Sender<Bytes> {
         let (messages, queue) = mpsc::channel(QUEUED_MESSAGES_MAX);
         let (roster, network) = (self.roster.clone(), self.network.clone());
-        let stream = PeerStream { to, header: self.header(to), roster, network, queue };
-        self.network.runtime().spawn(stream.serve(self.driver.clone()));
+        let stream = PeerStream {
+            to,
+            header: self.header(to),
+            roster,
+            network,
+            queue,
+        };
+        self.network
+            .runtime()
+            .spawn(stream.serve(self.driver.clone()));
         messages
     }
 }
@@ -180,7 +203,10 @@ impl PeerStream {
     async fn serve(mut self, driver: DriverHandle) {
         while let Some(first) = self.queue.recv().await {
             self.send_messages(first).await;
-            if driver.send(DriverInput::Peer(PeerInput::Unreachable(self.to))).is_err() {
+            if driver
+                .send(DriverInput::Peer(PeerInput::Unreachable(self.to)))
+                .is_err()
+            {
                 return;
             }
             tokio::time::sleep(RECONNECT_DELAY).await;
@@ -191,11 +217,17 @@ impl PeerStream {
 
     /// Sends messages until the stream breaks.
     async fn send_messages(&mut self, first: Bytes) {
-        let Some(address) = self.roster.address(self.to) else { return };
-        let Ok(channel) = self.network.dedicated_channel(&address) else { return };
+        let Some(address) = self.roster.address(self.to) else {
+            return;
+        };
+        let Ok(channel) = self.network.dedicated_channel(&address) else {
+            return;
+        };
         let (requests, stream) = mpsc::channel(IN_FLIGHT_MAX);
-        let header =
-            v1::SendRaftMessagesRequest { header: Some(self.header.clone()), ..<_>::default() };
+        let header = v1::SendRaftMessagesRequest {
+            header: Some(self.header.clone()),
+            ..<_>::default()
+        };
         let message = |data| v1::SendRaftMessagesRequest { header: None, data };
         let mut service = PeerServiceClient::new(channel);
         let call = service.send_raft_messages(ReceiverStream::new(stream));

@@ -65,7 +65,9 @@ impl PeerNetwork {
         let mut service = PeerServiceClient::new(channel.clone());
         let call = service.handshake(v1::HandshakeRequest::default());
         match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
-            Ok(response) => response.map(|_| channel).map_err(|status| from_status(&status)),
+            Ok(response) => response
+                .map(|_| channel)
+                .map_err(|status| from_status(&status)),
             Err(_) => Err(Error::new(Code::Unreachable, "no response")),
         }
     }
@@ -88,7 +90,10 @@ impl PeerNetwork {
         let authority = self.authority.clone();
         connection::peer_channel(address, move || {
             let identity = authority.server_identity(clock::wall())?;
-            let claims = identity.chain.first().and_then(|leaf| CertificateClaims::from_der(leaf));
+            let claims = identity
+                .chain
+                .first()
+                .and_then(|leaf| CertificateClaims::from_der(leaf));
             let unreadable =
                 || Error::new(Code::Internal, "cannot read this coordinator's certificate");
             let claims = claims.ok_or_else(unreadable)?;
@@ -104,7 +109,9 @@ impl PeerNetwork {
     /// Asks the leader to add this coordinator as a member. Call it outside the async runtime.
     pub fn request_admission(&self, peer: &Address, replica: ReplicaId) -> Result<(), Error> {
         let mut service = PeerServiceClient::new(self.pooled_channel(peer, 0)?);
-        let call = service.add_learner(v1::AddLearnerRequest { replica_id: replica.0 });
+        let call = service.add_learner(v1::AddLearnerRequest {
+            replica_id: replica.0,
+        });
         let call = async { tokio::time::timeout(RESPONSE_TIMEOUT, call).await };
         match self.runtime.block_on(call) {
             Ok(response) => response.map(|_| ()).map_err(|status| from_status(&status)),
@@ -123,10 +130,15 @@ impl PeerNetwork {
         replica: ReplicaId,
         cause: FailureCause,
     ) {
-        let request =
-            v1::ReportFailureRequest { replica_id: replica.0, cause: cause.to_proto().into() };
+        let request = v1::ReportFailureRequest {
+            replica_id: replica.0,
+            cause: cause.to_proto().into(),
+        };
         let mut calls = JoinSet::new();
-        for channel in peers.into_iter().filter_map(|peer| self.pooled_channel(peer, 0).ok()) {
+        for channel in peers
+            .into_iter()
+            .filter_map(|peer| self.pooled_channel(peer, 0).ok())
+        {
             let call = async move {
                 let mut service = PeerServiceClient::new(channel);
                 // A peer that misses the report still sees that this member is unreachable.
@@ -143,7 +155,14 @@ impl PeerNetwork {
     pub async fn health_of(&self, peer: &Address) -> Option<Vec<v1::HealthCheck>> {
         let mut service = ClusterServiceClient::new(self.pooled_channel(peer, 0).ok()?);
         let call = service.get_health(v1::GetHealthRequest { local_only: true });
-        Some(tokio::time::timeout(RESPONSE_TIMEOUT, call).await.ok()?.ok()?.into_inner().checks)
+        Some(
+            tokio::time::timeout(RESPONSE_TIMEOUT, call)
+                .await
+                .ok()?
+                .ok()?
+                .into_inner()
+                .checks,
+        )
     }
 
     /// Sends a handshake to all known addresses periodically, for as long as the process lives.
@@ -157,7 +176,9 @@ impl PeerNetwork {
                     address: address.to_string(),
                 });
                 handshakes.spawn(async move {
-                    let response = network.handshake(&peer, v1::HandshakeRequest { caller }).await;
+                    let response = network
+                        .handshake(&peer, v1::HandshakeRequest { caller })
+                        .await;
                     roster
                         .record_handshake(&peer, response.map_err(|error| failure_message(&error)));
                 });
@@ -176,8 +197,9 @@ impl PeerNetwork {
         let mut service = PeerServiceClient::new(self.pooled_channel(peer, 0)?);
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, service.handshake(request)).await;
         let timeout_error = || Error::new(Code::Unreachable, format!("{peer} is not responding"));
-        let response =
-            response.map_err(|_| timeout_error())?.map_err(|status| from_status(&status))?;
+        let response = response
+            .map_err(|_| timeout_error())?
+            .map_err(|status| from_status(&status))?;
         let response = response.into_inner();
         if response.rule_level < LEVEL_MIN {
             let message = format!("{peer} runs a version that is too old to share a cluster with");
@@ -190,7 +212,10 @@ impl PeerNetwork {
 }
 
 fn decode_checksum(check: v1::StateChecksum) -> StateHash {
-    StateHash { index: LogIndex(check.index), hash: check.hash }
+    StateHash {
+        index: LogIndex(check.index),
+        hash: check.hash,
+    }
 }
 
 fn decode_handshake(handshake: v1::HandshakeResponse) -> Option<PeerHandshake> {
@@ -200,7 +225,11 @@ fn decode_handshake(handshake: v1::HandshakeResponse) -> Option<PeerHandshake> {
         store_error: Some(handshake.store_error).filter(|reason| !reason.is_empty()),
         clock: (handshake.clock_micros != 0).then_some(WallTime(handshake.clock_micros)),
         rule_level: handshake.rule_level,
-        checksums: handshake.state_checksums.into_iter().map(decode_checksum).collect(),
+        checksums: handshake
+            .state_checksums
+            .into_iter()
+            .map(decode_checksum)
+            .collect(),
     };
     let number = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).ok().map(u128::from_be_bytes);
     let cluster = if handshake.cluster_id.is_empty() {
@@ -210,10 +239,24 @@ fn decode_handshake(handshake: v1::HandshakeResponse) -> Option<PeerHandshake> {
     };
     let members = handshake.members.into_iter();
     let members = members
-        .map(|member| (ReplicaId(member.replica_id), Address::parse(&member.address).ok()))
+        .map(|member| {
+            (
+                ReplicaId(member.replica_id),
+                Address::parse(&member.address).ok(),
+            )
+        })
         .collect();
-    let (instance_id, replica) = (number(&handshake.instance_id)?, ReplicaId(handshake.replica_id));
-    Some(PeerHandshake { instance_id, replica, cluster, members, report })
+    let (instance_id, replica) = (
+        number(&handshake.instance_id)?,
+        ReplicaId(handshake.replica_id),
+    );
+    Some(PeerHandshake {
+        instance_id,
+        replica,
+        cluster,
+        members,
+        report,
+    })
 }
 
 fn failure_message(error: &Error) -> String {

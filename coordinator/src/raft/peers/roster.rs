@@ -86,9 +86,13 @@ struct RosterState {
 
 impl RosterState {
     fn add_address(&mut self, replica: ReplicaId, address: &Address) {
-        self.addresses.entry(replica).or_insert_with(|| address.clone());
+        self.addresses
+            .entry(replica)
+            .or_insert_with(|| address.clone());
         let pending = || Err("not contacted yet".to_owned());
-        self.handshakes.entry(address.clone()).or_insert_with(pending);
+        self.handshakes
+            .entry(address.clone())
+            .or_insert_with(pending);
     }
 }
 
@@ -143,7 +147,10 @@ impl Roster {
     ) -> Roster {
         let pending = |address| (address, Err("not contacted yet".to_owned()));
         let handshakes = addresses.into_iter().map(pending).collect();
-        let state = Mutex::new(RosterState { handshakes, ..RosterState::default() });
+        let state = Mutex::new(RosterState {
+            handshakes,
+            ..RosterState::default()
+        });
         Roster {
             instance_id,
             local_id,
@@ -190,19 +197,27 @@ impl Roster {
         let mut has_leader = self.has_leader.subscribe();
         // The sender lives as long as this roster, so waiting cannot fail.
         while has_leader.wait_for(|has_leader| !has_leader).await.is_ok()
-            && timeout(duration, has_leader.wait_for(|has_leader| *has_leader)).await.is_ok()
-        {
-        }
+            && timeout(duration, has_leader.wait_for(|has_leader| *has_leader))
+                .await
+                .is_ok()
+        {}
     }
 
     /// The highest rule levels supported by this binary and by all members. A member that has
     /// reported none is assumed to run the previous version.
     pub fn levels(&self) -> RuleLevels {
         let state = self.lock();
-        let members = state.membership.voters.iter().chain(&state.membership.learners);
+        let members = state
+            .membership
+            .voters
+            .iter()
+            .chain(&state.membership.learners);
         let others = members.filter(|member| **member != self.local_id);
         let levels = others.map(|member| state.levels.get(member).copied().unwrap_or(LEVEL_MIN));
-        RuleLevels { own: self.rule_level, common: levels.fold(self.rule_level, u32::min) }
+        RuleLevels {
+            own: self.rule_level,
+            common: levels.fold(self.rule_level, u32::min),
+        }
     }
 
     /// Records this member's recent state checksums.
@@ -219,7 +234,11 @@ impl Roster {
         let theirs = |index| {
             let checksums = others().filter(|other| voters.contains(&other.replica));
             checksums.filter_map(move |other| {
-                other.report.checksums.iter().find(|other| other.index == index)
+                other
+                    .report
+                    .checksums
+                    .iter()
+                    .find(|other| other.index == index)
             })
         };
         let mut result = StateComparison::Equal;
@@ -270,7 +289,11 @@ impl Roster {
 
     /// The fatal errors of the members that are not back, or have only just come back.
     pub fn recent_failures(&self) -> BTreeMap<ReplicaId, FailureCause> {
-        self.lock().failures.iter().map(|(replica, (cause, _))| (*replica, *cause)).collect()
+        self.lock()
+            .failures
+            .iter()
+            .map(|(replica, (cause, _))| (*replica, *cause))
+            .collect()
     }
 
     /// The latest time that a majority of voters' clocks has reached; `None` if too few responded.
@@ -290,7 +313,9 @@ impl Roster {
         let mut state = self.lock();
         if let Ok(handshake) = &response {
             state.addresses.insert(handshake.replica, peer.clone());
-            state.levels.insert(handshake.replica, handshake.report.rule_level);
+            state
+                .levels
+                .insert(handshake.replica, handshake.report.rule_level);
             state.failures.retain(|replica, (_, reported_at)| {
                 *replica != handshake.replica || reported_at.elapsed() < FAILURE_MEMORY
             });
@@ -314,21 +339,30 @@ impl Roster {
     /// The addresses of all members, as far as they are known.
     pub fn addresses(&self) -> BTreeMap<ReplicaId, Address> {
         let state = self.lock();
-        let members = state.addresses.iter().filter(|(id, _)| state.membership.contains(**id));
-        members.map(|(replica, address)| (*replica, address.clone())).collect()
+        let members = state
+            .addresses
+            .iter()
+            .filter(|(id, _)| state.membership.contains(**id));
+        members
+            .map(|(replica, address)| (*replica, address.clone()))
+            .collect()
     }
 
     /// Adds the addresses saved by an earlier process. Newer information takes precedence.
     pub fn restore_addresses(&self, addresses: impl IntoIterator<Item = (ReplicaId, Address)>) {
         let mut state = self.lock();
-        addresses.into_iter().for_each(|(replica, address)| state.add_address(replica, &address));
+        addresses
+            .into_iter()
+            .for_each(|(replica, address)| state.add_address(replica, &address));
     }
 
     /// The address at which this process has found itself.
     pub fn local_address(&self) -> Option<Address> {
         let state = self.lock();
         let is_local = |response: &Result<PeerHandshake, String>| {
-            response.as_ref().is_ok_and(|peer| peer.instance_id == self.instance_id)
+            response
+                .as_ref()
+                .is_ok_and(|peer| peer.instance_id == self.instance_id)
         };
         state
             .handshakes
@@ -353,7 +387,9 @@ impl Roster {
             Some(leader) => state
                 .addresses
                 .get(&leader)
-                .map_or(LeaderLocation::Unknown, |address| LeaderLocation::Remote(address.clone())),
+                .map_or(LeaderLocation::Unknown, |address| {
+                    LeaderLocation::Remote(address.clone())
+                }),
             None => LeaderLocation::Unknown,
         }
     }
@@ -361,13 +397,29 @@ impl Roster {
     /// This member's response to a handshake.
     pub fn handshake(&self) -> PeerHandshake {
         let state = self.lock();
-        let ids = state.membership.voters.iter().chain(&state.membership.learners);
-        let members = ids.map(|id| (*id, state.addresses.get(id).cloned())).collect();
+        let ids = state
+            .membership
+            .voters
+            .iter()
+            .chain(&state.membership.learners);
+        let members = ids
+            .map(|id| (*id, state.addresses.get(id).cloned()))
+            .collect();
         let (instance_id, replica, cluster) = (self.instance_id, self.local_id, state.cluster);
         let (checksums, store_error) = (state.checksums.clone(), state.store_error.clone());
-        let report =
-            MemberReport { rule_level: self.rule_level, checksums, store_error, ..<_>::default() };
-        PeerHandshake { instance_id, replica, cluster, members, report }
+        let report = MemberReport {
+            rule_level: self.rule_level,
+            checksums,
+            store_error,
+            ..<_>::default()
+        };
+        PeerHandshake {
+            instance_id,
+            replica,
+            cluster,
+            members,
+            report,
+        }
     }
 
     /// Whether this member was removed, according to its own log or to all peers that respond.
@@ -376,22 +428,32 @@ impl Roster {
         if !state.membership.contains(self.local_id) {
             return state.was_member;
         }
-        let others =
-            state.handshakes.values().flatten().filter(|peer| peer.replica != self.local_id);
+        let others = state
+            .handshakes
+            .values()
+            .flatten()
+            .filter(|peer| peer.replica != self.local_id);
         let mut others = others.filter(|peer| !peer.members.is_empty()).peekable();
         let is_missing = |peer: &PeerHandshake| {
-            peer.members.iter().all(|(replica, _)| *replica != self.local_id)
+            peer.members
+                .iter()
+                .all(|(replica, _)| *replica != self.local_id)
         };
         others.peek().is_some() && others.all(is_missing)
     }
 
     pub fn members(&self) -> Vec<MemberStatus> {
         let state = self.lock();
-        let ids = state.membership.voters.iter().chain(&state.membership.learners);
+        let ids = state
+            .membership
+            .voters
+            .iter()
+            .chain(&state.membership.learners);
         let statuses = ids.map(|id| {
             let address = state.addresses.get(id).cloned();
-            let response =
-                address.as_ref().and_then(|address| state.handshakes.get(address)?.as_ref().ok());
+            let response = address
+                .as_ref()
+                .and_then(|address| state.handshakes.get(address)?.as_ref().ok());
             let member_handshake = response.filter(|handshake| handshake.replica == *id);
             MemberStatus {
                 replica: *id,
@@ -420,10 +482,16 @@ mod tests {
     fn check(hashes: [Option<u64>; 3], expected: StateComparison) {
         let ids = [1, 2, 3].map(ReplicaId);
         let roster = Roster::new(1, ids[0], 5, Vec::new());
-        let membership = Membership { voters: ids.to_vec(), ..Membership::default() };
+        let membership = Membership {
+            voters: ids.to_vec(),
+            ..Membership::default()
+        };
         roster.set_role(RaftRole::Candidate, &membership);
         for (replica, hash) in ids.into_iter().zip(hashes) {
-            let checksums = hash.map(|hash| StateHash { index: LogIndex(256), hash });
+            let checksums = hash.map(|hash| StateHash {
+                index: LogIndex(256),
+                hash,
+            });
             let checksums: Vec<StateHash> = checksums.into_iter().collect();
             if replica == ids[0] {
                 roster.set_checksums(checksums);
@@ -434,10 +502,15 @@ mod tests {
                 replica,
                 cluster: None,
                 members: Vec::new(),
-                report: MemberReport { checksums, ..MemberReport::default() },
+                report: MemberReport {
+                    checksums,
+                    ..MemberReport::default()
+                },
             };
-            roster
-                .record_handshake(&Address::parse(&format!("c{replica}")).unwrap(), Ok(handshake));
+            roster.record_handshake(
+                &Address::parse(&format!("c{replica}")).unwrap(),
+                Ok(handshake),
+            );
         }
         assert_eq!(roster.compare_states(), expected);
     }
@@ -446,10 +519,22 @@ mod tests {
     fn the_member_that_differs_from_the_majority_has_diverged() {
         check([Some(7), Some(7), Some(7)], StateComparison::Equal);
         check([Some(7), None, None], StateComparison::Equal);
-        check([Some(8), Some(7), Some(7)], StateComparison::LocalDiverged(LogIndex(256)));
-        check([Some(7), Some(8), Some(7)], StateComparison::Undecided(LogIndex(256)));
-        check([Some(7), Some(8), None], StateComparison::Undecided(LogIndex(256)));
-        check([Some(7), Some(8), Some(9)], StateComparison::Undecided(LogIndex(256)));
+        check(
+            [Some(8), Some(7), Some(7)],
+            StateComparison::LocalDiverged(LogIndex(256)),
+        );
+        check(
+            [Some(7), Some(8), Some(7)],
+            StateComparison::Undecided(LogIndex(256)),
+        );
+        check(
+            [Some(7), Some(8), None],
+            StateComparison::Undecided(LogIndex(256)),
+        );
+        check(
+            [Some(7), Some(8), Some(9)],
+            StateComparison::Undecided(LogIndex(256)),
+        );
     }
 
     #[test]
@@ -457,20 +542,42 @@ mod tests {
         let roster = Roster::new(1, ReplicaId(1), LEVEL_MIN + 1, Vec::new());
         let members = |voters: &[u64]| {
             let voters = voters.iter().copied().map(ReplicaId).collect();
-            roster.set_role(RaftRole::Candidate, &Membership { voters, ..Membership::default() });
+            roster.set_role(
+                RaftRole::Candidate,
+                &Membership {
+                    voters,
+                    ..Membership::default()
+                },
+            );
             roster.levels().common
         };
-        assert_eq!((members(&[1]), members(&[1, 2])), (LEVEL_MIN + 1, LEVEL_MIN));
+        assert_eq!(
+            (members(&[1]), members(&[1, 2])),
+            (LEVEL_MIN + 1, LEVEL_MIN)
+        );
     }
 
     #[test]
     fn one_clock_that_is_ahead_does_not_move_the_quorum_time() {
         let roster = Roster::new(1, ReplicaId(1), 5, Vec::new());
         let voters = [1, 2, 3].map(ReplicaId).to_vec();
-        roster.set_role(RaftRole::Candidate, &Membership { voters, ..Membership::default() });
+        roster.set_role(
+            RaftRole::Candidate,
+            &Membership {
+                voters,
+                ..Membership::default()
+            },
+        );
         for (id, time, agreed) in [(1, 900, None), (2, 10, Some(10)), (3, 11, Some(11))] {
-            let report = MemberReport { clock: Some(WallTime(time)), ..MemberReport::default() };
-            let handshake = PeerHandshake { replica: ReplicaId(id), report, ..roster.handshake() };
+            let report = MemberReport {
+                clock: Some(WallTime(time)),
+                ..MemberReport::default()
+            };
+            let handshake = PeerHandshake {
+                replica: ReplicaId(id),
+                report,
+                ..roster.handshake()
+            };
             roster.record_handshake(&Address::parse(&format!("c{id}")).unwrap(), Ok(handshake));
             assert_eq!(roster.quorum_time(), agreed.map(WallTime));
         }

@@ -43,7 +43,9 @@ impl SnapshotTransfer {
     pub async fn send(self) -> Result<(), Error> {
         let address = self.roster.address(ReplicaId(self.header.to));
         let unknown = || Error::new(Code::Unreachable, "the receiver's address is not known yet");
-        let channel = self.network.dedicated_channel(&address.ok_or_else(unknown)?)?;
+        let channel = self
+            .network
+            .dedicated_channel(&address.ok_or_else(unknown)?)?;
         let (requests, stream) = mpsc::channel(CHUNKS_AHEAD_MAX);
         let first = v1::InstallSnapshotRequest {
             header: Some(self.header.clone()),
@@ -54,7 +56,9 @@ impl SnapshotTransfer {
         let _ = requests.try_send(first);
         let mut service = PeerServiceClient::new(channel);
         let responses = service.install_snapshot(ReceiverStream::new(stream)).await;
-        let mut responses = responses.map_err(|status| from_status(&status))?.into_inner();
+        let mut responses = responses
+            .map_err(|status| from_status(&status))?
+            .into_inner();
         let mut next = async || match responses.message().await {
             Ok(Some(response)) => Ok(response),
             Ok(None) => Err(Error::new(Code::Unreachable, "the receiver disconnected")),
@@ -66,7 +70,9 @@ impl SnapshotTransfer {
             Error::new(Code::Storage, "cannot read the snapshot").with_detail(reason)
         };
         let stored = next().await;
-        read.await.map_err(|error| read_error(error.to_string()))?.map_err(read_error)?;
+        read.await
+            .map_err(|error| read_error(error.to_string()))?
+            .map_err(read_error)?;
         stored.map(|_| ())
     }
 
@@ -78,9 +84,14 @@ impl SnapshotTransfer {
         requests: &mpsc::Sender<v1::InstallSnapshotRequest>,
     ) -> Result<(), String> {
         let send = |chunk: &[u8], is_last| {
-            let request =
-                v1::InstallSnapshotRequest { chunk: chunk.to_vec(), is_last, ..<_>::default() };
-            requests.blocking_send(request).map_err(|_| "the receiver disconnected".to_owned())
+            let request = v1::InstallSnapshotRequest {
+                chunk: chunk.to_vec(),
+                is_last,
+                ..<_>::default()
+            };
+            requests
+                .blocking_send(request)
+                .map_err(|_| "the receiver disconnected".to_owned())
         };
         let mut to_skip = received;
         let mut visit = |chunk: &[u8]| match to_skip {
@@ -94,7 +105,10 @@ impl SnapshotTransfer {
             // A new cluster starts with an empty state, which has no snapshot file.
             let mut state = State::new();
             let mut visit = |chunk: &[u8]| visit(chunk).map_err(io::Error::other);
-            state.freeze().write(&mut visit).map_err(|error| error.to_string())?;
+            state
+                .freeze()
+                .write(&mut visit)
+                .map_err(|error| error.to_string())?;
         } else {
             let cluster = cluster_of(&self.header).ok_or("the cluster has no id")?;
             let snapshots = LocalSnapshots::new(&self.log_dir, cluster);
@@ -121,7 +135,10 @@ pub fn receive(
 ) -> Result<ReceivedSnapshot, Error> {
     let unreadable = || Error::new(Code::Usage, "the message does not describe a snapshot");
     let header = first.header.as_ref().ok_or_else(unreadable)?;
-    let (from, cluster) = (ReplicaId(header.from), cluster_of(header).ok_or_else(unreadable)?);
+    let (from, cluster) = (
+        ReplicaId(header.from),
+        cluster_of(header).ok_or_else(unreadable)?,
+    );
     let meta = announced_snapshot(&first.raft_message).ok_or_else(unreadable)?;
     let mut is_complete = false;
     let mut chunks = std::iter::from_fn(|| {
@@ -145,11 +162,21 @@ pub fn receive(
         Error::new(Code::Storage, "cannot store the leader's snapshot").with_detail(reason)
     };
     let snapshots = LocalSnapshots::new(log_dir, cluster);
-    let partial = snapshots.begin(&meta, true).map_err(|error| unusable(error.to_string()))?;
+    let partial = snapshots
+        .begin(&meta, true)
+        .map_err(|error| unusable(error.to_string()))?;
     // A sender that has gone closes its stream of chunks, too.
-    let _ = responses
-        .blocking_send(Ok(v1::InstallSnapshotResponse { received_chunk_count: partial.chunks() }));
-    partial.finish(&mut chunks).map_err(|error| unusable(error.to_string()))?;
+    let _ = responses.blocking_send(Ok(v1::InstallSnapshotResponse {
+        received_chunk_count: partial.chunks(),
+    }));
+    partial
+        .finish(&mut chunks)
+        .map_err(|error| unusable(error.to_string()))?;
     let state = replay::restore(&snapshots, &meta).map_err(|error| unusable(error.to_string()))?;
-    Ok(ReceivedSnapshot { from, raft_message: Bytes::from(first.raft_message), meta, state })
+    Ok(ReceivedSnapshot {
+        from,
+        raft_message: Bytes::from(first.raft_message),
+        meta,
+        state,
+    })
 }

@@ -13,8 +13,11 @@ use super::file::FileOperation;
 use super::local_store::LocalLogStore;
 use super::{LogOwner, RaftLogStore, SnapshotStore};
 
-const OWNER: LogOwner =
-    LogOwner { cluster: ClusterId(7), replica: ReplicaId(1), storage: StorageId(9) };
+const OWNER: LogOwner = LogOwner {
+    cluster: ClusterId(7),
+    replica: ReplicaId(1),
+    storage: StorageId(9),
+};
 /// The unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 /// The maximum number of subsets of unsynced writes to try.
@@ -22,7 +25,9 @@ const SUBSETS_MAX: u64 = 64;
 
 /// A directory in memory; the only loss of power is the simulated one.
 fn dir_in_memory() -> TempDir {
-    TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap()
+    TempDir::new_in("/dev/shm")
+        .or_else(|_| TempDir::new())
+        .unwrap()
 }
 
 /// Entries from `first` on, of these lengths.
@@ -34,14 +39,24 @@ fn entries(first: u64, term: u64, lengths: &[usize]) -> PersistRequest {
         data: vec![index as u8; *length].into(),
     };
     let entries: Vec<_> = (first..).zip(lengths).map(entry).collect();
-    let hard_state =
-        HardState { term: Term(term), vote: Some(OWNER.replica), commit: LogIndex(first - 1) };
-    PersistRequest { token: WriteToken::UNSOLICITED, snapshot: None, entries, hard_state }
+    let hard_state = HardState {
+        term: Term(term),
+        vote: Some(OWNER.replica),
+        commit: LogIndex(first - 1),
+    };
+    PersistRequest {
+        token: WriteToken::UNSOLICITED,
+        snapshot: None,
+        entries,
+        hard_state,
+    }
 }
 
 /// What a replica would recover, or the error.
 fn contents(directory: &Path) -> Result<RecoveredLog, String> {
-    LocalLogStore::open(directory).map(|opened| opened.recovered).map_err(|error| error.to_string())
+    LocalLogStore::open(directory)
+        .map(|opened| opened.recovered)
+        .map_err(|error| error.to_string())
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -84,7 +99,9 @@ fn for_each_crash_image(
     visit: &mut dyn FnMut(Image, String),
 ) {
     let (mut synced, mut random) = (before.clone(), 1_u64);
-    for (group, writes) in operations.split(|item| matches!(item, FileOperation::Sync)).enumerate()
+    for (group, writes) in operations
+        .split(|item| matches!(item, FileOperation::Sync))
+        .enumerate()
     {
         // The process dies: all earlier writes are there, and a part of the last.
         let mut written = synced.clone();
@@ -93,18 +110,27 @@ fn for_each_crash_image(
                 for cut in tear_points(data) {
                     let mut image = written.clone();
                     image.write_at(*offset, &data[..cut]);
-                    visit(image, format!("write {index} of group {group}, cut at {cut}"));
+                    visit(
+                        image,
+                        format!("write {index} of group {group}, cut at {cut}"),
+                    );
                 }
             }
             written.apply(write);
-            visit(written.clone(), format!("after write {index} of group {group}"));
+            visit(
+                written.clone(),
+                format!("after write {index} of group {group}"),
+            );
         }
         // The power fails: any subset of the unsynced writes is there, sector by sector.
         let count = writes.len() as u32;
         let subset_count = 1_u64.checked_shl(count).unwrap_or(u64::MAX);
         for number in 0..subset_count.min(SUBSETS_MAX) {
-            let subset =
-                if subset_count <= SUBSETS_MAX { number } else { next_random(&mut random) };
+            let subset = if subset_count <= SUBSETS_MAX {
+                number
+            } else {
+                next_random(&mut random)
+            };
             let mut image = synced.clone();
             for (index, write) in writes.iter().enumerate() {
                 if subset >> (index % 64) & 1 == 1 {
@@ -132,13 +158,19 @@ fn for_each_crash_image(
 }
 
 fn next_random(random: &mut u64) -> u64 {
-    *random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+    *random = random
+        .wrapping_mul(6_364_136_223_846_793_005)
+        .wrapping_add(1);
     *random >> 16
 }
 
 /// The lengths at which a write may be torn: any in redb's header, between sectors elsewhere.
 fn tear_points(data: &[u8]) -> Vec<usize> {
-    let step = if data.len() <= SECTOR_BYTES { 1 } else { SECTOR_BYTES };
+    let step = if data.len() <= SECTOR_BYTES {
+        1
+    } else {
+        SECTOR_BYTES
+    };
     (1..data.len()).step_by(step).collect()
 }
 
@@ -153,10 +185,18 @@ fn check(name: &str, action: impl FnOnce(&mut LocalLogStore)) {
     let (mut store, mut snapshots) =
         LocalLogStore::create(&live, OWNER, &base, &entries(first, 1, &[9])).unwrap();
     for index in first + 1..first + 8 {
-        store.persist(&entries(index, 1, &[40 * index as usize])).unwrap();
+        store
+            .persist(&entries(index, 1, &[40 * index as usize]))
+            .unwrap();
     }
-    let meta = SnapshotMeta { index: LogIndex(first + 4), term: Term(1), ..base };
-    snapshots.save(&meta, &mut vec![vec![5; 300]].into_iter()).unwrap();
+    let meta = SnapshotMeta {
+        index: LogIndex(first + 4),
+        term: Term(1),
+        ..base
+    };
+    snapshots
+        .save(&meta, &mut vec![vec![5; 300]].into_iter())
+        .unwrap();
     store.truncate_before(LogIndex(first + 2)).unwrap();
     copy(&live, &before);
     store.log.take_operations();
@@ -170,7 +210,10 @@ fn check(name: &str, action: impl FnOnce(&mut LocalLogStore)) {
     copy(&before, &probe);
     let [old, new] = [before, after].map(|item| contents(&item).unwrap());
     assert!(
-        old != new && operations.iter().any(|item| matches!(item, FileOperation::Sync)),
+        old != new
+            && operations
+                .iter()
+                .any(|item| matches!(item, FileOperation::Sync)),
         "{operations:?}"
     );
     let mut counts = [0; 2];
@@ -197,24 +240,36 @@ fn appending_entries_is_crash_atomic() {
 
 #[test]
 fn replacing_entries_is_crash_atomic() {
-    check("replace", |store| store.persist(&entries(8, 3, &[50])).unwrap());
+    check("replace", |store| {
+        store.persist(&entries(8, 3, &[50])).unwrap()
+    });
 }
 
 #[test]
 fn a_commit_that_grows_the_file_is_crash_atomic() {
-    check("longer", |store| store.persist(&entries(10, 1, &[120 << 10, 120 << 10])).unwrap());
+    check("longer", |store| {
+        store
+            .persist(&entries(10, 1, &[120 << 10, 120 << 10]))
+            .unwrap()
+    });
 }
 
 #[test]
 fn a_truncation_is_crash_atomic() {
-    check("truncate", |store| store.truncate_before(LogIndex(7)).unwrap());
+    check("truncate", |store| {
+        store.truncate_before(LogIndex(7)).unwrap()
+    });
 }
 
 #[test]
 fn installing_a_snapshot_is_crash_atomic() {
     check("install", |store| {
         let base = RecoveredLog::bootstrap(&[OWNER.replica]).base;
-        let meta = SnapshotMeta { index: LogIndex(6), term: Term(1), ..base };
+        let meta = SnapshotMeta {
+            index: LogIndex(6),
+            term: Term(1),
+            ..base
+        };
         let mut persist = entries(7, 4, &[10]);
         persist.snapshot = Some(meta);
         store.persist(&persist).unwrap();

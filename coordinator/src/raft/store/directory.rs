@@ -13,6 +13,8 @@ pub(super) fn sync(directory: &Path) -> Result<(), StoreError> {
 
 /// Makes a directory's own entry durable by syncing its parent.
 pub(super) fn sync_parent(directory: &Path) -> Result<(), StoreError> {
-    let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty());
+    let parent = directory
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty());
     parent.map_or(Ok(()), sync)
 }

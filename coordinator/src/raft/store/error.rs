@@ -22,7 +22,11 @@ pub enum StoreError {
     #[error("{}: this log {}", .path.display(), EnvelopeError::Retired)]
     Retired { path: PathBuf },
     #[error("{}: cannot {action}: {source}", .path.display())]
-    Io { action: &'static str, path: PathBuf, source: io::Error },
+    Io {
+        action: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
     #[error("the log store is unusable after an earlier error ({first}); restart the process")]
     Poisoned { first: String },
     #[error("cannot compact the log up to entry {asked}: the latest snapshot ends at {held}")]
@@ -37,21 +41,29 @@ const RESTORE_HELP: &str = "keep a copy of the directory, then restore from a ba
 
 impl StoreError {
     pub(super) fn corrupt(path: &Path, reason: impl Into<String>) -> Self {
-        StoreError::Corrupt { reason: reason.into(), path: path.into() }
+        StoreError::Corrupt {
+            reason: reason.into(),
+            path: path.into(),
+        }
     }
 
     /// The error for a part of a file that cannot be decoded.
     pub(super) fn decode(path: &Path, part: &str, error: EnvelopeError) -> Self {
         let reason = format!("its {part} {error}");
         match error {
-            EnvelopeError::UnsupportedVersion { .. } => {
-                StoreError::Newer { reason, path: path.into() }
-            }
+            EnvelopeError::UnsupportedVersion { .. } => StoreError::Newer {
+                reason,
+                path: path.into(),
+            },
             _ => StoreError::corrupt(path, reason),
         }
     }
 
     pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        move |source| StoreError::Io { action, path: path.into(), source }
+        move |source| StoreError::Io {
+            action,
+            path: path.into(),
+            source,
+        }
     }
 }

@@ -35,7 +35,12 @@ pub(super) enum FileOperation {
 
 impl LogFileBackend {
     pub(super) fn create(path: &Path) -> io::Result<Self> {
-        let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(path)?;
         Ok(LogFileBackend::new(file, true))
     }
 
@@ -46,7 +51,10 @@ impl LogFileBackend {
     }
 
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        Ok(LogFileBackend::new(File::options().read(true).write(true).open(path)?, false))
+        Ok(LogFileBackend::new(
+            File::options().read(true).write(true).open(path)?,
+            false,
+        ))
     }
 
     pub(super) fn close(&self) {
@@ -66,7 +74,10 @@ impl LogFileBackend {
 
     #[cfg(test)]
     fn record(&self, operation: FileOperation) {
-        self.operations.lock().expect("the lock is not poisoned").push(operation);
+        self.operations
+            .lock()
+            .expect("the lock is not poisoned")
+            .push(operation);
     }
 
     fn check_open(&self) -> io::Result<()> {
@@ -97,13 +108,20 @@ impl StorageBackend for LogFileBackend {
         self.check_open()?;
         #[cfg(test)]
         self.record(FileOperation::Sync);
-        if self.is_staging.load(Ordering::Acquire) { Ok(()) } else { self.file.sync_data() }
+        if self.is_staging.load(Ordering::Acquire) {
+            Ok(())
+        } else {
+            self.file.sync_data()
+        }
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.check_open()?;
         #[cfg(test)]
-        self.record(FileOperation::Write { offset, data: data.to_vec() });
+        self.record(FileOperation::Write {
+            offset,
+            data: data.to_vec(),
+        });
         self.file.write_all_at(data, offset)
     }
 }

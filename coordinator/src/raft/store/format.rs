@@ -78,7 +78,9 @@ pub(super) trait StoredRecord: Sized {
 
         let mut reader = Reader(body);
         // A valid envelope with an invalid body: the format changed without a version bump.
-        Self::read(&mut reader).filter(|_| reader.0.is_empty()).ok_or(EnvelopeError::BadMagic)
+        Self::read(&mut reader)
+            .filter(|_| reader.0.is_empty())
+            .ok_or(EnvelopeError::BadMagic)
     }
 }
 
@@ -88,7 +90,14 @@ impl StoredRecord for LogState {
     fn write(&self, out: &mut Vec<u8>) {
         let HardState { term, vote, commit } = self.hard_state;
         let vote = vote.map_or(0, |id| id.0);
-        for number in [term.0, vote, commit.0, self.sequence, self.first.0, self.last.0] {
+        for number in [
+            term.0,
+            vote,
+            commit.0,
+            self.sequence,
+            self.first.0,
+            self.last.0,
+        ] {
             put_u64(out, number);
         }
     }
@@ -96,10 +105,19 @@ impl StoredRecord for LogState {
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
         let term = Term(reader.u64()?);
         let vote = Some(ReplicaId(reader.u64()?)).filter(|id| id.0 != 0);
-        let hard_state = HardState { term, vote, commit: LogIndex(reader.u64()?) };
+        let hard_state = HardState {
+            term,
+            vote,
+            commit: LogIndex(reader.u64()?),
+        };
         let sequence = reader.u64()?;
         let (first, last) = (LogIndex(reader.u64()?), LogIndex(reader.u64()?));
-        Some(LogState { hard_state, sequence, first, last })
+        Some(LogState {
+            hard_state,
+            sequence,
+            first,
+            last,
+        })
     }
 }
 
@@ -107,7 +125,11 @@ impl StoredRecord for LogBase {
     const KIND: EnvelopeKind = EnvelopeKind::Membership;
 
     fn write(&self, out: &mut Vec<u8>) {
-        let LogOwner { cluster, replica, storage } = self.owner;
+        let LogOwner {
+            cluster,
+            replica,
+            storage,
+        } = self.owner;
         out.extend_from_slice(&cluster.0.to_le_bytes());
         put_u64(out, replica.0);
         out.extend_from_slice(&storage.0.to_le_bytes());
@@ -118,7 +140,14 @@ impl StoredRecord for LogBase {
         let cluster = ClusterId(reader.u128()?);
         let replica = ReplicaId(reader.u64()?);
         let storage = StorageId(reader.u128()?);
-        Some(LogBase { owner: LogOwner { cluster, replica, storage }, base: reader.meta()? })
+        Some(LogBase {
+            owner: LogOwner {
+                cluster,
+                replica,
+                storage,
+            },
+            base: reader.meta()?,
+        })
     }
 }
 
@@ -137,7 +166,13 @@ impl StoredRecord for SnapshotFooter {
         let cluster = ClusterId(reader.u128()?);
         let meta = reader.meta()?;
         let (chunks, bytes) = (reader.u32()?, reader.u64()?);
-        Some(SnapshotFooter { cluster, meta, chunks, bytes, digest: Digest(reader.array()?) })
+        Some(SnapshotFooter {
+            cluster,
+            meta,
+            chunks,
+            bytes,
+            digest: Digest(reader.array()?),
+        })
     }
 }
 
@@ -155,7 +190,11 @@ impl StoredRecord for Watermark {
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
         let storage = StorageId(reader.u128()?);
-        Some(Watermark { storage, sequence: reader.u64()?, last: LogIndex(reader.u64()?) })
+        Some(Watermark {
+            storage,
+            sequence: reader.u64()?,
+            last: LogIndex(reader.u64()?),
+        })
     }
 }
 
@@ -176,7 +215,12 @@ pub(super) fn open_entry(bytes: &[u8]) -> Result<LogEntry, EnvelopeError> {
     let read = |reader: &mut Reader<'_>| {
         let (index, term) = (LogIndex(reader.u64()?), Term(reader.u64()?));
         let kind = EntryKind::from_number(u8::from_le_bytes(reader.array()?))?;
-        Some(LogEntry { index, term, kind, data: Bytes::copy_from_slice(reader.0) })
+        Some(LogEntry {
+            index,
+            term,
+            kind,
+            data: Bytes::copy_from_slice(reader.0),
+        })
     };
     read(&mut reader).ok_or(EnvelopeError::BadMagic)
 }
@@ -243,8 +287,15 @@ impl Reader<'_> {
 
     fn meta(&mut self) -> Option<SnapshotMeta> {
         let (index, term) = (LogIndex(self.u64()?), Term(self.u64()?));
-        let membership = Membership { voters: self.members()?, learners: self.members()? };
-        Some(SnapshotMeta { index, term, membership })
+        let membership = Membership {
+            voters: self.members()?,
+            learners: self.members()?,
+        };
+        Some(SnapshotMeta {
+            index,
+            term,
+            membership,
+        })
     }
 }
 
@@ -269,38 +320,77 @@ mod tests {
     }
 
     fn meta() -> SnapshotMeta {
-        let membership =
-            Membership { voters: vec![ReplicaId(1), ReplicaId(2)], learners: vec![ReplicaId(3)] };
-        SnapshotMeta { index: LogIndex(0x1122), term: Term(7), membership }
+        let membership = Membership {
+            voters: vec![ReplicaId(1), ReplicaId(2)],
+            learners: vec![ReplicaId(3)],
+        };
+        SnapshotMeta {
+            index: LogIndex(0x1122),
+            term: Term(7),
+            membership,
+        }
     }
 
     #[test]
     fn the_log_state_matches_the_golden_file() {
         let vote = Some(ReplicaId(2));
-        let hard_state = HardState { term: Term(7), vote, commit: LogIndex(0x1122) };
+        let hard_state = HardState {
+            term: Term(7),
+            vote,
+            commit: LogIndex(0x1122),
+        };
         let (first, last) = (LogIndex(3), LogIndex(0x1133));
-        check(&LogState { hard_state, sequence: 99, first, last }, "raft-state-v1.bin");
+        check(
+            &LogState {
+                hard_state,
+                sequence: 99,
+                first,
+                last,
+            },
+            "raft-state-v1.bin",
+        );
     }
 
     #[test]
     fn the_log_base_matches_the_golden_file() {
-        let owner =
-            LogOwner { cluster: ClusterId(5), replica: ReplicaId(2), storage: StorageId(6) };
-        check(&LogBase { owner, base: meta() }, "raft-base-v1.bin");
+        let owner = LogOwner {
+            cluster: ClusterId(5),
+            replica: ReplicaId(2),
+            storage: StorageId(6),
+        };
+        check(
+            &LogBase {
+                owner,
+                base: meta(),
+            },
+            "raft-base-v1.bin",
+        );
     }
 
     #[test]
     fn the_snapshot_footer_matches_the_golden_file() {
         let digest = Digest([0xab; 32]);
-        let footer =
-            SnapshotFooter { cluster: ClusterId(5), meta: meta(), chunks: 3, bytes: 4_000, digest };
+        let footer = SnapshotFooter {
+            cluster: ClusterId(5),
+            meta: meta(),
+            chunks: 3,
+            bytes: 4_000,
+            digest,
+        };
         check(&footer, "raft-snapshot-footer-v1.bin");
     }
 
     #[test]
     fn the_watermark_matches_the_golden_file() {
         let (storage, last) = (StorageId(6), LogIndex(0x1133));
-        check(&Watermark { storage, sequence: 99, last }, "raft-watermark-v2.bin");
+        check(
+            &Watermark {
+                storage,
+                sequence: 99,
+                last,
+            },
+            "raft-watermark-v2.bin",
+        );
 
         let retired = dagmar_golden::released("raft-watermark-v1.bin");
         assert_eq!(Watermark::open(&retired), Err(EnvelopeError::Retired));
@@ -318,7 +408,14 @@ mod tests {
         seal_entry(&entry, &mut body, &mut sealed);
         let golden = dagmar_golden::frozen("raft-entry-v1.bin", &sealed);
         assert_eq!(open_entry(&golden).unwrap(), entry);
-        assert!(open_entry(&envelope::seal(EnvelopeKind::LogEntry, VERSION, &body[..16])).is_err());
+        assert!(
+            open_entry(&envelope::seal(
+                EnvelopeKind::LogEntry,
+                VERSION,
+                &body[..16]
+            ))
+            .is_err()
+        );
         body[16] = 2;
         assert!(open_entry(&envelope::seal(EnvelopeKind::LogEntry, VERSION, &body)).is_err());
         seal_chunk(3, b"chunk", &mut body, &mut sealed);

@@ -56,19 +56,37 @@ impl LocalLogStore {
         std::fs::create_dir_all(directory).map_err(StoreError::io("create", directory))?;
         let lock = DirectoryLock::exclusive(directory)?;
         if directory.join(super::log::FILE_NAME).exists() {
-            return Err(StoreError::Exists { path: directory.into() });
+            return Err(StoreError::Exists {
+                path: directory.into(),
+            });
         }
         // Create the watermark before the log is renamed into place, since a log without a
         // watermark counts as damaged.
-        let start = Watermark { storage: owner.storage, sequence: 0, last: base.index };
+        let start = Watermark {
+            storage: owner.storage,
+            sequence: 0,
+            last: base.index,
+        };
         let mut watermark = WatermarkFile::create(directory, start)?;
-        let log_base = LogBase { owner, base: base.clone() };
+        let log_base = LogBase {
+            owner,
+            base: base.clone(),
+        };
         let log = LogFile::create(directory, &log_base, first)?;
         super::directory::sync_parent(directory)?;
         watermark.write(watermark_of(owner, log.state()))?;
         let snapshots = LocalSnapshots::new(directory, owner.cluster);
         let directory = directory.into();
-        Ok((LocalLogStore { log, watermark, directory, poisoned: None, _lock: lock }, snapshots))
+        Ok((
+            LocalLogStore {
+                log,
+                watermark,
+                directory,
+                poisoned: None,
+                _lock: lock,
+            },
+            snapshots,
+        ))
     }
 
     /// Whether nothing was ever acknowledged here, because the process died before the first write
@@ -88,7 +106,9 @@ impl LocalLogStore {
 
     pub fn open(directory: &Path) -> Result<OpenedStore, StoreError> {
         if !directory.join(super::log::FILE_NAME).exists() {
-            return Err(StoreError::NoLog { path: directory.into() });
+            return Err(StoreError::NoLog {
+                path: directory.into(),
+            });
         }
         // Taking the lock writes to the directory.
         if let Err(retired @ StoreError::Retired { .. }) = WatermarkFile::open(directory) {
@@ -118,14 +138,28 @@ impl LocalLogStore {
             watermark.write(watermark_of(owner, log.persist(&install)?))?;
         }
         let directory = directory.into();
-        let store = LocalLogStore { log, watermark, directory, poisoned: None, _lock: lock };
-        Ok(OpenedStore { store, snapshots, owner, recovered, has_snapshot })
+        let store = LocalLogStore {
+            log,
+            watermark,
+            directory,
+            poisoned: None,
+            _lock: lock,
+        };
+        Ok(OpenedStore {
+            store,
+            snapshots,
+            owner,
+            recovered,
+            has_snapshot,
+        })
     }
 
     /// Reads a store under a shared lock, without changing it. The lock is released on return.
     pub fn read_only(directory: &Path) -> Result<StoreContents, StoreError> {
         if !directory.join(super::log::FILE_NAME).exists() {
-            return Err(StoreError::NoLog { path: directory.into() });
+            return Err(StoreError::NoLog {
+                path: directory.into(),
+            });
         }
         let _lock = DirectoryLock::shared(directory)?;
         let (_, highest) = WatermarkFile::open(directory)?;
@@ -135,7 +169,11 @@ impl LocalLogStore {
         let snapshots = LocalSnapshots::new(directory, owner.cluster);
         let newest = snapshots.newest()?;
         let (recovered, has_snapshot) = reconcile(directory, contents, newest)?;
-        Ok(StoreContents { snapshots, recovered, has_snapshot })
+        Ok(StoreContents {
+            snapshots,
+            recovered,
+            has_snapshot,
+        })
     }
 
     fn poison_on_error<T>(
@@ -143,7 +181,9 @@ impl LocalLogStore {
         operation: impl FnOnce(&mut Self) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         if let Some(first) = &self.poisoned {
-            return Err(StoreError::Poisoned { first: first.clone() });
+            return Err(StoreError::Poisoned {
+                first: first.clone(),
+            });
         }
         let result = operation(self);
         self.poisoned = result.as_ref().err().map(ToString::to_string);
@@ -158,7 +198,9 @@ impl RaftLogStore for LocalLogStore {
             // The watermark follows the commit, so that it is never ahead of the log, and precedes
             // the acknowledgement, so that it covers every acknowledged write even if the process
             // dies now.
-            store.watermark.write(watermark_of(store.log.owner(), state))
+            store
+                .watermark
+                .write(watermark_of(store.log.owner(), state))
         })
     }
 
@@ -167,7 +209,10 @@ impl RaftLogStore for LocalLogStore {
         let snapshot_index = snapshots.newest()?.map_or(0, |meta| meta.index.0);
         if index.0 > snapshot_index + 1 {
             // Nothing was written, so the store stays usable.
-            return Err(StoreError::NotSnapshotted { asked: index.0 - 1, held: snapshot_index });
+            return Err(StoreError::NotSnapshotted {
+                asked: index.0 - 1,
+                held: snapshot_index,
+            });
         }
         self.poison_on_error(|store| {
             let state = store.log.truncate_before(index)?;
@@ -175,7 +220,9 @@ impl RaftLogStore for LocalLogStore {
             if index.0 == snapshot_index {
                 store.log.rewrite_file(&store.directory)?;
             }
-            store.watermark.write(watermark_of(store.log.owner(), state))
+            store
+                .watermark
+                .write(watermark_of(store.log.owner(), state))
         })
     }
 
@@ -185,7 +232,11 @@ impl RaftLogStore for LocalLogStore {
 }
 
 fn watermark_of(owner: LogOwner, state: LogState) -> Watermark {
-    Watermark { storage: owner.storage, sequence: state.sequence, last: state.last }
+    Watermark {
+        storage: owner.storage,
+        sequence: state.sequence,
+        last: state.last,
+    }
 }
 
 fn check_no_rollback(
@@ -215,7 +266,11 @@ fn reconcile(
     contents: LogContents,
     newest: Option<SnapshotMeta>,
 ) -> Result<(RecoveredLog, bool), StoreError> {
-    let LogContents { log_base, state, entries } = contents;
+    let LogContents {
+        log_base,
+        state,
+        entries,
+    } = contents;
     let newest = newest.filter(|meta| meta.index >= log_base.base.index);
     let has_snapshot = newest.is_some();
     if !has_snapshot && log_base.base.index > BOOTSTRAP.0 {
@@ -223,7 +278,11 @@ fn reconcile(
         return Err(StoreError::corrupt(directory, message));
     }
     let base = newest.unwrap_or(log_base.base);
-    let recovered = RecoveredLog { hard_state: state.hard_state, base, entries };
+    let recovered = RecoveredLog {
+        hard_state: state.hard_state,
+        base,
+        entries,
+    };
     match recovered.reconciled() {
         Ok(recovered) => Ok((recovered, has_snapshot)),
         Err(error) => Err(StoreError::corrupt(directory, error.to_string())),
@@ -242,10 +301,18 @@ mod tests {
     #[test]
     fn a_failed_write_poisons_the_log() {
         let (id, cluster, storage) = (ReplicaId(1), ClusterId(1), StorageId(1));
-        let owner = LogOwner { cluster, replica: id, storage };
+        let owner = LogOwner {
+            cluster,
+            replica: id,
+            storage,
+        };
         let recovered = RecoveredLog::bootstrap(&[id]);
         let base = recovered.base.clone();
-        let config = ReplicaConfig { id, seed: 1, boot_nonce: 1 };
+        let config = ReplicaConfig {
+            id,
+            seed: 1,
+            boot_nonce: 1,
+        };
         let mut replica = Replica::new(config, recovered).unwrap();
         let mut write = |text: &[u8]| {
             replica.campaign();
@@ -266,10 +333,17 @@ mod tests {
         for retried in [store.persist(&lost), store.sync_watermark()] {
             let retried = retried.unwrap_err();
             assert!(matches!(&retried, StoreError::Poisoned { .. }), "{retried}");
-            assert!(retried.to_string().contains("the log is closed"), "{retried}");
+            assert!(
+                retried.to_string().contains("the log is closed"),
+                "{retried}"
+            );
         }
         drop(store);
         let opened = LocalLogStore::open(&directory).unwrap();
-        assert_eq!(opened.recovered.entries.len(), 2, "only the first transaction");
+        assert_eq!(
+            opened.recovered.entries.len(),
+            2,
+            "only the first transaction"
+        );
     }
 }

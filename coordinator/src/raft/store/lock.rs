@@ -33,7 +33,11 @@ impl DirectoryLock {
             .truncate(false)
             .open(&path)
             .map_err(StoreError::io("open", &path))?;
-        acquire(&mut file, FlockOperation::NonBlockingLockExclusive, directory)?;
+        acquire(
+            &mut file,
+            FlockOperation::NonBlockingLockExclusive,
+            directory,
+        )?;
         let pid = format!("{}\n", std::process::id());
         file.set_len(0)
             .and_then(|()| file.seek(SeekFrom::Start(0)))
@@ -59,14 +63,19 @@ fn acquire(file: &mut File, operation: FlockOperation, directory: &Path) -> Resu
     let started_at = Instant::now();
     while let Err(errno) = flock(&*file, operation) {
         if errno != Errno::WOULDBLOCK {
-            return Err(StoreError::io("lock", &directory.join(FILE_NAME))(errno.into()));
+            return Err(StoreError::io("lock", &directory.join(FILE_NAME))(
+                errno.into(),
+            ));
         }
         if started_at.elapsed() >= LOCK_TIMEOUT {
             let mut text = String::new();
             // The pid is only for the message, which does without it if necessary.
             let _ = file.read_to_string(&mut text);
             let pid = text.trim().parse().ok();
-            return Err(StoreError::Locked { path: directory.into(), pid });
+            return Err(StoreError::Locked {
+                path: directory.into(),
+                pid,
+            });
         }
         std::thread::sleep(RETRY_INTERVAL);
     }

@@ -57,9 +57,21 @@ impl LogFile {
             LogFileBackend::create(&staging).map_err(StoreError::io("create", &staging))?;
         let database = open_database(backend.clone(), &staging)?;
         let base = log_base.base.index;
-        let state = LogState { first: LogIndex(base.0 + 1), last: base, ..LogState::default() };
+        let state = LogState {
+            first: LogIndex(base.0 + 1),
+            last: base,
+            ..LogState::default()
+        };
         let (owner, body, sealed) = (log_base.owner, Vec::new(), Vec::new());
-        let mut log = LogFile { database, backend, path, owner, state, body, sealed };
+        let mut log = LogFile {
+            database,
+            backend,
+            path,
+            owner,
+            state,
+            body,
+            sealed,
+        };
         log.write(first, Some(&log_base.base))?;
         log.rename_into_place(directory)
     }
@@ -67,17 +79,36 @@ impl LogFile {
     /// Writes the log to a new file, in which nothing is left of removed entries: redb keeps their
     /// bytes in free pages.
     pub(super) fn rewrite_file(&mut self, directory: &Path) -> Result<(), StoreError> {
-        let LogContents { log_base, state, entries } = read_all(&self.database, &self.path)?;
+        let LogContents {
+            log_base,
+            state,
+            entries,
+        } = read_all(&self.database, &self.path)?;
         let staging = directory.join(STAGING_FILE_NAME);
         let backend =
             LogFileBackend::create(&staging).map_err(StoreError::io("create", &staging))?;
         let database = open_database(backend.clone(), &staging)?;
         let (path, owner, body, sealed) = (self.path.clone(), self.owner, Vec::new(), Vec::new());
-        let empty = LogState { last: LogIndex(state.first.0 - 1), ..state };
-        let mut log = LogFile { database, backend, path, owner, state: empty, body, sealed };
+        let empty = LogState {
+            last: LogIndex(state.first.0 - 1),
+            ..state
+        };
+        let mut log = LogFile {
+            database,
+            backend,
+            path,
+            owner,
+            state: empty,
+            body,
+            sealed,
+        };
         let hard_state = state.hard_state;
-        let persist =
-            PersistRequest { token: WriteToken::UNSOLICITED, snapshot: None, entries, hard_state };
+        let persist = PersistRequest {
+            token: WriteToken::UNSOLICITED,
+            snapshot: None,
+            entries,
+            hard_state,
+        };
         let transaction = log.begin_write()?;
         let write_base = || -> Result<(), redb::Error> {
             let mut records = transaction.open_table(RECORDS)?;
@@ -96,7 +127,9 @@ impl LogFile {
     fn rename_into_place(self, directory: &Path) -> Result<Self, StoreError> {
         let staging = directory.join(STAGING_FILE_NAME);
         // 1. The bytes, 2. the name, 3. the directory with the name: durable in this order.
-        self.backend.finish_staging().map_err(StoreError::io("fsync", &staging))?;
+        self.backend
+            .finish_staging()
+            .map_err(StoreError::io("fsync", &staging))?;
         std::fs::rename(&staging, &self.path).map_err(StoreError::io("rename", &staging))?;
         super::directory::sync(directory)?;
         Ok(self)
@@ -105,7 +138,9 @@ impl LogFile {
     pub(super) fn open(directory: &Path) -> Result<(Self, LogContents), StoreError> {
         let path = directory.join(FILE_NAME);
         if !path.exists() {
-            return Err(StoreError::NoLog { path: directory.into() });
+            return Err(StoreError::NoLog {
+                path: directory.into(),
+            });
         }
         let backend = LogFileBackend::open(&path).map_err(StoreError::io("open", &path))?;
         refuse_empty_file(&path, backend.len().map_err(StoreError::io("read", &path))?)?;
@@ -116,7 +151,18 @@ impl LogFile {
         let (database, contents) = read?;
         let (owner, state) = (contents.log_base.owner, contents.state);
         let (body, sealed) = (Vec::new(), Vec::new());
-        Ok((LogFile { database, backend, path, owner, state, body, sealed }, contents))
+        Ok((
+            LogFile {
+                database,
+                backend,
+                path,
+                owner,
+                state,
+                body,
+                sealed,
+            },
+            contents,
+        ))
     }
 
     /// Reads the log from a copy in memory: redb repairs the file after a kill before it reads, and
@@ -126,7 +172,9 @@ impl LogFile {
         let bytes = std::fs::read(&path).map_err(StoreError::io("read", &path))?;
         refuse_empty_file(&path, bytes.len() as u64)?;
         let copy = InMemoryBackend::new();
-        let copied = copy.set_len(bytes.len() as u64).and_then(|()| copy.write(0, &bytes));
+        let copied = copy
+            .set_len(bytes.len() as u64)
+            .and_then(|()| copy.write(0, &bytes));
         copied.map_err(StoreError::io("copy", &path))?;
         drop(bytes);
         read_verified(directory, &path, copy).map(|(_, contents)| contents)
@@ -141,7 +189,11 @@ impl LogFile {
         if index <= self.state.first {
             return Ok(self.state);
         }
-        let state = LogState { first: index, sequence: self.state.sequence + 1, ..self.state };
+        let state = LogState {
+            first: index,
+            sequence: self.state.sequence + 1,
+            ..self.state
+        };
         let transaction = self.begin_write()?;
         let remove = || -> Result<(), redb::Error> {
             let mut entries = transaction.open_table(ENTRIES)?;
@@ -171,7 +223,13 @@ impl LogFile {
     /// Returns the operations on the file since the last call.
     #[cfg(test)]
     pub(super) fn take_operations(&self) -> Vec<super::file::FileOperation> {
-        std::mem::take(&mut self.backend.operations.lock().expect("the lock is not poisoned"))
+        std::mem::take(
+            &mut self
+                .backend
+                .operations
+                .lock()
+                .expect("the lock is not poisoned"),
+        )
     }
 
     /// The order inside the transaction does not matter: a crash leaves all of it or nothing.
@@ -214,7 +272,10 @@ impl LogFile {
         let mut records = transaction.open_table(RECORDS)?;
         let mut entries = transaction.open_table(ENTRIES)?;
         if let Some(base) = base {
-            let log_base = LogBase { owner: self.owner, base: base.clone() };
+            let log_base = LogBase {
+                owner: self.owner,
+                base: base.clone(),
+            };
             records.insert(BASE_KEY, &log_base.seal()[..])?;
             entries.retain(|_, _| false)?;
         }
@@ -232,8 +293,10 @@ impl LogFile {
     }
 
     fn begin_write(&self) -> Result<WriteTransaction, StoreError> {
-        let mut transaction =
-            self.database.begin_write().map_err(|error| redb_error(&self.path, error))?;
+        let mut transaction = self
+            .database
+            .begin_write()
+            .map_err(|error| redb_error(&self.path, error))?;
         // One-phase commits are faster, but after one flipped bit such a log forgot an acknowledged
         // commit.
         transaction.set_two_phase_commit(true);
@@ -245,7 +308,9 @@ impl LogFile {
         transaction: WriteTransaction,
         state: LogState,
     ) -> Result<LogState, StoreError> {
-        transaction.commit().map_err(|error| redb_error(&self.path, error))?;
+        transaction
+            .commit()
+            .map_err(|error| redb_error(&self.path, error))?;
         self.state = state;
         Ok(state)
     }
@@ -260,12 +325,18 @@ impl Drop for LogFile {
 fn open_database(backend: impl StorageBackend, path: &Path) -> Result<Database, StoreError> {
     let mut builder = Builder::new();
     builder.set_cache_size(CACHE_BYTES);
-    builder.create_with_backend(backend).map_err(|error| redb_error(path, error))
+    builder
+        .create_with_backend(backend)
+        .map_err(|error| redb_error(path, error))
 }
 
 /// Rejects an empty file, in which redb would create a new database.
 fn refuse_empty_file(path: &Path, length: u64) -> Result<(), StoreError> {
-    if length == 0 { Err(StoreError::corrupt(path, "the file is empty")) } else { Ok(()) }
+    if length == 0 {
+        Err(StoreError::corrupt(path, "the file is empty"))
+    } else {
+        Ok(())
+    }
 }
 
 fn read_verified(
@@ -284,16 +355,25 @@ fn read_verified(
     let read = std::panic::catch_unwind(AssertUnwindSafe(read));
     drop(guard);
     read.unwrap_or_else(|_| {
-        Err(StoreError::corrupt(path, "the storage engine cannot parse the file"))
+        Err(StoreError::corrupt(
+            path,
+            "the storage engine cannot parse the file",
+        ))
     })
 }
 
 fn read_all(database: &Database, path: &Path) -> Result<LogContents, StoreError> {
-    let transaction = database.begin_read().map_err(|error| redb_error(path, error))?;
+    let transaction = database
+        .begin_read()
+        .map_err(|error| redb_error(path, error))?;
     let log_base: LogBase = read_record(&transaction, BASE_KEY, path)?;
     let state: LogState = read_record(&transaction, STATE_KEY, path)?;
     let entries = read_entries(&transaction, state, path)?;
-    Ok(LogContents { log_base, state, entries })
+    Ok(LogContents {
+        log_base,
+        state,
+        entries,
+    })
 }
 
 fn read_record<F: StoredRecord>(
@@ -317,9 +397,13 @@ fn read_entries(
     state: LogState,
     path: &Path,
 ) -> Result<Vec<LogEntry>, StoreError> {
-    let table = transaction.open_table(ENTRIES).map_err(|error| redb_error(path, error))?;
+    let table = transaction
+        .open_table(ENTRIES)
+        .map_err(|error| redb_error(path, error))?;
     let mut entries = Vec::new();
-    let range = table.range::<u64>(..).map_err(|error| redb_error(path, error))?;
+    let range = table
+        .range::<u64>(..)
+        .map_err(|error| redb_error(path, error))?;
     for item in range {
         let (key, value) = item.map_err(|error| redb_error(path, error))?;
         let expected = state.first.0 + entries.len() as u64;
@@ -333,7 +417,10 @@ fn read_entries(
     }
     let last = state.first.0 + entries.len() as u64 - 1;
     if last != state.last.0 {
-        let message = format!("the log ends at entry {last}, but entry {} was written", state.last);
+        let message = format!(
+            "the log ends at entry {last}, but entry {} was written",
+            state.last
+        );
         return Err(StoreError::corrupt(path, message));
     }
     Ok(entries)
@@ -345,9 +432,11 @@ fn redb_error(path: &Path, error: impl Into<redb::Error>) -> StoreError {
         redb::Error::Io(source) if source.kind() == ErrorKind::UnexpectedEof => {
             StoreError::corrupt(path, "the file is truncated")
         }
-        redb::Error::Io(source) if source.kind() != ErrorKind::InvalidData => {
-            StoreError::Io { action: "read or write", path: path.into(), source }
-        }
+        redb::Error::Io(source) if source.kind() != ErrorKind::InvalidData => StoreError::Io {
+            action: "read or write",
+            path: path.into(),
+            source,
+        },
         error => StoreError::corrupt(path, error.to_string()),
     }
 }

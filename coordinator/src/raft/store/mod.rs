@@ -65,8 +65,16 @@ pub fn time_commits(
     commits: usize,
     bytes: usize,
 ) -> Result<Vec<Duration>, StoreError> {
-    let owner = LogOwner { cluster: ClusterId(1), replica: ReplicaId(1), storage: StorageId(1) };
-    let RecoveredLog { base, mut hard_state, .. } = RecoveredLog::bootstrap(&[owner.replica]);
+    let owner = LogOwner {
+        cluster: ClusterId(1),
+        replica: ReplicaId(1),
+        storage: StorageId(1),
+    };
+    let RecoveredLog {
+        base,
+        mut hard_state,
+        ..
+    } = RecoveredLog::bootstrap(&[owner.replica]);
     let data = Bytes::from(vec![7; bytes]);
     let mut next = |index: u64| {
         hard_state.commit = LogIndex(index.saturating_sub(1)).max(base.index);

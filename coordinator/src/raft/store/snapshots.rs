@@ -43,7 +43,11 @@ type SnapshotKey = (LogIndex, Term);
 impl LocalSnapshots {
     /// The snapshots beside the log in the directory `store`, which must exist when one is written.
     pub fn new(store: &Path, cluster: ClusterId) -> Self {
-        LocalSnapshots { directory: store.join(DIR_NAME), cluster, poisoned: None }
+        LocalSnapshots {
+            directory: store.join(DIR_NAME),
+            cluster,
+            poisoned: None,
+        }
     }
 
     /// Removes files that a crash left unfinished. No other thread may be writing.
@@ -58,13 +62,17 @@ impl LocalSnapshots {
     }
 
     pub(super) fn newest(&self) -> Result<Option<SnapshotMeta>, StoreError> {
-        self.keys()?.pop().map(|key| self.read_meta(key)).transpose()
+        self.keys()?
+            .pop()
+            .map(|key| self.read_meta(key))
+            .transpose()
     }
 
     fn read_meta(&self, key: SnapshotKey) -> Result<SnapshotMeta, StoreError> {
         let path = self.path(key);
         let file = File::open(&path).map_err(StoreError::io("open", &path))?;
-        self.read_verified_footer(&file, &path, key).map(|(footer, _)| footer.meta)
+        self.read_verified_footer(&file, &path, key)
+            .map(|(footer, _)| footer.meta)
     }
 
     /// Writes a snapshot; durable when this returns. An error among the chunks leaves none.
@@ -89,7 +97,9 @@ impl LocalSnapshots {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => false,
             Err(error) => return Err(StoreError::io("create", &self.directory)(error)),
         };
-        let path = self.path((meta.index, meta.term)).with_extension(&PARTIAL_SUFFIX[1..]);
+        let path = self
+            .path((meta.index, meta.term))
+            .with_extension(&PARTIAL_SUFFIX[1..]);
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -104,15 +114,26 @@ impl LocalSnapshots {
             bytes: 0,
             digest: Digest::default(),
         };
-        let mut partial = PartialSnapshot { snapshots: self, path, file, footer, is_new_dir };
-        partial.recover_chunks().map_err(StoreError::io("read", &partial.path))?;
+        let mut partial = PartialSnapshot {
+            snapshots: self,
+            path,
+            file,
+            footer,
+            is_new_dir,
+        };
+        partial
+            .recover_chunks()
+            .map_err(StoreError::io("read", &partial.path))?;
         Ok(partial)
     }
 
     /// Removes all but the latest snapshots.
     fn remove_old(&self) -> Result<(), StoreError> {
         let keys = self.keys()?;
-        for key in keys.iter().take(keys.len().saturating_sub(RETAINED_SNAPSHOTS)) {
+        for key in keys
+            .iter()
+            .take(keys.len().saturating_sub(RETAINED_SNAPSHOTS))
+        {
             let path = self.path(*key);
             match std::fs::remove_file(&path) {
                 // Our own snapshots and those of a leader are written by different threads.
@@ -147,7 +168,8 @@ impl LocalSnapshots {
     }
 
     fn path(&self, (index, term): SnapshotKey) -> PathBuf {
-        self.directory.join(format!("{index:020}-{term:020}{SUFFIX}"))
+        self.directory
+            .join(format!("{index:020}-{term:020}{SUFFIX}"))
     }
 
     /// The positions of all snapshots, the oldest first.
@@ -156,7 +178,11 @@ impl LocalSnapshots {
             let (index, term) = name.strip_suffix(SUFFIX)?.split_once('-')?;
             Some((LogIndex(index.parse().ok()?), Term(term.parse().ok()?)))
         };
-        let mut keys: Vec<_> = self.file_names()?.iter().filter_map(|name| key(name)).collect();
+        let mut keys: Vec<_> = self
+            .file_names()?
+            .iter()
+            .filter_map(|name| key(name))
+            .collect();
         keys.sort_unstable();
         Ok(keys)
     }
@@ -197,7 +223,9 @@ impl PartialSnapshot<'_> {
         let mut reader = BufReader::with_capacity(1 << 16, &self.file);
         loop {
             next_envelope(&mut reader, &mut sealed)?;
-            let Ok(chunk) = format::open_chunk(self.footer.chunks, &sealed) else { break };
+            let Ok(chunk) = format::open_chunk(self.footer.chunks, &sealed) else {
+                break;
+            };
             add_chunk(&mut self.footer, chunk);
             valid_bytes += sealed.len() as u64;
         }
@@ -213,17 +241,27 @@ impl PartialSnapshot<'_> {
         let (mut body, mut sealed) = (Vec::new(), Vec::new());
         for chunk in chunks {
             let chunk = chunk.map_err(StoreError::io("receive", &self.path))?;
-            assert!(chunk.len() <= CHUNK_BYTES_MAX, "a chunk of {} bytes", chunk.len());
+            assert!(
+                chunk.len() <= CHUNK_BYTES_MAX,
+                "a chunk of {} bytes",
+                chunk.len()
+            );
             format::seal_chunk(self.footer.chunks, &chunk, &mut body, &mut sealed);
-            self.file.write_all(&sealed).map_err(StoreError::io("write", &self.path))?;
+            self.file
+                .write_all(&sealed)
+                .map_err(StoreError::io("write", &self.path))?;
             add_chunk(&mut self.footer, &chunk);
         }
         sealed = self.footer.seal();
         let length = sealed.len() as u64;
         sealed.extend_from_slice(&length.to_le_bytes());
-        self.file.write_all(&sealed).map_err(StoreError::io("write", &self.path))?;
+        self.file
+            .write_all(&sealed)
+            .map_err(StoreError::io("write", &self.path))?;
         // 1. The bytes, 2. the name, 3. the directory with the name: durable in this order.
-        self.file.sync_all().map_err(StoreError::io("fsync", &self.path))?;
+        self.file
+            .sync_all()
+            .map_err(StoreError::io("fsync", &self.path))?;
         let path = self.snapshots.file(&self.footer.meta);
         std::fs::rename(&self.path, path).map_err(StoreError::io("rename", &self.path))?;
         directory::sync(&self.snapshots.directory)?;
@@ -241,7 +279,9 @@ impl SnapshotStore for LocalSnapshots {
         chunks: &mut dyn Iterator<Item = Vec<u8>>,
     ) -> Result<(), StoreError> {
         if let Some(first) = &self.poisoned {
-            return Err(StoreError::Poisoned { first: first.clone() });
+            return Err(StoreError::Poisoned {
+                first: first.clone(),
+            });
         }
         let saved = self.write(meta, &mut chunks.map(Ok));
         self.poisoned = saved.as_ref().err().map(ToString::to_string);
@@ -261,7 +301,10 @@ impl SnapshotStore for LocalSnapshots {
     }
 
     fn list(&self) -> Result<Vec<SnapshotMeta>, StoreError> {
-        self.keys()?.into_iter().map(|key| self.read_meta(key)).collect()
+        self.keys()?
+            .into_iter()
+            .map(|key| self.read_meta(key))
+            .collect()
     }
 }
 
@@ -282,8 +325,12 @@ fn read_chunks(
     chunks_end: u64,
     visit: &mut dyn FnMut(&[u8]) -> Result<(), String>,
 ) -> Result<(), StoreError> {
-    let mut actual =
-        SnapshotFooter { chunks: 0, bytes: 0, digest: Digest::default(), ..footer.clone() };
+    let mut actual = SnapshotFooter {
+        chunks: 0,
+        bytes: 0,
+        digest: Digest::default(),
+        ..footer.clone()
+    };
     let mut file = BufReader::with_capacity(1 << 16, file).take(chunks_end);
     let mut sealed = Vec::new();
     for number in 0..footer.chunks {
@@ -294,7 +341,10 @@ fn read_chunks(
         visit(chunk).map_err(|reason| StoreError::corrupt(path, reason))?;
     }
     if actual != footer || file.limit() != 0 {
-        return Err(StoreError::corrupt(path, "the chunks do not match the snapshot's footer"));
+        return Err(StoreError::corrupt(
+            path,
+            "the chunks do not match the snapshot's footer",
+        ));
     }
     Ok(())
 }
@@ -306,10 +356,12 @@ fn read_footer(file: &File, path: &Path) -> Result<(SnapshotFooter, u64), StoreE
     let mut trailer = [0; TRAILER_BYTES as usize];
     let trailer_offset = length.checked_sub(TRAILER_BYTES);
     let trailer_offset = trailer_offset.ok_or_else(|| StoreError::corrupt(path, "too short"))?;
-    file.read_exact_at(&mut trailer, trailer_offset).map_err(io)?;
+    file.read_exact_at(&mut trailer, trailer_offset)
+        .map_err(io)?;
     let footer_bytes = u64::from_le_bytes(trailer);
-    let start =
-        trailer_offset.checked_sub(footer_bytes).filter(|_| footer_bytes <= FOOTER_BYTES_MAX);
+    let start = trailer_offset
+        .checked_sub(footer_bytes)
+        .filter(|_| footer_bytes <= FOOTER_BYTES_MAX);
     let start = start.ok_or_else(|| StoreError::corrupt(path, "the footer is corrupt"))?;
     let mut sealed = vec![0; footer_bytes as usize];
     file.read_exact_at(&mut sealed, start).map_err(io)?;
@@ -328,10 +380,12 @@ fn add_chunk(footer: &mut SnapshotFooter, chunk: &[u8]) {
 /// Reads the bytes of one envelope without verifying them; fewer where the file ends.
 fn next_envelope(file: &mut impl Read, sealed: &mut Vec<u8>) -> std::io::Result<()> {
     sealed.clear();
-    file.by_ref().take(HEADER_BYTES as u64).read_to_end(sealed)?;
-    let length = sealed
-        .get(8..12)
-        .map_or(0, |bytes| u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]) as usize);
+    file.by_ref()
+        .take(HEADER_BYTES as u64)
+        .read_to_end(sealed)?;
+    let length = sealed.get(8..12).map_or(0, |bytes| {
+        u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]) as usize
+    });
     // A damaged length must not make us read more than a chunk can be.
     let length = length.min(CHUNK_BYTES_MAX + 4);
     file.by_ref().take(length as u64).read_to_end(sealed)?;
@@ -350,7 +404,11 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let deleted = dir.path().join("log");
         let snapshots = LocalSnapshots::new(&deleted, ClusterId(1));
-        assert!(snapshots.write(&SnapshotMeta::default(), &mut std::iter::empty()).is_err());
+        assert!(
+            snapshots
+                .write(&SnapshotMeta::default(), &mut std::iter::empty())
+                .is_err()
+        );
         assert!(!deleted.exists());
     }
 
@@ -358,16 +416,28 @@ mod tests {
     fn a_snapshot_transfer_resumes_after_the_received_chunks() {
         let dir = TempDir::new().unwrap();
         let snapshots = LocalSnapshots::new(dir.path(), ClusterId(1));
-        let meta =
-            SnapshotMeta { index: LogIndex(7), term: Term(1), membership: Membership::default() };
+        let meta = SnapshotMeta {
+            index: LogIndex(7),
+            term: Term(1),
+            membership: Membership::default(),
+        };
         let chunk = |number: u8| Ok(vec![number; 1_000]);
         let broken = io::ErrorKind::ConnectionReset.into();
         let partial = snapshots.begin(&meta, true).unwrap();
         assert_eq!(partial.chunks(), 0);
-        assert!(partial.finish(&mut [chunk(0), chunk(1), Err(broken)].into_iter()).is_err());
+        assert!(
+            partial
+                .finish(&mut [chunk(0), chunk(1), Err(broken)].into_iter())
+                .is_err()
+        );
         // Half of a chunk is cut off.
         let path = snapshots.file(&meta).with_extension(&PARTIAL_SUFFIX[1..]);
-        OpenOptions::new().append(true).open(path).unwrap().write_all(&[1; 500]).unwrap();
+        OpenOptions::new()
+            .append(true)
+            .open(path)
+            .unwrap()
+            .write_all(&[1; 500])
+            .unwrap();
         let partial = snapshots.begin(&meta, true).unwrap();
         assert_eq!(partial.chunks(), 2);
         partial.finish(&mut [chunk(2)].into_iter()).unwrap();

@@ -58,7 +58,10 @@ impl WatermarkFile {
             match file.read_exact_at(&mut bytes, slot * SLOT_BYTES) {
                 Ok(()) => Ok(Watermark::open(&bytes)),
                 Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
-                    Ok(Err(EnvelopeError::Torn { actual_len: 0, expected_len: SEALED_BYTES }))
+                    Ok(Err(EnvelopeError::Torn {
+                        actual_len: 0,
+                        expected_len: SEALED_BYTES,
+                    }))
                 }
                 Err(error) => Err(StoreError::io("read", &path)(error)),
             }
@@ -67,12 +70,21 @@ impl WatermarkFile {
         if let Some(Err(newer @ EnvelopeError::UnsupportedVersion { .. })) =
             slots.iter().find(is_newer)
         {
-            return Err(StoreError::Newer { reason: newer.to_string(), path });
+            return Err(StoreError::Newer {
+                reason: newer.to_string(),
+                path,
+            });
         }
         if slots.contains(&Err(EnvelopeError::Retired)) {
-            return Err(StoreError::Retired { path: directory.into() });
+            return Err(StoreError::Retired {
+                path: directory.into(),
+            });
         }
-        let highest = slots.iter().flatten().max_by_key(|slot| slot.sequence).copied();
+        let highest = slots
+            .iter()
+            .flatten()
+            .max_by_key(|slot| slot.sequence)
+            .copied();
         match highest {
             Some(highest) => Ok((WatermarkFile { file, path }, highest)),
             None => Err(StoreError::corrupt(&path, "both slots are unreadable")),
@@ -86,7 +98,9 @@ impl WatermarkFile {
     }
 
     pub(super) fn sync(&mut self) -> Result<(), StoreError> {
-        self.file.sync_data().map_err(StoreError::io("fsync", &self.path))
+        self.file
+            .sync_data()
+            .map_err(StoreError::io("fsync", &self.path))
     }
 }
 

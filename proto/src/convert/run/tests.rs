@@ -24,8 +24,15 @@ fn record() -> RunRecord {
         ended_at: Some(WallTime(-1)),
         initial_parameters: vec![("n".into(), Value::infer("4"))],
         final_parameters: vec![("n".into(), Value::infer("[1,2]"))],
-        context: RunContext { jobs: Some(3), ..RunContext::default() },
-        counts: NodeCounts { succeeded: 1 << 40, cancelled: 3, ..NodeCounts::default() },
+        context: RunContext {
+            jobs: Some(3),
+            ..RunContext::default()
+        },
+        counts: NodeCounts {
+            succeeded: 1 << 40,
+            cancelled: 3,
+            ..NodeCounts::default()
+        },
         first_index: LogIndex(1),
         last_index: LogIndex(u64::MAX),
     }
@@ -104,7 +111,10 @@ fn records_and_run_logs_round_trip() {
             }),
         ];
         for entry in entries {
-            assert_eq!(RunLogEntry::try_from(v1::RunLogEntry::from(&entry)), Ok(entry));
+            assert_eq!(
+                RunLogEntry::try_from(v1::RunLogEntry::from(&entry)),
+                Ok(entry)
+            );
         }
     }
 }
@@ -139,7 +149,10 @@ fn changes_round_trip() {
         },
     ];
     for change in changes {
-        assert_eq!(RunChange::try_from(v1::WatchRunResponse::from(&change)), Ok(change));
+        assert_eq!(
+            RunChange::try_from(v1::WatchRunResponse::from(&change)),
+            Ok(change)
+        );
     }
 }
 
@@ -151,7 +164,10 @@ fn a_submission_round_trips_sorted_and_an_invalid_one_is_rejected() {
         is_id_generated: true,
         tag: "t".into(),
         graph: bytes::Bytes::from_static(b"graph"),
-        parameters: names.iter().map(|name| ((*name).into(), Value::text("v"))).collect(),
+        parameters: names
+            .iter()
+            .map(|name| ((*name).into(), Value::text("v")))
+            .collect(),
         context: Default::default(),
     };
     let decoded = submission(submit_request(submission_of(&["b", "a"])));
@@ -168,12 +184,24 @@ fn a_submission_round_trips_sorted_and_an_invalid_one_is_rejected() {
 #[test]
 fn the_kind_of_a_value_is_a_field_and_never_read_from_its_name() {
     let file = named_value(&OutputKind::File.key("out.csv"), &Value::text("x"));
-    assert_eq!((file.kind(), file.name.as_str()), (v1::OutputKind::File, "out.csv"));
+    assert_eq!(
+        (file.kind(), file.name.as_str()),
+        (v1::OutputKind::File, "out.csv")
+    );
     let decoded = |kind: i32, name: &str| {
-        let value = v1::NamedValue { kind, name: name.to_owned(), ..file.clone() };
-        values_from_wire(vec![value]).map(|values| OutputKind::of(&values[0].0)).ok()
+        let value = v1::NamedValue {
+            kind,
+            name: name.to_owned(),
+            ..file.clone()
+        };
+        values_from_wire(vec![value])
+            .map(|values| OutputKind::of(&values[0].0))
+            .ok()
     };
     assert_eq!(decoded(file.kind, "out.csv"), Some(OutputKind::File));
-    assert_eq!(decoded(0, &OutputKind::File.key("out.csv")), Some(OutputKind::Parameter));
+    assert_eq!(
+        decoded(0, &OutputKind::File.key("out.csv")),
+        Some(OutputKind::Parameter)
+    );
     assert_eq!(decoded(99, "x"), None);
 }

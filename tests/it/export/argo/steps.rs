@@ -9,9 +9,19 @@ use crate::support::project::{CommandOutput, RunningCommand, TestProject};
 fn execute(project: &TestProject, arguments: &[&str]) -> CommandOutput {
     let workflow = project.read("workflow.yaml");
     let is_hash = |word: &&str| word.len() == 64;
-    let plan = workflow.split(|it: char| !it.is_ascii_hexdigit()).find(is_hash);
+    let plan = workflow
+        .split(|it: char| !it.is_ascii_hexdigit())
+        .find(is_hash);
     let store = format!("file://{}", project.path(".store").display());
-    let run = ["execute-step", "--run", "r", "--store", &store, "--plan", plan.expect("a hash")];
+    let run = [
+        "execute-step",
+        "--run",
+        "r",
+        "--store",
+        &store,
+        "--plan",
+        plan.expect("a hash"),
+    ];
     let pod = TestProject::new();
     let mut command = pod.command(&[&run, arguments].concat());
     command.env("PATH", plugins::search_path(&pod));
@@ -33,7 +43,11 @@ fn a_run_does_not_use_the_records_of_another_plan() {
         );
     }
     project.write("workflow.yaml", &first);
-    assert_eq!(execute(&project, &[]).code, Some(0), "the first run continues");
+    assert_eq!(
+        execute(&project, &[]).code,
+        Some(0),
+        "the first run continues"
+    );
 }
 
 #[test]
@@ -49,9 +63,16 @@ steps:
         let project = argo_project(&pipeline.replace("MORE", flags));
         export(&project);
         let steps: [&[&str]; 4] = [&["count[0].add"], &["count[1].add"], &["check"], &[]];
-        assert_eq!(steps.map(|step| execute(&project, step).code), [0, 0, 1, 1].map(Some));
+        assert_eq!(
+            steps.map(|step| execute(&project, step).code),
+            [0, 0, 1, 1].map(Some)
+        );
         project.dagmar(&["import", "-c", "argo.yaml"]);
-        assert_eq!(project.dagmar(&["logs", "r/count[1].add"]).out, "ran\n", "{flags}");
+        assert_eq!(
+            project.dagmar(&["logs", "r/count[1].add"]).out,
+            "ran\n",
+            "{flags}"
+        );
         let record = project.run_log("r").expect("it exists");
         assert_eq!(record["steps"]["count"]["status"], "CANCELLED", "{flags}");
     }
@@ -93,7 +114,10 @@ fn a_value_given_at_export_applies_even_if_it_is_not_an_input() {
     let project =
         argo_project("parameters: {day: mon}\nsteps: {a: {command: 'test $day$all = fri1'}}");
     let hidden = "expose_parameters_as_inputs: false, image";
-    project.write("argo.yaml", &project.read("argo.yaml").replace("image", hidden));
+    project.write(
+        "argo.yaml",
+        &project.read("argo.yaml").replace("image", hidden),
+    );
     let output = project.dagmar(&["run", "-c", "argo.yaml", "-p", "day=fri", "-p", "all=1"]);
     assert_eq!(output.code, Some(0), "{output:?}");
     project.write("workflow.yaml", &project.read("argo-pipeline.yaml"));
@@ -117,11 +141,24 @@ steps:
     let source =
         "from pathlib import Path\ndef show(name: Path, options): print(repr(name), options)";
     project.write("flow.py", source);
-    let compiled =
-        project.dagmar(&["compile", "--to", "argo", "-c", "argo.yaml", "-o", "workflow.yaml"]);
-    assert!(compiled.err.contains("`reuse` has no effect on Argo"), "{compiled:?}");
+    let compiled = project.dagmar(&[
+        "compile",
+        "--to",
+        "argo",
+        "-c",
+        "argo.yaml",
+        "-o",
+        "workflow.yaml",
+    ]);
+    assert!(
+        compiled.err.contains("`reuse` has no effect on Argo"),
+        "{compiled:?}"
+    );
     let output = execute(&project, &["a"]);
-    assert_eq!(output.out, "'model.bin' {'rates': [1e-05, {'deep': None}]}\n", "{output:?}");
+    assert_eq!(
+        output.out, "'model.bin' {'rates': [1e-05, {'deep': None}]}\n",
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -129,7 +166,10 @@ fn a_step_that_the_plan_lacks_is_refused() {
     let project = argo_project("steps: {a: {command: 'true'}}");
     export(&project);
     let output = execute(&project, &["b"]);
-    assert!(output.code == Some(7) && output.err.contains("the run has no step b"), "{output:?}");
+    assert!(
+        output.code == Some(7) && output.err.contains("the run has no step b"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -137,12 +177,20 @@ fn plugins_run_in_the_containers_of_an_exported_run() {
     let project = argo_project(&plugins::example_file("pipeline.yaml"));
     project.write("example.ini", &plugins::example_file("example.ini"));
     let services = plugins::example_file("services.yaml");
-    let services: Vec<_> = services.lines().filter(|it| !it.starts_with("executor")).collect();
+    let services: Vec<_> = services
+        .lines()
+        .filter(|it| !it.starts_with("executor"))
+        .collect();
     // The directory of a container is gone when it ends.
     let project_dir = project.path("").display().to_string();
     let absolute = |text: String, key| text.replace(key, &format!("{key}{project_dir}/"));
-    let services = ["file: ", "folder: "].into_iter().fold(services.join("\n"), absolute);
-    project.write("argo.yaml", &format!("{}\n{services}", project.read("argo.yaml")));
+    let services = ["file: ", "folder: "]
+        .into_iter()
+        .fold(services.join("\n"), absolute);
+    project.write(
+        "argo.yaml",
+        &format!("{}\n{services}", project.read("argo.yaml")),
+    );
     export(&project);
     for output in [execute(&project, &["report"]), execute(&project, &[])] {
         assert_eq!(output.code, Some(0), "{output:?}");

@@ -13,11 +13,18 @@ pub struct SchedulerCommand {
 
 impl SchedulerCommand {
     pub(super) fn new(program: &str) -> Self {
-        SchedulerCommand { argv: vec![program.to_owned()], stdin: String::new() }
+        SchedulerCommand {
+            argv: vec![program.to_owned()],
+            stdin: String::new(),
+        }
     }
 
     pub(super) fn args(mut self, arguments: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        self.argv.extend(arguments.into_iter().map(|argument| argument.as_ref().to_owned()));
+        self.argv.extend(
+            arguments
+                .into_iter()
+                .map(|argument| argument.as_ref().to_owned()),
+        );
         self
     }
 
@@ -36,7 +43,10 @@ impl SchedulerCommand {
 
     pub(super) fn run_json(&self) -> Result<Json, Error> {
         serde_json::from_str(&self.run()?).map_err(|error| {
-            Error::new(Code::Internal, format!("`{}` printed invalid JSON: {error}", self.argv[0]))
+            Error::new(
+                Code::Internal,
+                format!("`{}` printed invalid JSON: {error}", self.argv[0]),
+            )
         })
     }
 }

@@ -20,23 +20,36 @@ pub fn submit_command(
 }
 
 pub fn cancel(job: &str, arguments: &[String]) -> Result<(), Error> {
-    kubectl(&["delete", "job", job, "--wait=false"], arguments).run().map(drop)
+    kubectl(&["delete", "job", job, "--wait=false"], arguments)
+        .run()
+        .map(drop)
 }
 
 pub fn list(arguments: &[String]) -> Result<ActiveJobs, Error> {
     let selector = "--selector=app.kubernetes.io/name=dagmar-worker";
-    Ok(active_jobs(&kubectl(&["get", "jobs", selector, "--output=json"], arguments).run_json()?))
+    Ok(active_jobs(
+        &kubectl(&["get", "jobs", selector, "--output=json"], arguments).run_json()?,
+    ))
 }
 
 /// Every call gets the user's arguments, since the namespace is among them.
 fn kubectl(subcommand: &[&str], arguments: &[String]) -> SchedulerCommand {
-    SchedulerCommand::new("kubectl").args(subcommand).args(arguments)
+    SchedulerCommand::new("kubectl")
+        .args(subcommand)
+        .args(arguments)
 }
 
 /// The worker reads its token and its secret variables from one Secret.
 fn manifest(job: &Job, worker: &WorkerTemplate) -> Json {
-    let token_file = worker.token_file.as_ref().map(|_| format!("{SECRET_MOUNT_PATH}/token"));
-    let mut arguments = WorkerTemplate { token_file, ..worker.clone() }.arguments(job);
+    let token_file = worker
+        .token_file
+        .as_ref()
+        .map(|_| format!("{SECRET_MOUNT_PATH}/token"));
+    let mut arguments = WorkerTemplate {
+        token_file,
+        ..worker.clone()
+    }
+    .arguments(job);
     arguments.extend(["--data".to_owned(), "/data".to_owned()]);
     let mut amounts = json!({"cpu": job.cpus.to_string()});
     if job.memory_mib > 0 {
@@ -102,8 +115,13 @@ fn active_jobs(listing: &Json) -> ActiveJobs {
         let final_types = ["Complete", "Failed"].map(Json::from);
         conditions.any(|it| final_types.contains(&it["type"]) && it["status"] == "True")
     };
-    let jobs = listing["items"].as_array().into_iter().flatten().filter(|job| !has_ended(job));
-    jobs.filter_map(|job| Some((job["metadata"]["name"].as_str()?.to_owned(), None))).collect()
+    let jobs = listing["items"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|job| !has_ended(job));
+    jobs.filter_map(|job| Some((job["metadata"]["name"].as_str()?.to_owned(), None)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -117,7 +135,12 @@ mod tests {
             json!({"metadata": {"name": name}, "status": {"conditions": conditions}})
         };
         let new = json!({"metadata": {"name": "d"}, "status": {}});
-        let items = [job("a", "Complete"), job("b", "Failed"), job("c", "Suspended"), new];
+        let items = [
+            job("a", "Complete"),
+            job("b", "Failed"),
+            job("c", "Suspended"),
+            new,
+        ];
         let active = active_jobs(&json!({"items": items}));
         assert_eq!(Vec::from_iter(active.into_keys()), ["c", "d"]);
     }

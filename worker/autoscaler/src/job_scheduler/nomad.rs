@@ -17,17 +17,30 @@ pub fn submit_command(
 ) -> SchedulerCommand {
     let run = SchedulerCommand::new("nomad").args(["job", "run", "-detach", "-json"]);
     // The file comes last, and `-` is standard input.
-    run.args(arguments).args(["-"]).stdin(format!("{:#}", job_spec(job, worker)))
+    run.args(arguments)
+        .args(["-"])
+        .stdin(format!("{:#}", job_spec(job, worker)))
 }
 
 pub fn cancel(job: &str) -> Result<(), Error> {
-    SchedulerCommand::new("nomad").args(["job", "stop", "-detach", "-yes", job]).run().map(drop)
+    SchedulerCommand::new("nomad")
+        .args(["job", "stop", "-detach", "-yes", job])
+        .run()
+        .map(drop)
 }
 
 pub fn list(pool: &str) -> Result<ActiveJobs, Error> {
     // Without `-X GET`, a pipe on its standard input would make it send a POST.
-    let arguments = ["operator", "api", "-X", "GET", &format!("/v1/jobs?prefix={pool}-")];
-    Ok(active_jobs(&SchedulerCommand::new("nomad").args(arguments).run_json()?))
+    let arguments = [
+        "operator",
+        "api",
+        "-X",
+        "GET",
+        &format!("/v1/jobs?prefix={pool}-"),
+    ];
+    Ok(active_jobs(
+        &SchedulerCommand::new("nomad").args(arguments).run_json()?,
+    ))
 }
 
 fn job_spec(job: &Job, worker: &WorkerTemplate) -> Json {
@@ -59,8 +72,13 @@ fn job_spec(job: &Job, worker: &WorkerTemplate) -> Json {
 }
 
 fn active_jobs(listing: &Json) -> ActiveJobs {
-    let jobs = listing.as_array().into_iter().flatten().filter(|job| job["Status"] != "dead");
-    jobs.filter_map(|job| Some((job["ID"].as_str()?.to_owned(), None))).collect()
+    let jobs = listing
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|job| job["Status"] != "dead");
+    jobs.filter_map(|job| Some((job["ID"].as_str()?.to_owned(), None)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -71,6 +89,9 @@ mod tests {
     fn dead_jobs_are_not_active() {
         let job = |name: &str, status: &str| json!({"ID": name, "Status": status});
         let listing = json!([job("a", "running"), job("b", "dead"), job("c", "pending")]);
-        assert_eq!(Vec::from_iter(active_jobs(&listing).into_keys()), ["a", "c"]);
+        assert_eq!(
+            Vec::from_iter(active_jobs(&listing).into_keys()),
+            ["a", "c"]
+        );
     }
 }

@@ -36,7 +36,10 @@ pub fn submit_command(
 ) -> SchedulerCommand {
     // Names only: `sbatch` reads the values from its environment, and `ALL` would export
     // everything.
-    let secrets = worker.secrets.iter().filter(|name| !name.eq_ignore_ascii_case("ALL"));
+    let secrets = worker
+        .secrets
+        .iter()
+        .filter(|name| !name.eq_ignore_ascii_case("ALL"));
     let mut exported = vec!["HOME", "LANG", "PATH", "USER"];
     exported.extend(secrets.map(String::as_str));
     SchedulerCommand::new("sbatch")
@@ -52,15 +55,27 @@ pub fn submit_command(
         ])
         .args((job.memory_mib > 0).then(|| format!("--mem={}M", job.memory_mib)))
         .args((job.gpus > 0).then(|| format!("--gres=gpu:{}", job.gpus)))
-        .args(job.time_limit.map(|limit| format!("--time={}", limit.0.div_ceil(60_000_000))))
+        .args(
+            job.time_limit
+                .map(|limit| format!("--time={}", limit.0.div_ceil(60_000_000))),
+        )
         .args(arguments)
-        .stdin(worker.script(&Job { time_limit: None, ..job.clone() }, TIME_LEFT))
+        .stdin(worker.script(
+            &Job {
+                time_limit: None,
+                ..job.clone()
+            },
+            TIME_LEFT,
+        ))
 }
 
 pub fn cancel(job: &str) -> Result<(), Error> {
     // Cancel only if pending: a worker that has just started is still useful.
     let arguments = ["--state=PENDING", &format!("--name={job}")];
-    SchedulerCommand::new("scancel").args(arguments).run().map(drop)
+    SchedulerCommand::new("scancel")
+        .args(arguments)
+        .run()
+        .map(drop)
 }
 
 pub fn list() -> Result<ActiveJobs, Error> {
@@ -90,8 +105,16 @@ mod tests {
         };
         check("p-1-2|None", "p-1-2", None);
         check("p-1-2|Priority\n", "p-1-2", None);
-        check("p-1-2|PartitionTimeLimit", "p-1-2", Some("PartitionTimeLimit"));
+        check(
+            "p-1-2|PartitionTimeLimit",
+            "p-1-2",
+            Some("PartitionTimeLimit"),
+        );
         check("p-1-2|PartitionConfig", "p-1-2", Some("PartitionConfig"));
-        check("p-1-2|QOSMaxCpuPerJobLimit", "p-1-2", Some("QOSMaxCpuPerJobLimit"));
+        check(
+            "p-1-2|QOSMaxCpuPerJobLimit",
+            "p-1-2",
+            Some("QOSMaxCpuPerJobLimit"),
+        );
     }
 }

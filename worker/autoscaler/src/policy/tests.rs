@@ -14,7 +14,11 @@ fn pool() -> PoolConfig {
 }
 
 fn queued(steps: u64, cpu_millis: u32) -> Demand {
-    Demand { steps, cpu_millis, ..Demand::default() }
+    Demand {
+        steps,
+        cpu_millis,
+        ..Demand::default()
+    }
 }
 
 struct Harness {
@@ -33,22 +37,38 @@ impl Harness {
     fn new(pool: PoolConfig) -> Self {
         let (policy, now) = (ScalingPolicy::new(pool), BootTime(0));
         let (observed, review, requested) = Default::default();
-        Harness { policy, observed, suffix: 0, cpus_max: 100, review, requested, now }
+        Harness {
+            policy,
+            observed,
+            suffix: 0,
+            cpus_max: 100,
+            review,
+            requested,
+            now,
+        }
     }
 
     /// Polls once, and returns the CPUs of each requested job.
     fn poll(&mut self, demand: &[Demand]) -> Vec<u32> {
         self.observed.demand = demand.to_vec();
         self.review = self.policy.review(self.now, &self.observed);
-        self.observed.jobs.retain(|job, _| self.review.stuck_jobs.iter().all(|it| it.0 != *job));
+        self.observed
+            .jobs
+            .retain(|job, _| self.review.stuck_jobs.iter().all(|it| it.0 != *job));
         self.suffix += 100;
         self.requested.clear();
-        self.policy.scale_up(self.now, &self.observed, self.suffix, &mut |job| {
-            self.requested.push(job.clone());
-            job.cpus <= self.cpus_max
-        });
-        let accepted = self.requested.iter().filter(|job| job.cpus <= self.cpus_max);
-        self.observed.jobs.extend(accepted.map(|job| (job.name.clone(), None)));
+        self.policy
+            .scale_up(self.now, &self.observed, self.suffix, &mut |job| {
+                self.requested.push(job.clone());
+                job.cpus <= self.cpus_max
+            });
+        let accepted = self
+            .requested
+            .iter()
+            .filter(|job| job.cpus <= self.cpus_max);
+        self.observed
+            .jobs
+            .extend(accepted.map(|job| (job.name.clone(), None)));
         self.requested.iter().map(|job| job.cpus).collect()
     }
 
@@ -69,40 +89,75 @@ fn a_worker_is_started_once_for_each_step_up_to_the_limit() {
     // The earlier steps have started, and new ones are queued.
     harness.policy.pending.clear();
     assert_eq!(harness.poll(&[queued(1, 4_000), queued(3, 2_000)]), [4]);
-    assert_eq!(harness.poll(&[queued(1, 4_000), queued(3, 2_000)]), [2, 2, 2]);
+    assert_eq!(
+        harness.poll(&[queued(1, 4_000), queued(3, 2_000)]),
+        [2, 2, 2]
+    );
 }
 
 #[test]
 fn steps_share_a_worker_if_they_need_fractional_cpus_or_the_pool_allows_it() {
     assert_eq!(Harness::new(pool()).poll(&[queued(8, 250)]), [1, 1]);
-    let mut several = Harness::new(PoolConfig { steps_per_worker: 8, ..pool() });
-    assert_eq!(several.poll(&[queued(17, 2_000), queued(3, 500)]), [16, 16, 16, 2]);
+    let mut several = Harness::new(PoolConfig {
+        steps_per_worker: 8,
+        ..pool()
+    });
+    assert_eq!(
+        several.poll(&[queued(17, 2_000), queued(3, 500)]),
+        [16, 16, 16, 2]
+    );
 }
 
 #[test]
 fn a_job_asks_for_what_its_steps_ask_for() {
     let amounts = vec![("gpus".to_owned(), 2), ("memory".to_owned(), 4_000_000_000)];
     let requires = vec![("zone".to_owned(), "a".to_owned())];
-    let placement = Placement { amounts, requires, priority: 0 };
+    let placement = Placement {
+        amounts,
+        requires,
+        priority: 0,
+    };
     let time_limit = Some(Span::from_secs(600));
-    let demand = [Demand { placement, time_limit, ..queued(1, 1_500) }];
+    let demand = [Demand {
+        placement,
+        time_limit,
+        ..queued(1, 1_500)
+    }];
     let mut unlabelled = Harness::new(pool());
     assert_eq!(unlabelled.poll(&demand), [0; 0]);
-    assert_eq!(unlabelled.review.unsatisfiable, ["1.5 CPUs, 2 GPUs, 4.0 GB of memory and zone=a"]);
+    assert_eq!(
+        unlabelled.review.unsatisfiable,
+        ["1.5 CPUs, 2 GPUs, 4.0 GB of memory and zone=a"]
+    );
     let labels = vec![("zone".to_owned(), "a".to_owned())];
     let mut harness = Harness::new(PoolConfig { labels, ..pool() });
     harness.poll(&demand);
     let job = harness.requested.pop().expect("there is one");
-    assert!(job.name.starts_with("p-") && job.name.ends_with("-00000065"), "{job:?}");
+    assert!(
+        job.name.starts_with("p-") && job.name.ends_with("-00000065"),
+        "{job:?}"
+    );
     assert!(pool().owns(&job.name) && !pool().owns("p-worker-1"));
     let time_limit = Some(Span::from_secs(3_600 + 600 + 120));
     let name = job.name.clone();
-    assert_eq!(job, Job { name, cpus: 2, memory_mib: 3_815, gpus: 2, time_limit });
+    assert_eq!(
+        job,
+        Job {
+            name,
+            cpus: 2,
+            memory_mib: 3_815,
+            gpus: 2,
+            time_limit
+        }
+    );
 }
 
 #[test]
 fn jobs_whose_workers_never_join_back_off() {
-    let mut harness = Harness::new(PoolConfig { max_workers: 1, ..pool() });
+    let mut harness = Harness::new(PoolConfig {
+        max_workers: 1,
+        ..pool()
+    });
     let mut submitted = Vec::new();
     for second in 0..200 {
         harness.now = BootTime(second * 1_000_000);
@@ -121,18 +176,29 @@ fn jobs_whose_workers_never_join_back_off() {
 
 #[test]
 fn jobs_that_can_never_start_free_their_slots() {
-    let mut harness = Harness::new(PoolConfig { max_workers: 2, ..pool() });
+    let mut harness = Harness::new(PoolConfig {
+        max_workers: 2,
+        ..pool()
+    });
     let demand = [queued(2, 9_000), queued(1, 1_000)];
     assert_eq!(harness.poll(&demand), [9, 9]);
     let reason = "PartitionNodeLimit".to_owned();
-    harness.observed.jobs.values_mut().for_each(|it| *it = Some(reason.clone()));
+    harness
+        .observed
+        .jobs
+        .values_mut()
+        .for_each(|it| *it = Some(reason.clone()));
     let cancelled: Vec<_> = harness.observed.jobs.clone().into_iter().collect();
     assert_eq!(harness.poll(&demand), [1], "the other class backs off");
     assert_eq!(harness.review.stuck_jobs, cancelled);
     harness.observed.jobs.clear();
     harness.policy.pending.clear();
     harness.now = harness.now + Span::from_secs(11);
-    assert_eq!(harness.poll(&demand), [9, 1], "somebody may have changed the cluster");
+    assert_eq!(
+        harness.poll(&demand),
+        [9, 1],
+        "somebody may have changed the cluster"
+    );
 }
 
 #[test]
@@ -148,7 +214,10 @@ fn a_rejected_class_backs_off_and_frees_its_slots() {
 
 #[test]
 fn jobs_that_are_too_large_for_any_node_are_followed_by_smaller_ones() {
-    let mut harness = Harness::new(PoolConfig { steps_per_worker: 16, ..pool() });
+    let mut harness = Harness::new(PoolConfig {
+        steps_per_worker: 16,
+        ..pool()
+    });
     let demand = [queued(12, 1_000)];
     harness.cpus_max = 8;
     assert_eq!(harness.poll(&demand), [12]);
@@ -169,31 +238,70 @@ fn jobs_that_are_too_large_for_any_node_are_followed_by_smaller_ones() {
 #[test]
 fn steps_with_another_time_limit_do_not_wait_for_a_job() {
     let mut harness = Harness::new(pool());
-    let with_time_limit =
-        |time| Demand { time_limit: Some(Span::from_secs(time)), ..queued(1, 1_000) };
+    let with_time_limit = |time| Demand {
+        time_limit: Some(Span::from_secs(time)),
+        ..queued(1, 1_000)
+    };
     assert_eq!(harness.poll(&[with_time_limit(9_000)]), [1]);
-    assert_eq!(harness.poll(&[with_time_limit(9_000), with_time_limit(10)]), [0; 0]);
-    assert_eq!(harness.poll(&[with_time_limit(9_000), with_time_limit(10)]), [1]);
-    assert_eq!(harness.requested[0].time_limit, Some(Span::from_secs(3_730)));
+    assert_eq!(
+        harness.poll(&[with_time_limit(9_000), with_time_limit(10)]),
+        [0; 0]
+    );
+    assert_eq!(
+        harness.poll(&[with_time_limit(9_000), with_time_limit(10)]),
+        [1]
+    );
+    assert_eq!(
+        harness.requested[0].time_limit,
+        Some(Span::from_secs(3_730))
+    );
 }
 
 #[test]
 fn workers_that_cannot_take_their_steps_are_reported_and_tried_one_by_one() {
     let labels = Vec::from_iter(SecretLocation::Variable.label("KEY"));
-    let placement = Placement { requires: labels.clone(), ..Placement::default() };
+    let placement = Placement {
+        requires: labels.clone(),
+        ..Placement::default()
+    };
     let time_limit = Some(Span::from_secs(50));
-    let demand = [Demand { placement, time_limit, ..queued(2, 1_000) }];
-    let good = JoinedWorker { labels: labels.clone(), ends_in: None, is_idle: true };
-    let bare = JoinedWorker { labels: Vec::new(), ..good.clone() };
-    let brief = JoinedWorker { ends_in: Some(Span::from_secs(30)), ..good.clone() };
+    let demand = [Demand {
+        placement,
+        time_limit,
+        ..queued(2, 1_000)
+    }];
+    let good = JoinedWorker {
+        labels: labels.clone(),
+        ends_in: None,
+        is_idle: true,
+    };
+    let bare = JoinedWorker {
+        labels: Vec::new(),
+        ..good.clone()
+    };
+    let brief = JoinedWorker {
+        ends_in: Some(Span::from_secs(30)),
+        ..good.clone()
+    };
     for (worker, reason) in [(bare, "`KEY` is not set"), (brief, "ends in 30")] {
-        let mut harness = Harness::new(PoolConfig { labels: labels.clone(), ..pool() });
+        let mut harness = Harness::new(PoolConfig {
+            labels: labels.clone(),
+            ..pool()
+        });
         assert_eq!(harness.poll(&demand), [1, 1]);
         harness.join(&worker);
         assert_eq!(harness.poll(&demand), [0; 0]);
-        assert!(harness.review.unusable_workers[0].1.contains(reason), "{:?}", harness.review);
+        assert!(
+            harness.review.unusable_workers[0].1.contains(reason),
+            "{:?}",
+            harness.review
+        );
         harness.now = harness.now + BACKOFF_INITIAL;
-        assert_eq!(harness.poll(&demand), [0; 0], "the idle workers are still there");
+        assert_eq!(
+            harness.poll(&demand),
+            [0; 0],
+            "the idle workers are still there"
+        );
         assert_eq!(harness.review, PoolReview::default());
         harness.observed.jobs.clear();
         assert_eq!(harness.poll(&demand), [1]);
@@ -205,16 +313,27 @@ fn workers_that_cannot_take_their_steps_are_reported_and_tried_one_by_one() {
 #[test]
 fn a_job_stays_pending_until_the_configured_timeout() {
     let start_timeout = Some(Span::from_secs(60));
-    let mut harness = Harness::new(PoolConfig { start_timeout, ..pool() });
+    let mut harness = Harness::new(PoolConfig {
+        start_timeout,
+        ..pool()
+    });
     let mut cancelled = Vec::new();
     assert_eq!(harness.poll(&[queued(1, 1_000)]), [1]);
     for second in 0..130 {
         harness.now = BootTime(second * 1_000_000);
-        for (job, reason) in harness.policy.review(harness.now, &harness.observed).stuck_jobs {
+        for (job, reason) in harness
+            .policy
+            .review(harness.now, &harness.observed)
+            .stuck_jobs
+        {
             assert_eq!(reason, None);
             cancelled.push(second);
             harness.policy.cancel_failed(harness.now, &job);
         }
     }
-    assert_eq!(cancelled, [60, 120], "the first attempt to end it had no effect");
+    assert_eq!(
+        cancelled,
+        [60, 120],
+        "the first attempt to end it had no effect"
+    );
 }

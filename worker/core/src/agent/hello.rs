@@ -66,8 +66,10 @@ impl Agent {
         out: &mut Vec<AgentOutput>,
     ) {
         let now = self.now.boot;
-        let is_debounced =
-            self.unhealthy.as_ref().is_some_and(|(_, at)| now < *at + UNHEALTHY_DURATION_MIN);
+        let is_debounced = self
+            .unhealthy
+            .as_ref()
+            .is_some_and(|(_, at)| now < *at + UNHEALTHY_DURATION_MIN);
         if is_debounced || unhealthy_reason.as_deref() == self.unhealthy_reason() {
             return;
         }

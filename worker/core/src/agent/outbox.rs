@@ -24,10 +24,16 @@ impl Agent {
     /// Adds the outcome or the return of a fence to this turn's messages. Does nothing before the
     /// hello is answered, because the answer makes the agent report everything.
     pub(super) fn report(&mut self, fence: Fence) {
-        let Some(stream) = self.stream.as_mut().filter(|stream| stream.is_established()) else {
+        let Some(stream) = self
+            .stream
+            .as_mut()
+            .filter(|stream| stream.is_established())
+        else {
             return;
         };
-        let Some(lease) = self.fences.get_mut(fence) else { return };
+        let Some(lease) = self.fences.get_mut(fence) else {
+            return;
+        };
         match &lease.phase {
             LeasePhase::Queued | LeasePhase::Running { .. } => return,
             LeasePhase::Finished(outcome) => self.outbox.outcomes.push((**outcome).clone()),
@@ -42,11 +48,14 @@ impl Agent {
                 usage: None,
             }),
             LeasePhase::Gone { started } => {
-                self.outbox.returned.push(ReturnedLease::new(fence, *started));
+                self.outbox
+                    .returned
+                    .push(ReturnedLease::new(fence, *started));
             }
-            LeasePhase::NotStaged(reason) => {
-                self.outbox.returned.push(ReturnedLease::not_staged(fence, reason))
-            }
+            LeasePhase::NotStaged(reason) => self
+                .outbox
+                .returned
+                .push(ReturnedLease::not_staged(fence, reason)),
         }
         if mem::take(&mut lease.start_reported) {
             stream.toggle_started(fence);
@@ -57,15 +66,26 @@ impl Agent {
     pub(super) fn send_outbox(&mut self, out: &mut Vec<AgentOutput>) {
         let delayed = self.delay_outcomes();
         let outbox = mem::take(&mut self.outbox);
-        if self.stream.as_ref().is_some_and(|stream| stream.has_timed_out(self.now.boot)) {
+        if self
+            .stream
+            .as_ref()
+            .is_some_and(|stream| stream.has_timed_out(self.now.boot))
+        {
             self.disconnect(DisconnectReason::Silent, out);
         }
-        let Some(stream) = self.stream.as_mut().filter(|stream| stream.is_established()) else {
+        let Some(stream) = self
+            .stream
+            .as_mut()
+            .filter(|stream| stream.is_established())
+        else {
             return;
         };
         let mut started = outbox.started;
         started.retain(|trial| {
-            let Some(lease) = self.fences.get_mut(trial.fence).filter(|lease| lease.is_running())
+            let Some(lease) = self
+                .fences
+                .get_mut(trial.fence)
+                .filter(|lease| lease.is_running())
             else {
                 return false;
             };
@@ -99,8 +119,10 @@ impl Agent {
             return Vec::new();
         }
         let since = *self.outcomes_wait_since.get_or_insert(now);
-        let is_heartbeat_due =
-            self.stream.as_ref().is_none_or(|stream| now >= stream.next_wakeup());
+        let is_heartbeat_due = self
+            .stream
+            .as_ref()
+            .is_none_or(|stream| now >= stream.next_wakeup());
         let is_below_batch_max = self.outbox.outcomes.len() < OUTCOME_BATCH_MAX;
         if is_below_batch_max
             && !is_heartbeat_due

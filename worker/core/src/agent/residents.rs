@@ -41,7 +41,9 @@ impl Agent {
     /// does not need to ask.
     pub(super) fn check_residents(&mut self, out: &mut Vec<AgentOutput>) {
         let now = self.now.boot;
-        let Some(next_check) = self.residents.next_check() else { return };
+        let Some(next_check) = self.residents.next_check() else {
+            return;
+        };
         if self.is_stale || self.is_shutting_down || self.identity.cpu_millis == 0 {
             let leased = leased_functions(&self.fences);
             self.residents.0.retain(|function, check_at| {
@@ -52,8 +54,13 @@ impl Agent {
             });
             return;
         }
-        let stream = self.stream.as_mut().filter(|stream| stream.is_established());
-        let Some(stream) = stream.filter(|_| next_check <= now) else { return };
+        let stream = self
+            .stream
+            .as_mut()
+            .filter(|stream| stream.is_established());
+        let Some(stream) = stream.filter(|_| next_check <= now) else {
+            return;
+        };
         let leased = leased_functions(&self.fences);
         for (function, check_at) in self.residents.0.iter_mut().filter(|(_, at)| **at <= now) {
             *check_at = now + RESIDENT_POLL_INTERVAL;
@@ -66,5 +73,8 @@ impl Agent {
 
 /// An ended trial counts until its outcome is recorded: before that, the leader sees it as work.
 fn leased_functions(fences: &FenceTable) -> BTreeSet<&ResidentFunction> {
-    fences.iter().filter_map(|(_, lease)| lease.resident.as_ref()).collect()
+    fences
+        .iter()
+        .filter_map(|(_, lease)| lease.resident.as_ref())
+        .collect()
 }

@@ -6,8 +6,14 @@ use super::*;
 
 fn exclusive(fence: u64, path: &str) -> StartTrial {
     let mut start = process(fence, path, 1_000);
-    let guarantees = ExecutionGuarantees { exclusive: true, at_most_once: false };
-    start.task = Arc::new(Task { guarantees, ..(*start.task).clone() });
+    let guarantees = ExecutionGuarantees {
+        exclusive: true,
+        at_most_once: false,
+    };
+    start.task = Arc::new(Task {
+        guarantees,
+        ..(*start.task).clone()
+    });
     start
 }
 
@@ -23,7 +29,10 @@ fn connected() -> Harness {
 #[test]
 fn an_exclusive_trial_starts_only_before_its_deadline() {
     let mut harness = connected();
-    harness.message_count(ToWorker::Start(vec![exclusive(1, "a"), process(2, "b", 2_000)]));
+    harness.message_count(ToWorker::Start(vec![
+        exclusive(1, "a"),
+        process(2, "b", 2_000),
+    ]));
     harness.assert_actions("runs 2");
     harness.end_process(2, TrialStatus::Succeeded);
     harness.advance(1);
@@ -34,7 +43,9 @@ fn an_exclusive_trial_starts_only_before_its_deadline() {
     harness.assert_actions("until 22.7, runs 1");
     harness.end_process(1, TrialStatus::Succeeded);
     harness.seconds = 22;
-    harness.feed(AgentInput::Disconnected { stream: StreamNo(1) });
+    harness.feed(AgentInput::Disconnected {
+        stream: StreamNo(1),
+    });
     harness.connect(None);
     harness.respond_to_hello(&[(1, LeaseVerdict::Report)]);
     harness.message_count(ToWorker::Start(vec![exclusive(3, "c")]));
@@ -51,8 +62,14 @@ fn an_exclusive_trial_starts_only_before_its_deadline() {
 fn exclusive_and_non_idempotent_trials_are_not_dispatched_ahead() {
     let mut harness = Harness::ready();
     let mut non_idempotent = process(2, "b", 1_000);
-    let guarantees = ExecutionGuarantees { exclusive: false, at_most_once: true };
-    non_idempotent.task = Arc::new(Task { guarantees, ..(*non_idempotent.task).clone() });
+    let guarantees = ExecutionGuarantees {
+        exclusive: false,
+        at_most_once: true,
+    };
+    non_idempotent.task = Arc::new(Task {
+        guarantees,
+        ..(*non_idempotent.task).clone()
+    });
     harness.message_count(ToWorker::Start(vec![
         process(1, "a", 1_500),
         non_idempotent,

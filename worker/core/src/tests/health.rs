@@ -6,14 +6,17 @@ use dagmar_common::limits::WORKER_REASON_BYTES_MAX;
 use super::*;
 
 fn report_health(harness: &mut Harness, unhealthy_reason: Option<&str>) {
-    harness
-        .feed(AgentInput::HealthChecked { unhealthy_reason: unhealthy_reason.map(str::to_owned) });
+    harness.feed(AgentInput::HealthChecked {
+        unhealthy_reason: unhealthy_reason.map(str::to_owned),
+    });
 }
 
 /// The messages of one turn.
 fn messages_sent(harness: &mut Harness, input: AgentInput) -> Vec<FromWorker> {
     let mut out = Vec::new();
-    harness.agent.turn(Now::default(), &mut vec![input], &mut out);
+    harness
+        .agent
+        .turn(Now::default(), &mut vec![input], &mut out);
     let messages = out.into_iter().filter_map(|output| match output {
         AgentOutput::Send { message, .. } => Some(message.message),
         _ => None,
@@ -31,7 +34,10 @@ fn an_unhealthy_worker_returns_unstarted_trials() {
         process(2, "b", 2_000),
         waiting,
     ]));
-    harness.feed(AgentInput::ProcessStarted { fence: Fence(1), at: WallTime(1) });
+    harness.feed(AgentInput::ProcessStarted {
+        fence: Fence(1),
+        at: WallTime(1),
+    });
     harness.assert_actions("runs 1, runs 2, begun [1]");
     report_health(&mut harness, Some("disk full"));
     harness.assert_actions("leaves HealthChanged, takes back [2]");
@@ -48,7 +54,10 @@ fn an_unhealthy_worker_returns_unstarted_trials() {
 fn a_hello_has_the_reason_until_the_worker_has_recovered() {
     let mut harness = Harness::new();
     let reason = |harness: &mut Harness| {
-        let connected = AgentInput::Connected { stream: StreamNo(1), local_session: None };
+        let connected = AgentInput::Connected {
+            stream: StreamNo(1),
+            local_session: None,
+        };
         match messages_sent(harness, connected).pop() {
             Some(FromWorker::Hello(hello)) => hello.unhealthy_reason,
             other => panic!("{other:?}"),
@@ -57,7 +66,11 @@ fn a_hello_has_the_reason_until_the_worker_has_recovered() {
     report_health(&mut harness, Some("disk full"));
     harness.advance(9);
     report_health(&mut harness, None);
-    assert_eq!(reason(&mut harness).as_deref(), Some("disk full"), "it does not flap");
+    assert_eq!(
+        reason(&mut harness).as_deref(),
+        Some("disk full"),
+        "it does not flap"
+    );
     harness.advance(1);
     report_health(&mut harness, None);
     harness.assert_actions("leaves HealthChanged");
@@ -70,10 +83,20 @@ fn a_hello_has_the_reason_until_the_worker_has_recovered() {
 fn a_staging_failure_is_returned_with_a_bounded_reason() {
     let mut harness = Harness::ready();
     harness.message_count(ToWorker::Start(vec![process(1, "a", 1_000)]));
-    let failed = AgentInput::StagingFailed { fence: Fence(1), reason: "€".repeat(9_000) };
+    let failed = AgentInput::StagingFailed {
+        fence: Fence(1),
+        reason: "€".repeat(9_000),
+    };
     let Some(FromWorker::Returned(returned)) = messages_sent(&mut harness, failed).pop() else {
         panic!()
     };
     let staging_failure = Some("€".repeat(WORKER_REASON_BYTES_MAX / 3).into());
-    assert_eq!(returned, [ReturnedLease { fence: Fence(1), started: false, staging_failure }]);
+    assert_eq!(
+        returned,
+        [ReturnedLease {
+            fence: Fence(1),
+            started: false,
+            staging_failure
+        }]
+    );
 }

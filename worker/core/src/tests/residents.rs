@@ -7,13 +7,20 @@ use dagmar_common::limits::RESIDENT_IDLE_DELAY;
 use super::*;
 
 fn call(fence: u64, path: &str) -> ToWorker {
-    let function = PythonFunction { path: path.into(), is_resident: true, ..Default::default() };
+    let function = PythonFunction {
+        path: path.into(),
+        is_resident: true,
+        ..Default::default()
+    };
     let function = Function::Process(TaskCommand::Python(function));
     ToWorker::Start(vec![start_of(fence, &format!("s{fence}"), function, 1_000)])
 }
 
 fn release(path: &str) -> ToWorker {
-    ToWorker::Release(ResidentFunction { run: RunNo(1), path: path.into() })
+    ToWorker::Release(ResidentFunction {
+        run: RunNo(1),
+        path: path.into(),
+    })
 }
 
 /// An agent that has run `m:f` once, and whose outcome is recorded.
@@ -29,7 +36,10 @@ fn after_one_call() -> Harness {
 #[test]
 fn an_idle_function_is_reported_until_it_is_released() {
     let mut harness = after_one_call();
-    assert_eq!(harness.agent.next_wakeup(), Some(BootTime(0) + RESIDENT_IDLE_DELAY));
+    assert_eq!(
+        harness.agent.next_wakeup(),
+        Some(BootTime(0) + RESIDENT_IDLE_DELAY)
+    );
     for _ in 0..2 {
         harness.advance(1);
         harness.assert_actions("idle m:f");
@@ -56,7 +66,9 @@ fn a_function_with_a_lease_is_neither_reported_nor_released() {
 #[test]
 fn residents_outlive_a_leader_and_are_reported_to_the_next() {
     let mut harness = after_one_call();
-    harness.feed(AgentInput::Disconnected { stream: StreamNo(harness.stream) });
+    harness.feed(AgentInput::Disconnected {
+        stream: StreamNo(harness.stream),
+    });
     harness.advance(60);
     assert_eq!(harness.agent.next_wakeup(), None);
     harness.connect(None);

@@ -15,20 +15,30 @@ fn start_in(harness: &mut Harness, namespaces: &[&str]) {
 }
 
 fn states(harness: &Harness) -> Vec<LeaseState> {
-    harness.agent.fences().iter().map(|held| held.state).collect()
+    harness
+        .agent
+        .fences()
+        .iter()
+        .map(|held| held.state)
+        .collect()
 }
 
 #[test]
 fn the_supervisors_of_several_tenants_get_no_more_than_the_cpus() {
     let mut harness = Harness::ready();
     start_in(&mut harness, &["ml", "ml", "ml", "etl", "ml", "ml"]);
-    assert_eq!(states(&harness), [Running, Running, Running, Queued, Queued, Queued]);
+    assert_eq!(
+        states(&harness),
+        [Running, Running, Running, Queued, Queued, Queued]
+    );
     for (ended, expected) in [
         (1, [Gone, Running, Running, Queued, Queued, Queued]),
         (2, [Gone, Gone, Running, Running, Queued, Queued]),
         (4, [Gone, Gone, Running, Gone, Running, Running]),
     ] {
-        harness.feed(AgentInput::ProcessStopped { fence: Fence(ended) });
+        harness.feed(AgentInput::ProcessStopped {
+            fence: Fence(ended),
+        });
         assert_eq!(states(&harness), expected, "after {ended}");
     }
 }
@@ -36,8 +46,15 @@ fn the_supervisors_of_several_tenants_get_no_more_than_the_cpus() {
 #[test]
 fn a_dedicated_worker_refuses_the_leases_of_other_namespaces() {
     let namespaces = NamespaceSet::single("ml".parse().unwrap());
-    let agent = Agent::new(WorkerIdentity { cpu_millis: 2_000, namespaces, ..Default::default() });
-    let mut harness = Harness { agent, ..Harness::new() };
+    let agent = Agent::new(WorkerIdentity {
+        cpu_millis: 2_000,
+        namespaces,
+        ..Default::default()
+    });
+    let mut harness = Harness {
+        agent,
+        ..Harness::new()
+    };
     harness.connect(Some(Session(1)));
     start_in(&mut harness, &["etl", "default", "ml"]);
     assert_eq!(states(&harness), [Gone, Gone, Running]);

@@ -57,7 +57,9 @@ impl TrialRunner {
 
     /// Leaves the supervisor and its trials to the next daemon.
     pub fn detach(self) {
-        let TrialRunner { supervisor, shared, .. } = self;
+        let TrialRunner {
+            supervisor, shared, ..
+        } = self;
         shared.backlog.close();
         drop(supervisor);
         shared.trials().supervisor_lost = true;
@@ -76,21 +78,37 @@ fn adopt(
     add_started(&mut leftovers.open, &adoptable.tasks);
     let path = config.root.join(journal::FILE);
     let mut starts = journal::read(&path)?;
-    let listed: BTreeMap<Fence, ExitCause> =
-        adoptable.tasks.iter().map(|task| (Fence(task.fence), task.cause)).collect();
-    let open = leftovers.open.iter().filter(|(_, trial)| trial.outcome.is_none());
+    let listed: BTreeMap<Fence, ExitCause> = adoptable
+        .tasks
+        .iter()
+        .map(|task| (Fence(task.fence), task.cause))
+        .collect();
+    let open = leftovers
+        .open
+        .iter()
+        .filter(|(_, trial)| trial.outcome.is_none());
     let adopted: BTreeMap<Fence, ExitCause> = open
-        .map(|(fence, _)| (*fence, listed.get(fence).copied().unwrap_or(ExitCause::Natural)))
+        .map(|(fence, _)| {
+            (
+                *fence,
+                listed.get(fence).copied().unwrap_or(ExitCause::Natural),
+            )
+        })
         .collect();
     starts.retain(|fence, _| adopted.contains_key(fence));
-    info!(trials = adopted.len(), "adopting running steps from the previous worker");
+    info!(
+        trials = adopted.len(),
+        "adopting running steps from the previous worker"
+    );
 
     let mut hello = RequestBatch::default();
     let python = config.install_python()?;
     let environments = config.environments(&python, &mut hello);
     let mut running = HashMap::new();
     let mut gpus = GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone());
-    starts.iter().for_each(|(fence, entry)| gpus.restore(*fence, entry.gpus.clone()));
+    starts
+        .iter()
+        .for_each(|(fence, entry)| gpus.restore(*fence, entry.gpus.clone()));
     gpus.update_claims();
     for fence in adopted.keys() {
         let (trial, entry) = (&leftovers.open[fence], starts.get(fence));
@@ -115,7 +133,11 @@ fn adopt(
     if !running.is_empty() {
         config.attempts.iter().for_each(Attempts::resume_serving);
     }
-    let first = starts.values().map(|entry| entry.segment).min().unwrap_or(u32::MAX);
+    let first = starts
+        .values()
+        .map(|entry| entry.segment)
+        .min()
+        .unwrap_or(u32::MAX);
     logs.resume(&adopted.keys().copied().collect(), first)?;
     let records = config.root.join(trial_records::FILE);
     let trials = Trials {
@@ -124,7 +146,11 @@ fn adopt(
         records: TrialRecords::resume(&records, adoptable.mark(), leftovers.open.clone())?,
         gpus,
         journal: Journal::create(&path, starts)?,
-        unconfirmed: adopted.keys().copied().filter(|fence| !listed.contains_key(fence)).collect(),
+        unconfirmed: adopted
+            .keys()
+            .copied()
+            .filter(|fence| !listed.contains_key(fence))
+            .collect(),
         workspaces: HashMap::new(),
         cold_steps: ColdSteps::default(),
         released_pools: HashMap::new(),
@@ -138,14 +164,21 @@ fn adopt(
     hello.push(&Request::List);
     supervisor.send(&hello)?;
     let runner = TrialRunner::new(config, supervisor, shared, leftovers.open, adopted)?;
-    Ok(TrialRunner { is_adopted: true, ..runner })
+    Ok(TrialRunner {
+        is_adopted: true,
+        ..runner
+    })
 }
 
 /// Adds the processes whose start the earlier daemon did not see.
 fn add_started(open: &mut BTreeMap<Fence, OpenTrial>, tasks: &[ListedTask]) {
     for started in tasks.iter().filter_map(|task| task.started) {
         let fence = Fence(started.fence);
-        let process = RecordedProcess { fence, pid: started.pid, boot_us: started.boot_us };
+        let process = RecordedProcess {
+            fence,
+            pid: started.pid,
+            boot_us: started.boot_us,
+        };
         open.entry(fence).or_default().process = Some(process);
     }
 }
@@ -160,10 +193,14 @@ pub(in crate::executor) fn restore_running(
     workspace: Option<Workspace>,
 ) -> RunningTrial {
     let start = entry.map(|entry| &entry.start);
-    let base = workspace.as_ref().map_or(&*config.directory, Workspace::path);
+    let base = workspace
+        .as_ref()
+        .map_or(&*config.directory, Workspace::path);
     let secrets = |start: &StartTrial| {
-        let (secret_cache, environment) =
-            (config.secret_caches.for_trial(start), config.secret_variables());
+        let (secret_cache, environment) = (
+            config.secret_caches.for_trial(start),
+            config.secret_variables(),
+        );
         secret_cache.fetch_missing(&start.task, base, &environment);
         let roots = [base, &config.directory];
         let task_secrets = secrets::look_up(&start.task, &environment, &secret_cache, roots);
@@ -175,7 +212,11 @@ pub(in crate::executor) fn restore_running(
     };
     let masks = start.and_then(secrets);
     let collects_exports = exported_variables::exports_path(&output).exists();
-    let attempt = config.attempts.as_ref().zip(start).map(|(all, start)| all.adopt(start));
+    let attempt = config
+        .attempts
+        .as_ref()
+        .zip(start)
+        .map(|(all, start)| all.adopt(start));
     RunningTrial {
         metrics: Arc::new(MetricFile::new(fence, &output, masks.clone())),
         key: ScopeKey::default(),
@@ -184,9 +225,13 @@ pub(in crate::executor) fn restore_running(
             .filter(|_| collects_exports)
             .map(|start| given_parameters(start, attempt.as_deref())),
         masks,
-        returns: start.map(|start| start.task.returns.clone()).unwrap_or_default(),
+        returns: start
+            .map(|start| start.task.returns.clone())
+            .unwrap_or_default(),
         kinds: start.map(|start| start.kinds.clone()).unwrap_or_default(),
-        program: start.map(|start| program_of(&start.task)).unwrap_or_default(),
+        program: start
+            .map(|start| program_of(&start.task))
+            .unwrap_or_default(),
         fork_step: None,
         started_at: None,
         files: None,
@@ -202,7 +247,11 @@ pub(in crate::executor) fn restore_running(
         }),
         workspace,
         attempt,
-        home: config.homes.as_ref().zip(start).and_then(|(all, it)| all.acquire(it.name.run).ok()),
+        home: config
+            .homes
+            .as_ref()
+            .zip(start)
+            .and_then(|(all, it)| all.acquire(it.name.run).ok()),
     }
 }
 

@@ -65,7 +65,9 @@ pub struct ExecutorConfig {
 impl ExecutorConfig {
     /// Settings for tasks that run in `directory` with the environment of this process.
     pub fn in_place(root: PathBuf, directory: PathBuf) -> Self {
-        let on_disconnect = OnDisconnect::Exit { unread_file: root.join(exit_recovery::FILE) };
+        let on_disconnect = OnDisconnect::Exit {
+            unread_file: root.join(exit_recovery::FILE),
+        };
         let default_visible = std::env::var(VISIBLE_GPUS).ok();
         ExecutorConfig {
             attempts: None,
@@ -75,7 +77,10 @@ impl ExecutorConfig {
             environment: thread_counts::own_environment()
                 .filter(|(name, _)| name != VISIBLE_GPUS)
                 .collect(),
-            gpus: GpuOffer { names: resources::detect_gpus(), default_visible },
+            gpus: GpuOffer {
+                names: resources::detect_gpus(),
+                default_visible,
+            },
             gpu_claims: GpuClaims::default(),
             secrets: Vec::new(),
             supervisor_binary: current_exe(),
@@ -94,7 +99,12 @@ impl ExecutorConfig {
     /// Keeps these variables from all tasks that do not name them as secrets.
     pub fn hide(&mut self, names: &[String]) {
         let is_named = |variable: &OsString| names.iter().any(|name| variable == name.as_str());
-        self.secrets.extend(self.environment.iter().filter(|(name, _)| is_named(name)).cloned());
+        self.secrets.extend(
+            self.environment
+                .iter()
+                .filter(|(name, _)| is_named(name))
+                .cloned(),
+        );
         self.environment.retain(|(name, _)| !is_named(name));
     }
 
@@ -118,13 +128,21 @@ impl ExecutorConfig {
 
     /// The variables that a task finds without declaring them, unless it asks for GPUs.
     pub fn inherited_variables(&self) -> Vec<(OsString, OsString)> {
-        let gpus = self.gpus.default_visible.iter().map(|it| (VISIBLE_GPUS.into(), it.into()));
+        let gpus = self
+            .gpus
+            .default_visible
+            .iter()
+            .map(|it| (VISIBLE_GPUS.into(), it.into()));
         self.environment.iter().cloned().chain(gpus).collect()
     }
 
     /// All variables in which secrets are looked up.
     pub fn secret_variables(&self) -> Vec<(OsString, OsString)> {
-        self.environment.iter().chain(&self.secrets).cloned().collect()
+        self.environment
+            .iter()
+            .chain(&self.secrets)
+            .cloned()
+            .collect()
     }
 
     /// Whether tasks keep running when this process ends. Their supervisor then keeps each end

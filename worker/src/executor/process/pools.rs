@@ -65,7 +65,11 @@ impl TrialRunner {
     /// Ends such processes until they hold no more than this of a resource.
     pub fn shrink_idle(&self, resource: &str, amount_max: u64) {
         let mut residents = self.residents();
-        while residents.idle_amounts().get(resource).is_some_and(|amount| *amount > amount_max) {
+        while residents
+            .idle_amounts()
+            .get(resource)
+            .is_some_and(|amount| *amount > amount_max)
+        {
             residents.release_oldest_holder(resource);
         }
         drop(residents);
@@ -80,7 +84,15 @@ impl TrialRunner {
     }
 
     pub fn running_task(&self, fence: Fence) -> Option<Arc<Task>> {
-        Some(self.shared.trials().running.get(&fence)?.task_and_dir.0.clone())
+        Some(
+            self.shared
+                .trials()
+                .running
+                .get(&fence)?
+                .task_and_dir
+                .0
+                .clone(),
+        )
     }
 
     /// Frees the resources of a trial, which idle resident processes may hold, and allocates its
@@ -91,7 +103,10 @@ impl TrialRunner {
             return true;
         }
         let mut residents = self.residents();
-        let running = trials.running.iter().map(|(fence, it)| (*fence, &*it.task_and_dir.0));
+        let running = trials
+            .running
+            .iter()
+            .map(|(fence, it)| (*fence, &*it.task_and_dir.0));
         residents.make_room((fence, task), running);
         trials.release_pools(residents.take_released());
         match residents.pool_of(fence) {

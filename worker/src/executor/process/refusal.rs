@@ -35,13 +35,20 @@ impl StartRefusal {
     pub fn into_report(self, fence: Fence) -> TrialReport {
         match self {
             StartRefusal::Failed(outcome) => TrialReport::Finished(*outcome),
-            StartRefusal::Returned(None) => TrialReport::Returned { fence, started: false },
+            StartRefusal::Returned(None) => TrialReport::Returned {
+                fence,
+                started: false,
+            },
             StartRefusal::Returned(Some(reason)) => TrialReport::StagingFailed { fence, reason },
         }
     }
 
     pub fn permanent(fence: Fence, reason: &str, errno: Errno) -> StartRefusal {
         let text = format!("cannot start this step: {reason}");
-        StartRefusal::Failed(Box::new(spawn_failure_outcome(fence, &text, errno.raw_os_error())))
+        StartRefusal::Failed(Box::new(spawn_failure_outcome(
+            fence,
+            &text,
+            errno.raw_os_error(),
+        )))
     }
 }

@@ -11,11 +11,18 @@ struct Worker {
 }
 
 fn trial(fence: u64, path: &str, amounts: &[(&str, u64)]) -> (StartTrial, PythonFunction) {
-    let function = PythonFunction { path: path.into(), is_resident: true, ..Default::default() };
+    let function = PythonFunction {
+        path: path.into(),
+        is_resident: true,
+        ..Default::default()
+    };
     let mut start = testing::start(fence, "");
     let task = Arc::make_mut(&mut start.task);
     task.function = Function::Process(TaskCommand::Python(function.clone()));
-    task.placement.amounts = amounts.iter().map(|(name, it)| (name.to_string(), *it)).collect();
+    task.placement.amounts = amounts
+        .iter()
+        .map(|(name, it)| (name.to_string(), *it))
+        .collect();
     (start, function)
 }
 
@@ -25,13 +32,19 @@ impl Worker {
         let root = directory.path();
         let stages = Stages::in_place(root, &root.join("workspaces"), &root.join("blobs"));
         let totals = vec![(GPUS.to_owned(), 2), (MEMORY.to_owned(), 8)];
-        Worker { residents: Residents::new(2_000, totals), stages, _directory: directory }
+        Worker {
+            residents: Residents::new(2_000, totals),
+            stages,
+            _directory: directory,
+        }
     }
 
     /// The pool of a new trial; None if it waits.
     fn admit(&mut self, fence: u64, path: &str, amounts: &[(&str, u64)]) -> Option<u64> {
         let (start, function) = trial(fence, path, amounts);
-        self.residents.admit(start, &self.stages, &function).map(|(_, files)| files.pool)
+        self.residents
+            .admit(start, &self.stages, &function)
+            .map(|(_, files)| files.pool)
     }
 
     /// The fence and the pool of the trial that is next.
@@ -48,7 +61,11 @@ impl Worker {
     }
 
     fn released(&mut self) -> Vec<u64> {
-        self.residents.take_released().iter().map(|files| files.pool).collect()
+        self.residents
+            .take_released()
+            .iter()
+            .map(|files| files.pool)
+            .collect()
     }
 }
 
@@ -70,7 +87,9 @@ fn only_idle_pools_that_are_in_the_way_make_room() {
     worker.run(3, "newest", &[(GPUS, 1)]);
     let (fresh, _) = trial(4, "fresh", &[(GPUS, 1)]);
     for expected in [vec![oldest], Vec::new()] {
-        worker.residents.make_room((fresh.fence, &fresh.task), std::iter::empty());
+        worker
+            .residents
+            .make_room((fresh.fence, &fresh.task), std::iter::empty());
         assert_eq!(worker.released(), expected);
     }
 }
@@ -91,6 +110,8 @@ fn a_busy_pool_is_released_after_its_trial() {
 fn idle_groups_are_limited() {
     let mut worker = Worker::new();
     let fences = 0..=IDLE_RESIDENT_GROUPS_MAX as u64;
-    let pools: Vec<u64> = fences.map(|it| worker.run(it, &format!("f{it}"), &[])).collect();
+    let pools: Vec<u64> = fences
+        .map(|it| worker.run(it, &format!("f{it}"), &[]))
+        .collect();
     assert_eq!(worker.released(), pools[..1]);
 }

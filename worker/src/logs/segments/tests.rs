@@ -13,7 +13,12 @@ type Written = [Vec<u8>; 2];
 
 /// Bytes of a stream, all written at one time.
 fn text(stream: LogStream, bytes: &[u8]) -> LogText<&[u8]> {
-    LogText { stream, at: Some(WallTime(5)), omitted_bytes: 0, bytes }
+    LogText {
+        stream,
+        at: Some(WallTime(5)),
+        omitted_bytes: 0,
+        bytes,
+    }
 }
 
 fn collect(texts: &[LogText<Vec<u8>>]) -> Written {
@@ -40,7 +45,9 @@ fn read_stored(
 fn write_many(segments: &LogStore) -> Vec<(Fence, Written, LogRange)> {
     let mut seed = 5_u64;
     let mut random = move |bound: u64| {
-        seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+        seed = seed
+            .wrapping_mul(6364136223846793005)
+            .wrapping_add(1442695040888963407);
         (seed >> 33) % bound
     };
     let mut written: HashMap<u64, Written> = HashMap::new();
@@ -51,8 +58,14 @@ fn write_many(segments: &LogStore) -> Vec<(Fence, Written, LogRange)> {
     }
     for step in 0..3_000 {
         let fence = 1 + random(20);
-        let Some(expected) = written.get_mut(&fence) else { continue };
-        let stream = if random(3) == 0 { LogStream::Stderr } else { LogStream::Stdout };
+        let Some(expected) = written.get_mut(&fence) else {
+            continue;
+        };
+        let stream = if random(3) == 0 {
+            LogStream::Stderr
+        } else {
+            LogStream::Stdout
+        };
         let bytes = vec![step as u8; random(9_000) as usize];
         segments.append(Fence(fence), text(stream, &bytes));
         expected[stream as usize].extend_from_slice(&bytes);
@@ -64,7 +77,10 @@ fn write_many(segments: &LogStore) -> Vec<(Fence, Written, LogRange)> {
             segments.flush_sealed();
         }
         if let Some(expected) = written.get(&fence) {
-            let live = segments.read_live(Fence(fence), 0, usize::MAX).unwrap().unwrap();
+            let live = segments
+                .read_live(Fence(fence), 0, usize::MAX)
+                .unwrap()
+                .unwrap();
             assert_eq!(&collect(&live.texts), expected);
         }
     }
@@ -82,7 +98,11 @@ fn interleaved_attempts_read_back_their_own_output() {
     let directory = TempDir::new().unwrap();
     let segments = LogStore::open(directory.path()).unwrap();
     for (fence, written, location) in write_many(&segments) {
-        assert_eq!(read_stored(directory.path(), fence, &location).unwrap(), written, "{fence}");
+        assert_eq!(
+            read_stored(directory.path(), fence, &location).unwrap(),
+            written,
+            "{fence}"
+        );
         let mut found = Written::default();
         search(directory.path(), fence, &mut |text| {
             found[text.stream as usize].extend_from_slice(text.bytes);
@@ -106,14 +126,19 @@ fn short_output_is_one_chunk_and_no_output_is_none() {
     let finished = segments.finish(Fence(1), 3, true);
     assert_eq!(finished.last_lines, "hello");
     let location = finished.location.unwrap();
-    assert_eq!((location.segment, location.offset, location.dropped_bytes), (1, 0, 3));
+    assert_eq!(
+        (location.segment, location.offset, location.dropped_bytes),
+        (1, 0, 3)
+    );
     assert_eq!(
         segments.finish(Fence(1), 0, true).location,
         None,
         "the attempt has already finished"
     );
     segments.flush_sealed();
-    let length = fs::metadata(segment_path(directory.path(), 1)).unwrap().len();
+    let length = fs::metadata(segment_path(directory.path(), 1))
+        .unwrap()
+        .len();
     assert_eq!(length, location.length);
     // The next worker in the same directory starts a new segment.
     let next = LogStore::open(directory.path()).unwrap();
@@ -158,7 +183,9 @@ fn last_lines_span_the_last_chunk_boundary() {
     let directory = TempDir::new().unwrap();
     let segments = LogStore::open(directory.path()).unwrap();
     segments.start(Fence(1));
-    let lines: Vec<String> = (0..20_000).map(|number| format!("line {number}\n")).collect();
+    let lines: Vec<String> = (0..20_000)
+        .map(|number| format!("line {number}\n"))
+        .collect();
     lines
         .iter()
         .for_each(|line| segments.append(Fence(1), text(LogStream::Stdout, line.as_bytes())));
@@ -177,16 +204,25 @@ fn corruption_is_an_error_and_a_torn_tail_is_not_served() {
     let mut damaged = intact.clone();
     damaged[location.offset as usize + 40] ^= 1;
     fs::write(&path, &damaged).unwrap();
-    let error = read_stored(directory.path(), *fence, location).err().unwrap();
+    let error = read_stored(directory.path(), *fence, location)
+        .err()
+        .unwrap();
     assert!(matches!(error, LogSegmentError::Damaged(1, _)));
     assert_eq!(error.path(directory.path()), path);
-    fs::write(&path, &intact[..(location.offset + location.length) as usize - 1]).unwrap();
+    fs::write(
+        &path,
+        &intact[..(location.offset + location.length) as usize - 1],
+    )
+    .unwrap();
     assert!(matches!(
         read_stored(directory.path(), *fence, location),
         Err(LogSegmentError::Damaged(1, _))
     ));
     let mut found = 0;
-    search(directory.path(), *fence, &mut |text| found += text.bytes.len()).unwrap();
+    search(directory.path(), *fence, &mut |text| {
+        found += text.bytes.len()
+    })
+    .unwrap();
     assert!(found < written.concat().len());
     fs::remove_file(&path).unwrap();
     assert!(matches!(
@@ -206,7 +242,11 @@ fn every_bit_flip_and_truncation_is_detected() {
     for (fence, line) in (1..).map(Fence).zip(texts) {
         segments.start(fence);
         segments.append(fence, text(LogStream::Stdout, line));
-        locations.push((fence, line, segments.finish(fence, 0, false).location.unwrap()));
+        locations.push((
+            fence,
+            line,
+            segments.finish(fence, 0, false).location.unwrap(),
+        ));
     }
     segments.flush_sealed();
     let path = segment_path(directory.path(), 1);
@@ -237,8 +277,15 @@ fn every_bit_flip_and_truncation_is_detected() {
             let is_complete = location.offset + location.length <= length as u64;
             match read_stored(directory.path(), *fence, location) {
                 Ok(written) => {
-                    assert!(is_complete, "cut at {length}: {fence} is reported as complete");
-                    assert_eq!(written[LogStream::Stdout as usize], *text, "cut at {length}");
+                    assert!(
+                        is_complete,
+                        "cut at {length}: {fence} is reported as complete"
+                    );
+                    assert_eq!(
+                        written[LogStream::Stdout as usize],
+                        *text,
+                        "cut at {length}"
+                    );
                 }
                 Err(error) => assert!(!is_complete, "cut at {length}: {error}"),
             }
@@ -276,11 +323,23 @@ fn an_attempt_resumes_where_its_daemon_died() {
     segments.append_at(fence, 16, text(LogStream::Stdout, b" four"));
     let live = segments.read_live(fence, 0, 1 << 20).unwrap().unwrap();
     assert_eq!(collect(&live.texts)[0], b"one two three four");
-    assert_eq!(live.texts.iter().map(|text| text.omitted_bytes).sum::<u64>(), 3);
+    assert_eq!(
+        live.texts
+            .iter()
+            .map(|text| text.omitted_bytes)
+            .sum::<u64>(),
+        3
+    );
     let location = segments.finish(fence, 0, false).location.unwrap();
     segments.flush_sealed();
-    assert_eq!(location.segment, first, "all output of an attempt lies in one segment");
-    assert_eq!(read_stored(directory.path(), fence, &location).unwrap()[0], b"one two three four");
+    assert_eq!(
+        location.segment, first,
+        "all output of an attempt lies in one segment"
+    );
+    assert_eq!(
+        read_stored(directory.path(), fence, &location).unwrap()[0],
+        b"one two three four"
+    );
 }
 
 #[test]
@@ -295,7 +354,9 @@ fn output_of_removed_runs_is_deleted_and_active_output_stays() {
     write_line(1, b"secret");
     write_line(2, b"other");
     let ended = [1, 2].map(|fence| segments.finish(Fence(fence), 0, false).location.unwrap());
-    segments.redact_attempts(&BTreeSet::from([Fence(1)]), SystemTime::UNIX_EPOCH).unwrap();
+    segments
+        .redact_attempts(&BTreeSet::from([Fence(1)]), SystemTime::UNIX_EPOCH)
+        .unwrap();
     let out = |location: &LogRange| {
         read_stored(directory.path(), location.fence, location).unwrap()[0].clone()
     };
@@ -304,12 +365,20 @@ fn output_of_removed_runs_is_deleted_and_active_output_stays() {
     write_line(3, b"goes on");
     let later = SystemTime::now() + Duration::from_secs(60);
     segments.remove_before(later).unwrap();
-    assert_eq!(segments_in(directory.path()).unwrap(), [1], "an attempt writes there");
+    assert_eq!(
+        segments_in(directory.path()).unwrap(),
+        [1],
+        "an attempt writes there"
+    );
     segments.finish(Fence(3), 0, false);
     segments.remove_before(later).unwrap();
     assert!(segments_in(directory.path()).unwrap().is_empty());
     write_line(4, b"new");
-    assert_eq!(segments_in(directory.path()).unwrap(), [2], "segment numbers are never reused");
+    assert_eq!(
+        segments_in(directory.path()).unwrap(),
+        [2],
+        "segment numbers are never reused"
+    );
 }
 
 #[test]
@@ -324,7 +393,10 @@ fn metrics_are_not_output() {
     segments.append_at(fence, 6, text(LogStream::Stdout, b"ne\n"));
     segments.append_metrics(fence, metrics.len() as u64, &metrics);
     let live = segments.read_live(fence, 4, usize::MAX).unwrap().unwrap();
-    assert_eq!((collect(&live.texts), live.next), ([b"line\n".to_vec(), Vec::new()], 9));
+    assert_eq!(
+        (collect(&live.texts), live.next),
+        ([b"line\n".to_vec(), Vec::new()], 9)
+    );
     let finished = segments.finish(fence, 0, true);
     assert_eq!(finished.last_lines, "one line");
     assert_eq!(segments.locate_metrics(fence), finished.location);

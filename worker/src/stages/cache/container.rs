@@ -40,26 +40,43 @@ impl MountedFiles {
         let (project, hashes) = (trial.project, trial.workspaces.file_hashes());
         run_as::impersonate(|| {
             let hidden = hidden_paths(&trial.start.task, project);
-            let entries = WalkDir::new(project).min_depth(1).into_iter().filter_entry(|entry| {
-                entry.file_name() != BYTECODE_DIR && !hidden.iter().any(|it| it == entry.path())
-            });
-            let root = ScannedFile { state: FileState::Directory, mode: 0, stamp: None };
+            let entries = WalkDir::new(project)
+                .min_depth(1)
+                .into_iter()
+                .filter_entry(|entry| {
+                    entry.file_name() != BYTECODE_DIR && !hidden.iter().any(|it| it == entry.path())
+                });
+            let root = ScannedFile {
+                state: FileState::Directory,
+                mode: 0,
+                stamp: None,
+            };
             let mut files = BTreeMap::from([(TracedPath::default(), root)]);
             for entry in entries {
                 if files.len() > ENTRIES_MAX {
-                    return Err(io::Error::other(format!("it has more than {ENTRIES_MAX} files")));
+                    return Err(io::Error::other(format!(
+                        "it has more than {ENTRIES_MAX} files"
+                    )));
                 }
                 let entry = entry?;
-                let (state, Some(metadata)) = hashes.state(entry.path())? else { continue };
+                let (state, Some(metadata)) = hashes.state(entry.path())? else {
+                    continue;
+                };
                 let stamp = (metadata.ino(), metadata.mtime(), metadata.mtime_nsec());
-                let (mode, stamp) =
-                    ((metadata.mode() & 0o777) as u16, metadata.is_file().then_some(stamp));
+                let (mode, stamp) = (
+                    (metadata.mode() & 0o777) as u16,
+                    metadata.is_file().then_some(stamp),
+                );
                 let path = TracedPath::within(project, entry.path());
                 files.insert(path, ScannedFile { state, mode, stamp });
             }
-            let hidden =
-                hidden.iter().map(|path| (TracedPath::within(project, path), path.is_dir()));
-            Ok(MountedFiles { files, hidden: hidden.collect() })
+            let hidden = hidden
+                .iter()
+                .map(|path| (TracedPath::within(project, path), path.is_dir()));
+            Ok(MountedFiles {
+                files,
+                hidden: hidden.collect(),
+            })
         })
     }
 
@@ -77,15 +94,26 @@ impl MountedFiles {
             let is_output = old != new && old.is_none_or(|old| was_created(previous, path, old));
             if old != new {
                 let mode = new.map_or(0, |file| file.mode);
-                observed.writes.push(Write { path: path.clone(), state: state.clone(), mode });
+                observed.writes.push(Write {
+                    path: path.clone(),
+                    state: state.clone(),
+                    mode,
+                });
             }
             if old != new && state == FileState::Special {
                 observed.doubts.push(Doubt::UnrestorableWrite(path.clone()));
             }
-            let is_directory = old.or(new).is_some_and(|it| it.state == FileState::Directory);
+            let is_directory = old
+                .or(new)
+                .is_some_and(|it| it.state == FileState::Directory);
             if let Some((parent, name)) = split(path, is_directory) {
                 let listing = listings.entry(parent).or_default();
-                if is_output { &mut listing.ignored } else { &mut listing.names }.push(name);
+                if is_output {
+                    &mut listing.ignored
+                } else {
+                    &mut listing.names
+                }
+                .push(name);
             }
             if is_directory {
                 listings.entry(path.clone()).or_default().may_be_absent = is_output;
@@ -95,16 +123,26 @@ impl MountedFiles {
                     observed.doubts.push(Doubt::ModifiedInput(path.clone()));
                 }
                 let input = Observation::State(old.state.clone());
-                observed.inputs.push(Input { path: path.clone(), observed: input });
+                observed.inputs.push(Input {
+                    path: path.clone(),
+                    observed: input,
+                });
             }
         }
-        for (parent, name) in self.hidden.iter().filter_map(|(path, is_dir)| split(path, *is_dir)) {
+        for (parent, name) in self
+            .hidden
+            .iter()
+            .filter_map(|(path, is_dir)| split(path, *is_dir))
+        {
             listings.entry(parent).or_default().ignored.push(name);
         }
         for (path, mut listing) in listings {
             listing.names.sort_unstable();
             listing.ignored.sort_unstable();
-            observed.inputs.push(Input { path, observed: Observation::Listing(listing) });
+            observed.inputs.push(Input {
+                path,
+                observed: Observation::Listing(listing),
+            });
         }
         observed.inputs.sort_unstable();
         observed
@@ -115,11 +153,16 @@ fn was_created(previous: Option<&Trace>, path: &TracedPath, file: &ScannedFile) 
     previous.is_some_and(|Trace { inputs, writes, .. }| {
         let write = writes.binary_search_by(|write| write.path.cmp(path));
         write.is_ok_and(|index| writes[index].state == file.state)
-            && inputs.binary_search_by(|input| input.path.cmp(path)).is_err()
+            && inputs
+                .binary_search_by(|input| input.path.cmp(path))
+                .is_err()
     })
 }
 
 fn split(path: &TracedPath, is_directory: bool) -> Option<(TracedPath, EntryName)> {
     let path = path.as_path();
-    Some((TracedPath::new(path.parent()?), EntryName::new(path.file_name()?, is_directory)))
+    Some((
+        TracedPath::new(path.parent()?),
+        EntryName::new(path.file_name()?, is_directory),
+    ))
 }

@@ -57,20 +57,32 @@ impl<'a> SecretFiles<'a> {
     pub fn new(trial: &'a Trial<'a>, masks: Option<&'a Masks>) -> Self {
         let secrets = &trial.start.task.secrets;
         let others = secrets.other_sources.iter().map(|(source, _)| source);
-        let names = std::iter::once(&secrets.source).chain(others).filter_map(|it| match it {
-            SecretSource::Dotenv { file: name } | SecretSource::Files { folder: name } => {
-                Some(name)
-            }
-            _ => None,
-        });
-        let paths = names.filter(|name| !name.is_empty()).map(|name| trial.project.join(name));
+        let names = std::iter::once(&secrets.source)
+            .chain(others)
+            .filter_map(|it| match it {
+                SecretSource::Dotenv { file: name } | SecretSource::Files { folder: name } => {
+                    Some(name)
+                }
+                _ => None,
+            });
+        let paths = names
+            .filter(|name| !name.is_empty())
+            .map(|name| trial.project.join(name));
         let sources = run_as::impersonate(|| paths.map(|path| canonical(&path)).collect());
-        SecretFiles { trial, masks, sources }
+        SecretFiles {
+            trial,
+            masks,
+            sources,
+        }
     }
 
     /// Salts the state of a secret file. An input is searched if it may be stored, or guessed.
     pub fn protect(&self, path: &TracedPath, state: &mut FileState, is_written: bool) {
-        let limit = if path.is_in_project() { FILE_BYTES_MAX } else { GUESSABLE_BYTES_MAX };
+        let limit = if path.is_in_project() {
+            FILE_BYTES_MAX
+        } else {
+            GUESSABLE_BYTES_MAX
+        };
         if let FileState::File { hash, size, .. } = *state
             && (self.contains(path, is_written || size <= limit)
                 || !is_written && self.is_ignored_with_password(path))
@@ -90,13 +102,21 @@ impl<'a> SecretFiles<'a> {
     }
 
     fn contains(&self, path: &TracedPath, searches_content: bool) -> bool {
-        let root = if path.is_in_project() { self.trial.project } else { Path::new("/") };
+        let root = if path.is_in_project() {
+            self.trial.project
+        } else {
+            Path::new("/")
+        };
         let relative = path.as_path().strip_prefix("/").unwrap_or(path.as_path());
         let location = root.join(relative);
         let has_secret = |masks: &Masks| {
-            untrusted_files::open(&location).and_then(|file| masks.occur_in(file)).unwrap_or(true)
+            untrusted_files::open(&location)
+                .and_then(|file| masks.occur_in(file))
+                .unwrap_or(true)
         };
-        self.sources.iter().any(|source| location.starts_with(source))
+        self.sources
+            .iter()
+            .any(|source| location.starts_with(source))
             || run_as::impersonate(|| is_credential(root, relative))
             || searches_content && self.masks.is_some_and(has_secret)
     }
@@ -104,18 +124,28 @@ impl<'a> SecretFiles<'a> {
 
 impl<'a> Installations<'a> {
     pub fn new(project: &'a Path) -> Self {
-        Installations { project, by_directory: HashMap::new() }
+        Installations {
+            project,
+            by_directory: HashMap::new(),
+        }
     }
 
     pub fn contains(&mut self, path: &TracedPath) -> bool {
-        let mut directories = path.as_path().ancestors().skip(1).filter(|it| *it != Path::new(""));
+        let mut directories = path
+            .as_path()
+            .ancestors()
+            .skip(1)
+            .filter(|it| *it != Path::new(""));
         path.is_in_project()
             && directories.any(|directory| {
                 let is_environment = || {
                     let has = |name| self.project.join(directory).join(name).exists();
                     has("pyvenv.cfg") || has("conda-meta")
                 };
-                *self.by_directory.entry(directory.to_owned()).or_insert_with(is_environment)
+                *self
+                    .by_directory
+                    .entry(directory.to_owned())
+                    .or_insert_with(is_environment)
             })
     }
 }
@@ -131,8 +161,9 @@ impl Trial<'_> {
         is_restorable: bool,
     ) -> Result<Option<Digest>, Error> {
         let in_project = writes.iter().filter(|write| write.path.is_in_project());
-        let mut files: Vec<_> =
-            in_project.filter_map(|it| traced_file(&it.path, &it.state)).collect();
+        let mut files: Vec<_> = in_project
+            .filter_map(|it| traced_file(&it.path, &it.state))
+            .collect();
         if files.is_empty() {
             return Ok(None);
         }
@@ -142,7 +173,10 @@ impl Trial<'_> {
             Some(content) => content.is_available(),
             None => is_restorable || charge(&self.step.written_bytes, file.size),
         });
-        let is_private = self.workspaces.resident_with_directory(self.start.fence).is_none();
+        let is_private = self
+            .workspaces
+            .resident_with_directory(self.start.fence)
+            .is_none();
         let disposable = (is_private && !self.is_in_place()).then_some(self.project);
         self.store_files(writer, &files, &published, disposable)
     }
@@ -168,7 +202,10 @@ impl Trial<'_> {
                 }
                 _ => continue,
             };
-            let recorded = self.snapshot().get(path.as_path()).and_then(|entry| entry.content());
+            let recorded = self
+                .snapshot()
+                .get(path.as_path())
+                .and_then(|entry| entry.content());
             if recorded.is_some_and(|it| it.hash == hash && it.is_available())
                 || lock(&self.run.written).contains(path)
                 || installations.contains(path)
@@ -183,13 +220,19 @@ impl Trial<'_> {
         if files.is_empty() {
             return Ok(None);
         }
-        let artifacts =
-            tree::overlay(self.workspaces, &self.start.scope.artifacts(), Path::new(""))?;
+        let artifacts = tree::overlay(
+            self.workspaces,
+            &self.start.scope.artifacts(),
+            Path::new(""),
+        )?;
         let artifacts: HashSet<(&Path, Digest)> =
             artifacts.files().map(|it| (it.0, it.1.hash)).collect();
         let directory = self.traced_directory();
         files.retain(|file| {
-            let name = file.path.strip_prefix(directory.as_path()).unwrap_or(file.path);
+            let name = file
+                .path
+                .strip_prefix(directory.as_path())
+                .unwrap_or(file.path);
             !artifacts.contains(&(name, file.hash))
                 && (lock(&self.run.stored).contains_key(&file.hash)
                     || charge(&self.step.input_bytes, file.size))
@@ -255,17 +298,35 @@ impl Trial<'_> {
             let tree = Tree::load_root(self.workspaces, root)?;
             files.extend(tree.files().map(|(_, content)| content.clone()));
         }
-        Ok(files.into_iter().map(|content| (content.hash, content)).collect())
+        Ok(files
+            .into_iter()
+            .map(|content| (content.hash, content))
+            .collect())
     }
 }
 
 fn traced_file<'p>(path: &'p TracedPath, state: &FileState) -> Option<TracedFile<'p>> {
-    let FileState::File { hash, size, is_executable } = *state else { return None };
-    Some(TracedFile { path: path.as_path(), hash, size, is_executable })
+    let FileState::File {
+        hash,
+        size,
+        is_executable,
+    } = *state
+    else {
+        return None;
+    };
+    Some(TracedFile {
+        path: path.as_path(),
+        hash,
+        size,
+        is_executable,
+    })
 }
 
 /// Counts a file against the limits of its step. Returns false if it exceeds them.
 fn charge(used: &AtomicU64, size: u64) -> bool {
     let add = |used: u64| Some(used + size).filter(|sum| *sum <= STEP_BYTES_MAX);
-    size <= FILE_BYTES_MAX && used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
+    size <= FILE_BYTES_MAX
+        && used
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+            .is_ok()
 }

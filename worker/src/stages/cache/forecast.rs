@@ -38,16 +38,28 @@ impl CacheForecaster {
     pub fn new(project: &Path, blobs: &Path) -> CacheForecaster {
         // No workspace is made.
         let workspaces = Workspaces::in_place(project, &blobs.with_file_name("workspaces"), blobs);
-        let inherited =
-            workspaces.environment.get_or_init(|| std::env::vars_os().collect()).clone();
-        workspaces.cache.executor.get_or_init(|| ExecutorLink { inherited, ..Default::default() });
-        CacheForecaster { workspaces, files: None }
+        let inherited = workspaces
+            .environment
+            .get_or_init(|| std::env::vars_os().collect())
+            .clone();
+        workspaces.cache.executor.get_or_init(|| ExecutorLink {
+            inherited,
+            ..Default::default()
+        });
+        CacheForecaster {
+            workspaces,
+            files: None,
+        }
     }
 
     /// Executes the commands and plugins that provide the secrets of a trial. Not for a dry run.
     pub fn fetch_secrets(&self, start: &StartTrial) {
         let workspaces = &self.workspaces;
-        let environment = workspaces.environment.get().map(Vec::as_slice).unwrap_or_default();
+        let environment = workspaces
+            .environment
+            .get()
+            .map(Vec::as_slice)
+            .unwrap_or_default();
         let secrets = workspaces.secret_caches.for_trial(start);
         secrets.fetch_missing(&start.task, &workspaces.root, environment);
     }
@@ -60,20 +72,29 @@ impl CacheForecaster {
         recorded: &StepKey,
     ) -> Result<Vec<KeyPart>, Error> {
         let (workspaces, root) = (&self.workspaces, &self.workspaces.root);
-        if ResultCache::next_to(&workspaces.blobs).existing_salt()?.is_none() {
+        if ResultCache::next_to(&workspaces.blobs)
+            .existing_salt()?
+            .is_none()
+        {
             return Ok(Vec::new());
         }
         let current = Trial::new(workspaces, start, root)?.fixed_key()?;
         // The engine sets this variable from the outcomes of earlier steps.
         let failures = KeyPart::Variable("DAGMAR_FAILURES".to_owned());
         let changed = recorded.differences(&current.key);
-        Ok(changed.filter(|part| part.is_salted() && **part != failures).cloned().collect())
+        Ok(changed
+            .filter(|part| part.is_salted() && **part != failures)
+            .cloned()
+            .collect())
     }
 
     /// Fails if the step's files or values cannot be seen.
     pub fn predict(&mut self, start: &StartTrial) -> Result<CachePrediction, Error> {
         let workspaces = &self.workspaces;
-        if ResultCache::next_to(&workspaces.blobs).existing_salt()?.is_none() {
+        if ResultCache::next_to(&workspaces.blobs)
+            .existing_salt()?
+            .is_none()
+        {
             return Ok(CachePrediction::Miss(Vec::new()));
         }
         let (root, task) = (&workspaces.root, &start.task);
@@ -85,9 +106,9 @@ impl CacheForecaster {
         let project = match (&mut self.files, start.code_snapshot) {
             (Some(files), _) => files,
             (files, None) => files.insert(PredictedFiles::default()),
-            (files, Some(code)) => {
-                files.insert(PredictedFiles::copy_of(&code_snapshot::load(workspaces, code)?))
-            }
+            (files, Some(code)) => files.insert(PredictedFiles::copy_of(&code_snapshot::load(
+                workspaces, code,
+            )?)),
         };
         let mut artifacts = Vec::new();
         if !task.catalog.get.is_empty() {
@@ -96,10 +117,14 @@ impl CacheForecaster {
         }
         let directory = trial.traced_directory();
         if !project.is_copy {
-            artifacts.drain(..).for_each(|tree| project.unpack(&tree, directory.as_path()));
+            artifacts
+                .drain(..)
+                .for_each(|tree| project.unpack(&tree, directory.as_path()));
         }
         let mut files = Cow::Borrowed(&*project);
-        artifacts.iter().for_each(|tree| files.to_mut().unpack(tree, directory.as_path()));
+        artifacts
+            .iter()
+            .for_each(|tree| files.to_mut().unpack(tree, directory.as_path()));
 
         let hit = match trial.look_up(&*trial.fixed_key()?, &StepView::of(&trial, Some(&files)))? {
             Lookup::Hit(hit) => hit,
@@ -111,8 +136,14 @@ impl CacheForecaster {
             Lookup::Miss(miss) => return Ok(CachePrediction::Miss(miss.reasons)),
         };
         let store = workspaces.store()?;
-        if !trial.blobs_of(&hit)?.into_iter().all(|blob| store.contains(blob)) {
-            return Ok(CachePrediction::Miss(vec!["a file of the result was removed".to_owned()]));
+        if !trial
+            .blobs_of(&hit)?
+            .into_iter()
+            .all(|blob| store.contains(blob))
+        {
+            return Ok(CachePrediction::Miss(vec![
+                "a file of the result was removed".to_owned(),
+            ]));
         }
         if !project.is_copy {
             project.apply(&hit.trace.writes);

@@ -138,7 +138,14 @@ impl<'a> Trial<'a> {
         project: &'a Path,
     ) -> Result<Self, Error> {
         let (run, step) = workspaces.cache.memos.of(start);
-        Ok(Trial { workspaces, start, project, salt: workspaces.salt()?, run, step })
+        Ok(Trial {
+            workspaces,
+            start,
+            project,
+            salt: workspaces.salt()?,
+            run,
+            step,
+        })
     }
 
     pub fn is_in_place(&self) -> bool {
@@ -156,7 +163,10 @@ impl<'a> Trial<'a> {
             return self.compute_fixed_key().map(Arc::new);
         }
         let now = self.workspaces.cache.memos.now();
-        let known = lock(&self.step.fixed_key).as_ref().and_then(|it| it.get(now)).cloned();
+        let known = lock(&self.step.fixed_key)
+            .as_ref()
+            .and_then(|it| it.get(now))
+            .cloned();
         if let Some(known) = known.filter(|it| Arc::ptr_eq(&it.task, &self.start.task)) {
             return Ok(known);
         }
@@ -166,11 +176,24 @@ impl<'a> Trial<'a> {
     }
 
     fn compute_fixed_key(&self) -> Result<FixedKey, Error> {
-        let Trial { workspaces, start, salt, .. } = self;
+        let Trial {
+            workspaces,
+            start,
+            salt,
+            ..
+        } = self;
         // As the executor names it, since the identity of an environment can have its path.
-        let project = if self.is_in_place() { &workspaces.root } else { self.project };
+        let project = if self.is_in_place() {
+            &workspaces.root
+        } else {
+            self.project
+        };
         let task = &start.task;
-        let environment = workspaces.environment.get().map(Vec::as_slice).unwrap_or_default();
+        let environment = workspaces
+            .environment
+            .get()
+            .map(Vec::as_slice)
+            .unwrap_or_default();
         let mut parts = definition(task);
         parts.insert(KeyPart::Project, Digest::of(start.project.as_bytes()));
 
@@ -182,10 +205,18 @@ impl<'a> Trial<'a> {
         if let Ok(Some(python)) = python {
             let interpreter = python.interpreter();
             let name = interpreter.strip_prefix(&cache_dir).unwrap_or(&interpreter);
-            parts.insert(definition_part("python"), Digest::of(name.as_os_str().as_bytes()));
+            parts.insert(
+                definition_part("python"),
+                Digest::of(name.as_os_str().as_bytes()),
+            );
         }
         let secret_cache = workspaces.secret_caches.for_trial(start);
-        let found = secrets::look_up(task, environment, &secret_cache, [project, &workspaces.root]);
+        let found = secrets::look_up(
+            task,
+            environment,
+            &secret_cache,
+            [project, &workspaces.root],
+        );
         let missing = if found.is_ok() { ABSENT } else { UNREADABLE };
         let found = found.unwrap_or_default().variables;
         for name in secrets_in_key(task) {
@@ -203,10 +234,16 @@ impl<'a> Trial<'a> {
         }
         if let Some(preceding) = &start.preceding_steps {
             let hash = digest_of(&json!([&*preceding.state, &*preceding.failures]));
-            parts.insert(KeyPart::Variable("DAGMAR_FAILURES".to_owned()), salt.hash(&hash.0));
+            parts.insert(
+                KeyPart::Variable("DAGMAR_FAILURES".to_owned()),
+                salt.hash(&hash.0),
+            );
         }
 
-        let key = StepKey { parts, salt: salt.id() };
+        let key = StepKey {
+            parts,
+            salt: salt.id(),
+        };
         let command = definition_part("command");
         Ok(FixedKey {
             task: task.clone(),
@@ -219,41 +256,82 @@ impl<'a> Trial<'a> {
     fn inherited_variables(&self) -> &BTreeMap<String, Digest> {
         let cache = &self.workspaces.cache;
         cache.variables.get_or_init(|| {
-            let inherited = cache.executor.get().into_iter().flat_map(|it| &it.inherited);
+            let inherited = cache
+                .executor
+                .get()
+                .into_iter()
+                .flat_map(|it| &it.inherited);
             let hashed = inherited.map(|(name, value)| {
-                (name.to_string_lossy().into_owned(), self.salt.hash(value.as_bytes()))
+                (
+                    name.to_string_lossy().into_owned(),
+                    self.salt.hash(value.as_bytes()),
+                )
             });
             let is_noise = |name: &str| SESSION_VARIABLES.iter().any(|it| matches(it, name));
-            hashed.filter(|(name, _)| !variables::is_reserved(name) && !is_noise(name)).collect()
+            hashed
+                .filter(|(name, _)| !variables::is_reserved(name) && !is_noise(name))
+                .collect()
         })
     }
 
     /// The parts of the key on which an attempt has turned out to depend.
     pub fn selector(&self, attempt: &Attempt, observed: &Observed) -> Selector {
-        let StartTrial { task, scope, name, .. } = self.start;
-        let has_read = |file| observed.private_reads.iter().any(|it| ParameterFile::of(it) == file);
+        let StartTrial {
+            task, scope, name, ..
+        } = self.start;
+        let has_read = |file| {
+            observed
+                .private_reads
+                .iter()
+                .any(|it| ParameterFile::of(it) == file)
+        };
         let is_container = task.environment.container.is_some();
         let sees_all = gets_variables(task)
             || is_container
             || observed.saw_all_values
             || has_read(Some(ParameterFile::Parameters));
         let lists = parameters::map_scope(scope, &name.maps);
-        let lists = lists.map(|map| parameters::lists(map, &name.maps)).unwrap_or_default();
+        let lists = lists
+            .map(|map| parameters::lists(map, &name.maps))
+            .unwrap_or_default();
 
         let requests = lock(&attempt.requests);
-        let env = task.environment.env.iter().flat_map(|(_, text)| Template(text).placeholders());
+        let env = task
+            .environment
+            .env
+            .iter()
+            .flat_map(|(_, text)| Template(text).placeholders());
         let mut names: BTreeSet<&str> = env.map(|placeholder| placeholder.name()).collect();
-        names.extend(observed.values.iter().chain(&requests.parameters).map(String::as_str));
+        names.extend(
+            observed
+                .values
+                .iter()
+                .chain(&requests.parameters)
+                .map(String::as_str),
+        );
         names.retain(|name| !sees_all || lists.contains_key(*name));
         if has_read(Some(ParameterFile::Lists)) {
             names.extend(lists.keys().map(|name| &**name));
         }
 
-        let mut parts: Vec<KeyPart> = names.iter().map(|it| KeyPart::Value((*it).into())).collect();
+        let mut parts: Vec<KeyPart> = names
+            .iter()
+            .map(|it| KeyPart::Value((*it).into()))
+            .collect();
         parts.extend(sees_all.then_some(KeyPart::ValueNames));
         parts.extend(is_container.then_some(KeyPart::Image));
-        let announced = observed.artifacts.iter().filter(|it| parse_pattern(it).is_ok());
-        parts.extend(requests.artifacts.iter().chain(announced).cloned().map(KeyPart::Artifacts));
+        let announced = observed
+            .artifacts
+            .iter()
+            .filter(|it| parse_pattern(it).is_ok());
+        parts.extend(
+            requests
+                .artifacts
+                .iter()
+                .chain(announced)
+                .cloned()
+                .map(KeyPart::Artifacts),
+        );
         parts.sort();
         parts.dedup();
         Selector(parts)
@@ -265,9 +343,9 @@ impl<'a> Trial<'a> {
         let (scope, mut parts) = (&self.start.scope, BTreeMap::new());
         for part in &selector.0 {
             let hash = match part {
-                KeyPart::Value(name) => {
-                    scope.get(name).map_or(Ok(ABSENT), |value| self.hash_value(name, value))?
-                }
+                KeyPart::Value(name) => scope
+                    .get(name)
+                    .map_or(Ok(ABSENT), |value| self.hash_value(name, value))?,
                 KeyPart::ValueNames => {
                     let given = self.given_values();
                     for (name, value) in &given {
@@ -284,12 +362,18 @@ impl<'a> Trial<'a> {
                 }
                 KeyPart::Image => digest_of(&json!(self.image(outputs))),
                 _ => {
-                    return Err(Error::new(Code::Damaged, format!("a cache entry selects {part}")));
+                    return Err(Error::new(
+                        Code::Damaged,
+                        format!("a cache entry selects {part}"),
+                    ));
                 }
             };
             parts.insert(part.clone(), hash);
         }
-        Ok(StepKey { parts, salt: self.salt.id() })
+        Ok(StepKey {
+            parts,
+            salt: self.salt.id(),
+        })
     }
 
     /// The parameters of the step, without the lists of its maps.
@@ -316,7 +400,8 @@ impl<'a> Trial<'a> {
         );
         let origin = if is_from_python { "python " } else { "" };
         let mut hasher = Sha256::new_with_prefix(origin);
-        self.workspaces.prefetch(&large_value::references_in(value))?;
+        self.workspaces
+            .prefetch(&large_value::references_in(value))?;
         let reader = self.workspaces.value_reader(self.start);
         reader.for_each_part(&data::identity(value), &data::identity, &mut |text| {
             hasher.update(text);
@@ -336,8 +421,14 @@ impl<'a> Trial<'a> {
             return Some(name.clone());
         }
         let key = OutputKind::CodeIdentity.key(code_identity::IMAGE);
-        let used = outputs.iter().find(|it| it.key == key).map(|it| it.value.unquoted());
-        let pinned = environment.env.iter().find(|(name, _)| name == PINNED_IMAGE_VARIABLE);
+        let used = outputs
+            .iter()
+            .find(|it| it.key == key)
+            .map(|it| it.value.unquoted());
+        let pinned = environment
+            .env
+            .iter()
+            .find(|(name, _)| name == PINNED_IMAGE_VARIABLE);
         used.or_else(|| pinned.map(|(_, digest)| digest.clone()))
             .or_else(|| local_image_id(name, self.project))
     }
@@ -384,8 +475,14 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
             add("shell", shell);
         }
         Function::Process(TaskCommand::Python(function)) => {
-            let PythonFunction { path, interpreter, import_as, is_reducer, conversion, .. } =
-                function;
+            let PythonFunction {
+                path,
+                interpreter,
+                import_as,
+                is_reducer,
+                conversion,
+                ..
+            } = function;
             add("command", json!(["function", path, import_as, is_reducer]));
             let converts = match conversion {
                 ValueConversion::Text => None,
@@ -396,12 +493,25 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
             add("interpreter", json!(interpreter));
         }
         Function::Process(TaskCommand::Notebook(notebook)) => {
-            let Notebook { path, output_path, output_tag, interpreter, import_as, .. } = notebook;
-            add("command", json!(["notebook", path, import_as, output_path, output_tag]));
+            let Notebook {
+                path,
+                output_path,
+                output_tag,
+                interpreter,
+                import_as,
+                ..
+            } = notebook;
+            add(
+                "command",
+                json!(["notebook", path, import_as, output_path, output_tag]),
+            );
             add("interpreter", json!(interpreter));
         }
     }
-    add("convert_values", json!(task.conversion().and_then(ValueConversion::to_key)));
+    add(
+        "convert_values",
+        json!(task.conversion().and_then(ValueConversion::to_key)),
+    );
     let (environment, catalog) = (&task.environment, &task.catalog);
     for (name, value) in &environment.env {
         if !INJECTED_VARIABLES.contains(&name.as_str()) && !is_ignored(task, name) {
@@ -409,16 +519,34 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
         }
     }
     add("working_dir", json!(environment.working_dir));
-    add("executor", json!(environment.executor.as_ref().map(ToString::to_string)));
+    add(
+        "executor",
+        json!(environment.executor.as_ref().map(ToString::to_string)),
+    );
     let returns = task.returns.iter().map(|it| {
-        let name = if returns_by_position(task) { "" } else { &it.name };
+        let name = if returns_by_position(task) {
+            ""
+        } else {
+            &it.name
+        };
         json!([name, it.kind.as_str(), it.declared_type.as_str()])
     });
     add("returns", returns.collect());
-    add("catalog", json!([catalog.get, catalog.put, catalog.is_optional, catalog.is_hash_only]));
+    add(
+        "catalog",
+        json!([
+            catalog.get,
+            catalog.put,
+            catalog.is_optional,
+            catalog.is_hash_only
+        ]),
+    );
     // Otherwise a result for any value of a variable would pass for one without the variable.
     let ignored = task.cache.as_ref().map(|policy| &policy.ignored_variables);
-    add("cache.ignore_env", json!(ignored.filter(|names| !names.is_empty())));
+    add(
+        "cache.ignore_env",
+        json!(ignored.filter(|names| !names.is_empty())),
+    );
     parts
 }
 
@@ -438,19 +566,31 @@ fn digest_of(json: &Json) -> Digest {
 }
 
 fn is_ignored(task: &Task, variable: &str) -> bool {
-    task.cache.iter().flat_map(|it| &it.ignored_variables).any(|it| matches(it, variable))
+    task.cache
+        .iter()
+        .flat_map(|it| &it.ignored_variables)
+        .any(|it| matches(it, variable))
 }
 
 pub(super) fn secrets_in_key(task: &Task) -> impl Iterator<Item = &String> {
-    task.secrets.exposed().filter(|name| !is_ignored(task, name))
+    task.secrets
+        .exposed()
+        .filter(|name| !is_ignored(task, name))
 }
 
 /// Whether a name matches a pattern in which `*` stands for any text.
 pub(super) fn matches(pattern: &str, name: &str) -> bool {
-    let Some((first, others)) = pattern.split_once('*') else { return pattern == name };
+    let Some((first, others)) = pattern.split_once('*') else {
+        return pattern == name;
+    };
     let (middle, last) = others.rsplit_once('*').unwrap_or(("", others));
-    let rest = name.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
+    let rest = name
+        .strip_prefix(first)
+        .and_then(|rest| rest.strip_suffix(last));
     rest.is_some_and(|rest| {
-        middle.split('*').try_fold(rest, |rest, part| Some(rest.split_once(part)?.1)).is_some()
+        middle
+            .split('*')
+            .try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))
+            .is_some()
     })
 }

@@ -21,7 +21,10 @@ const BLOB_BYTES_MAX: u64 = 2 * METRICS_BYTES_MAX;
 
 /// The blob for the output of an attempt.
 pub fn capture(logs: &LogStore, range: &LogRange) -> Result<Vec<u8>, Error> {
-    let (mut body, mut tail) = (ChunkBuilder::new(Fence(0)), VecDeque::<LogText<Vec<u8>>>::new());
+    let (mut body, mut tail) = (
+        ChunkBuilder::new(Fence(0)),
+        VecDeque::<LogText<Vec<u8>>>::new(),
+    );
     let (mut tail_bytes, mut omitted) = (0, 0);
     let read = log_segments::read(&logs.directory(), range.fence, range, &mut |text| {
         let text = LogText { at: None, ..text };
@@ -39,9 +42,20 @@ pub fn capture(logs: &LogStore, range: &LogRange) -> Result<Vec<u8>, Error> {
         }
     });
     read.map_err(|error| Error::new(Code::Storage, error.to_string()))?;
-    for LogText { stream, at, omitted_bytes, bytes } in tail {
+    for LogText {
+        stream,
+        at,
+        omitted_bytes,
+        bytes,
+    } in tail
+    {
         let omitted_bytes = omitted_bytes + std::mem::take(&mut omitted);
-        body.push(LogText { stream, at, omitted_bytes, bytes: &bytes });
+        body.push(LogText {
+            stream,
+            at,
+            omitted_bytes,
+            bytes: &bytes,
+        });
     }
     let mut blob = Vec::new();
     body.seal_into(&mut blob);
@@ -49,8 +63,12 @@ pub fn capture(logs: &LogStore, range: &LogRange) -> Result<Vec<u8>, Error> {
 }
 
 pub fn load(store: &dyn BlobSource, blob: Digest) -> Result<Vec<u8>, Error> {
-    regular_file::read(store.open_blob(blob)?, BLOB_BYTES_MAX)
-        .map_err(|error| Error::new(Code::Storage, format!("cannot read the stored log: {error}")))
+    regular_file::read(store.open_blob(blob)?, BLOB_BYTES_MAX).map_err(|error| {
+        Error::new(
+            Code::Storage,
+            format!("cannot read the stored log: {error}"),
+        )
+    })
 }
 
 /// Makes the output in a blob that of another attempt.

@@ -88,7 +88,10 @@ impl Workspaces {
             Err(error) => {
                 let reason = error_text("the cache lookup failed", &error);
                 warn!("{reason}");
-                Miss { reasons: vec![reason], ..Miss::default() }
+                Miss {
+                    reasons: vec![reason],
+                    ..Miss::default()
+                }
             }
         };
         *lock(&self.attempts.register(start).cache_miss) = Some(miss);
@@ -101,12 +104,19 @@ impl Trial<'_> {
         let StartTrial { task, reuse, .. } = self.start;
         let fixed = self.fixed_key()?;
         let view = StepView::of(self, None);
-        let own = if *reuse == Reuse::OwnResult { self.own_result(&fixed, &view)? } else { None };
+        let own = if *reuse == Reuse::OwnResult {
+            self.own_result(&fixed, &view)?
+        } else {
+            None
+        };
         let found = match own {
             Some(hit) => Lookup::Hit(Box::new(hit)),
             None if *reuse == Reuse::Nothing || task.cache.is_none() => {
                 let reasons = vec!["a retry asked for the step to run".to_owned()];
-                Lookup::Miss(Box::new(Miss { reasons, ..Miss::default() }))
+                Lookup::Miss(Box::new(Miss {
+                    reasons,
+                    ..Miss::default()
+                }))
             }
             None => self.look_up(&fixed, &view)?,
         };
@@ -118,7 +128,11 @@ impl Trial<'_> {
                     Ok(outcome) => return Ok(Ok(outcome)),
                     Err(error) => error_text(NOT_RESTORED, &error),
                 };
-                Box::new(Miss { since, reasons: vec![reason], ..Miss::default() })
+                Box::new(Miss {
+                    since,
+                    reasons: vec![reason],
+                    ..Miss::default()
+                })
             }
         };
         miss.fixed_key = Some(fixed.digest);
@@ -134,8 +148,13 @@ impl Trial<'_> {
     /// repeat its side effects, so the network, `ttl` and the caller's variables do not count.
     fn own_result(&self, fixed: &FixedKey, view: &StepView<'_>) -> Result<Option<Hit>, Error> {
         let name = &self.start.name;
-        let results = self.workspaces.read_entry(self.history_entry(&name.path))?.results;
-        let Some(result) = results.iter().find(|it| it.run == name.run_id) else { return Ok(None) };
+        let results = self
+            .workspaces
+            .read_entry(self.history_entry(&name.path))?
+            .results;
+        let Some(result) = results.iter().find(|it| it.run == name.run_id) else {
+            return Ok(None);
+        };
         let Some(trace) = self.load(result)?.filter(|trace| trace.doubts.is_empty()) else {
             return Ok(None);
         };
@@ -145,9 +164,18 @@ impl Trial<'_> {
         }
         self.check_allowed(&key)?;
         let (written, has_refused) = (OnceCell::new(), &Cell::new(false));
-        let held = HeldContents { trial: self, results: &results, written, has_refused };
+        let held = HeldContents {
+            trial: self,
+            results: &results,
+            written,
+            has_refused,
+        };
         let restoration = self.plan_restoration(&trace, view, &held).ok();
-        Ok(restoration.map(|restoration| Hit { result: result.clone(), trace, restoration }))
+        Ok(restoration.map(|restoration| Hit {
+            result: result.clone(),
+            trace,
+            restoration,
+        }))
     }
 
     /// The trial's key, with the parts that a trace has selected.
@@ -158,10 +186,19 @@ impl Trial<'_> {
                 KeyPart::Value(_) | KeyPart::ValueNames | KeyPart::Artifacts(_) | KeyPart::Image
             )
         };
-        let selector = Selector(trace.key.parts.keys().filter(is_selected).cloned().collect());
+        let selector = Selector(
+            trace
+                .key
+                .parts
+                .keys()
+                .filter(is_selected)
+                .cloned()
+                .collect(),
+        );
         let mut key = fixed.with(self.select(&selector, &[])?);
         let types = self.output_types(outputs_of(trace));
-        key.parts.extend(types.filter_map(|(part, hash)| Some((part, hash?))));
+        key.parts
+            .extend(types.filter_map(|(part, hash)| Some((part, hash?))));
 
         Ok(key)
     }
@@ -172,7 +209,10 @@ impl Trial<'_> {
         let is_blocked = Cell::new(false);
         for selector in self.selectors(fixed)?.iter() {
             let selected = self.select(selector, &[])?;
-            let results = self.workspaces.read_entry(fixed.results_entry(&selected))?.results;
+            let results = self
+                .workspaces
+                .read_entry(fixed.results_entry(&selected))?
+                .results;
             let held = HeldContents {
                 trial: self,
                 results: &results,
@@ -180,12 +220,18 @@ impl Trial<'_> {
                 has_refused: &is_blocked,
             };
             for result in &results {
-                let Some(trace) = self.load(result)? else { continue };
+                let Some(trace) = self.load(result)? else {
+                    continue;
+                };
                 match self.validate(result, &trace, view, &held) {
                     Ok(restoration) => {
                         self.check_allowed(&selected)?;
                         let result = result.clone();
-                        return Ok(Lookup::Hit(Box::new(Hit { result, trace, restoration })));
+                        return Ok(Lookup::Hit(Box::new(Hit {
+                            result,
+                            trace,
+                            restoration,
+                        })));
                     }
                     Err(reasons)
                         if closest.as_ref().is_none_or(|it| reasons.len() < it.1.len()) =>
@@ -197,17 +243,27 @@ impl Trial<'_> {
             }
         }
         // The last result is what the user has in mind, even if an older one has the same key.
-        let explained = self.compare_with_latest(fixed, view, closest.is_some())?.or(closest);
+        let explained = self
+            .compare_with_latest(fixed, view, closest.is_some())?
+            .or(closest);
         let (since, reasons) = explained.unzip();
         let mut reasons = reasons.unwrap_or_default();
         reasons.truncate(REASONS_MAX);
         let is_blocked = is_blocked.get();
-        Ok(Lookup::Miss(Box::new(Miss { since, reasons, is_blocked, ..Miss::default() })))
+        Ok(Lookup::Miss(Box::new(Miss {
+            since,
+            reasons,
+            is_blocked,
+            ..Miss::default()
+        })))
     }
 
     pub fn selectors(&self, fixed: &FixedKey) -> Result<Arc<[Selector]>, Error> {
         let (key, now) = (fixed.selectors_entry, self.workspaces.cache.memos.now());
-        let known = lock(&self.step.selectors).as_ref().and_then(|it| it.get(now)).cloned();
+        let known = lock(&self.step.selectors)
+            .as_ref()
+            .and_then(|it| it.get(now))
+            .cloned();
         if let Some((_, selectors)) = known.filter(|(known, _)| *known == key) {
             return Ok(selectors);
         }
@@ -228,7 +284,11 @@ impl Trial<'_> {
 
     /// The last result of the step at a path.
     pub fn latest(&self, path: &str) -> Result<Option<(CachedResult, Trace)>, Error> {
-        for result in self.workspaces.read_entry(self.history_entry(path))?.results {
+        for result in self
+            .workspaces
+            .read_entry(self.history_entry(path))?
+            .results
+        {
             if let Some(trace) = self.load(&result)? {
                 return Ok(Some((result, trace)));
             }
@@ -252,18 +312,30 @@ impl Trial<'_> {
         if latest.is_none() && any_item != path {
             latest = self.latest(&any_item)?;
         }
-        let Some((result, trace)) = latest else { return Ok(None) };
+        let Some((result, trace)) = latest else {
+            return Ok(None);
+        };
         let key = self.key_like(fixed, &trace)?;
         // A parameter that is new or gone is named itself.
-        let parts = trace.key.differences(&key).filter(|part| **part != KeyPart::ValueNames);
+        let parts = trace
+            .key
+            .differences(&key)
+            .filter(|part| **part != KeyPart::ValueNames);
         let mut reasons: Reasons = parts.map(|part| format!("{part} changed")).collect();
-        reasons.extend(self.changed_files(&trace, view, &|_| false).err().unwrap_or_default());
+        reasons.extend(
+            self.changed_files(&trace, view, &|_| false)
+                .err()
+                .unwrap_or_default(),
+        );
         if reasons.is_empty() && has_candidate {
             return Ok(None);
         }
         if reasons.is_empty() {
             let cause = not_cacheable(&self.start.task, &trace).map(|it| format!(": {it}"));
-            reasons.push(format!("the last result was not cached{}", cause.unwrap_or_default()));
+            reasons.push(format!(
+                "the last result was not cached{}",
+                cause.unwrap_or_default()
+            ));
         }
         Ok(Some((result, reasons)))
     }
@@ -310,13 +382,19 @@ impl Trial<'_> {
                 // Most hits find their files in place, and need not load the listing.
                 Err(Conflict::NotStored(_)) if trace.written_files.is_some() => {
                     let stored = trace.load_written_files(self.workspaces);
-                    plan(&trace.writes, &stored.map_err(|it| vec![error_text(NOT_RESTORED, &it)])?)
+                    plan(
+                        &trace.writes,
+                        &stored.map_err(|it| vec![error_text(NOT_RESTORED, &it)])?,
+                    )
                 }
                 planned => planned,
             }
         } else {
             // The workspace would be discarded with all that the step wrote in it.
-            let outside = trace.writes.iter().filter(|write| !write.path.is_in_project());
+            let outside = trace
+                .writes
+                .iter()
+                .filter(|write| !write.path.is_in_project());
             plan(&outside.cloned().collect::<Vec<_>>(), &Tree::default())
         };
         planned.map_err(|conflict| vec![conflict.to_string()])
@@ -330,9 +408,10 @@ impl Trial<'_> {
         is_own: &dyn Fn(Digest) -> bool,
     ) -> Result<(), Reasons> {
         let is_old_output = |Input { path, observed }: &&Input| match observed {
-            Observation::AbsentOrOwn(own) => {
-                view.state(path).and_then(|it| it.hash()).is_some_and(|it| it == *own || is_own(it))
-            }
+            Observation::AbsentOrOwn(own) => view
+                .state(path)
+                .and_then(|it| it.hash())
+                .is_some_and(|it| it == *own || is_own(it)),
             _ => false,
         };
         let inputs = trace.inputs.iter().filter(|input| !is_old_output(input));
@@ -345,12 +424,23 @@ impl Trial<'_> {
             shared = verdict.0;
         }
         let added = self.added_matches(view, &[&trace.inputs, &shared.0], &trace.writes);
-        comparison.merge(Comparison { changes: added.take(REASONS_MAX).collect(), unknown: None });
+        comparison.merge(Comparison {
+            changes: added.take(REASONS_MAX).collect(),
+            unknown: None,
+        });
         if comparison.is_unchanged() {
             return Ok(());
         }
-        let unknown = comparison.unknown.iter().map(|path| format!("cannot check {path}"));
-        Err(comparison.changes.iter().map(ToString::to_string).chain(unknown).collect())
+        let unknown = comparison
+            .unknown
+            .iter()
+            .map(|path| format!("cannot check {path}"));
+        Err(comparison
+            .changes
+            .iter()
+            .map(ToString::to_string)
+            .chain(unknown)
+            .collect())
     }
 
     /// The lock makes concurrent items wait for one comparison.
@@ -384,7 +474,11 @@ impl Trial<'_> {
     /// A result must not reveal data that this worker may not read.
     fn check_allowed(&self, selected: &StepKey) -> Result<(), Error> {
         let workspaces = self.workspaces;
-        for (part, hash) in selected.parts.iter().filter(|_| workspaces.remote.is_some()) {
+        for (part, hash) in selected
+            .parts
+            .iter()
+            .filter(|_| workspaces.remote.is_some())
+        {
             let is_checked = lock(&self.step.allowed_values).contains(hash);
             if !is_checked
                 && let KeyPart::Value(name) = part
@@ -406,10 +500,19 @@ impl Trial<'_> {
     fn repeat(&self, hit: Hit) -> Result<Outcome, Error> {
         let workspaces = self.workspaces;
         self.renew(self.blobs_of(&hit)?)?;
-        let Hit { result, trace, restoration } = hit;
+        let Hit {
+            result,
+            trace,
+            restoration,
+        } = hit;
         let traced = trace.result.unwrap_or_default();
-        let log = traced.log.map(|blob| log::load(workspaces, blob)).transpose()?;
-        let is_shared = restoration.paths().any(|it| lock(&self.run.shared_paths).contains(it));
+        let log = traced
+            .log
+            .map(|blob| log::load(workspaces, blob))
+            .transpose()?;
+        let is_shared = restoration
+            .paths()
+            .any(|it| lock(&self.run.shared_paths).contains(it));
         let applied = restoration.apply(workspaces, self.project);
         if is_shared {
             workspaces.cache.memos.note_host_change();
@@ -422,10 +525,18 @@ impl Trial<'_> {
         let mut outcome = spawn_failure_outcome(self.start.fence, "", 0);
         (outcome.status, outcome.outputs) = (TrialStatus::Succeeded, traced.outputs);
         if self.is_in_place() {
-            outcome.outputs.retain(|output| !OutputKind::UnstoredFiles.matches(&output.key));
+            outcome
+                .outputs
+                .retain(|output| !OutputKind::UnstoredFiles.matches(&output.key));
         }
         insert_output(&mut outcome, Trace::output(result.trace));
-        insert_output(&mut outcome, CacheStatus::Hit { from: result.reference() }.to_output());
+        insert_output(
+            &mut outcome,
+            CacheStatus::Hit {
+                from: result.reference(),
+            }
+            .to_output(),
+        );
         if let Some((logs, log)) = workspaces.logs().zip(log) {
             outcome.log = log::replay(logs, outcome.fence, &log)?;
         }
@@ -436,13 +547,19 @@ impl Trial<'_> {
     pub fn blobs_of(&self, Hit { result, trace, .. }: &Hit) -> Result<Vec<Digest>, Error> {
         let is_new = |blob: &Digest| !lock(&self.run.renewed).contains(blob);
         let log = trace.result.as_ref().and_then(|result| result.log);
-        let mut blobs: BTreeSet<Digest> =
-            [Some(result.trace), trace.shared_inputs, log].into_iter().flatten().collect();
+        let mut blobs: BTreeSet<Digest> = [Some(result.trace), trace.shared_inputs, log]
+            .into_iter()
+            .flatten()
+            .collect();
         let mut add = |used: BlobUse| _ = blobs.insert(used.blob());
         let mut references = References::new(self.workspaces, &mut add);
         let trees = trace.written_files.into_iter().chain(trace.input_files);
-        trees.filter(is_new).try_for_each(|root| references.tree(root))?;
-        outputs_of(trace).iter().try_for_each(|it| references.value(&it.key, &it.value))?;
+        trees
+            .filter(is_new)
+            .try_for_each(|root| references.tree(root))?;
+        outputs_of(trace)
+            .iter()
+            .try_for_each(|it| references.value(&it.key, &it.value))?;
         Ok(blobs.into_iter().filter(is_new).collect())
     }
 
@@ -455,7 +572,10 @@ impl Trial<'_> {
             self.workspaces.ensure_local(expiring.iter().copied())?;
             remote.send(store, &expiring)?;
         } else if let Some(blob) = blobs.iter().find(|blob| !store.renew(**blob)) {
-            return Err(Error::new(Code::NotFound, format!("blob {blob} was removed")));
+            return Err(Error::new(
+                Code::NotFound,
+                format!("blob {blob} was removed"),
+            ));
         }
         lock(&self.run.renewed).extend(blobs);
         Ok(())
@@ -465,7 +585,8 @@ impl Trial<'_> {
     pub fn snapshot(&self) -> &Tree {
         self.run.snapshot.get_or_init(|| {
             let root = self.start.in_place_snapshot;
-            root.and_then(|root| Tree::load_root(self.workspaces, root).ok()).unwrap_or_default()
+            root.and_then(|root| Tree::load_root(self.workspaces, root).ok())
+                .unwrap_or_default()
         })
     }
 }
@@ -481,17 +602,29 @@ struct HeldContents<'a> {
 
 impl HeldContents<'_> {
     fn contains(&self, path: &TracedPath, hash: Digest) -> bool {
-        let Trial { workspaces, run, .. } = self.trial;
-        let Ok(store) = workspaces.store() else { return false };
+        let Trial {
+            workspaces, run, ..
+        } = self.trial;
+        let Ok(store) = workspaces.store() else {
+            return false;
+        };
         let is_intact = |content: Option<&FileContent>| {
             content.is_some_and(|it| it.hash == hash && ContentReader::new(store).read(it).is_ok())
         };
         // The last search reads every listing in the catalog.
-        let packed = || run.packed.get_or_init(|| StoredContents::new(store).into_packed());
+        let packed = || {
+            run.packed
+                .get_or_init(|| StoredContents::new(store).into_packed())
+        };
         let is_held = hash == Digest::of(b"")
             || store.read(hash).is_ok()
             || is_intact(lock(&run.stored).get(&hash))
-            || is_intact(self.trial.snapshot().get(path.as_path()).and_then(|it| it.content()))
+            || is_intact(
+                self.trial
+                    .snapshot()
+                    .get(path.as_path())
+                    .and_then(|it| it.content()),
+            )
             || is_intact(self.written().get(&hash))
             || is_intact(packed().get(&hash));
         self.has_refused.set(self.has_refused.get() || !is_held);
@@ -500,14 +633,25 @@ impl HeldContents<'_> {
 
     fn written(&self) -> &HashMap<Digest, FileContent> {
         self.written.get_or_init(|| {
-            let Trial { workspaces, start, .. } = self.trial;
+            let Trial {
+                workspaces, start, ..
+            } = self.trial;
             let history = workspaces.read_entry(self.trial.history_entry(&start.name.path));
             let latest = history.unwrap_or_default().results;
-            let trees = self.results.iter().chain(latest.first()).filter_map(|result| {
-                Trace::load(*workspaces, result.trace).ok()?.load_written_files(*workspaces).ok()
-            });
+            let trees = self
+                .results
+                .iter()
+                .chain(latest.first())
+                .filter_map(|result| {
+                    Trace::load(*workspaces, result.trace)
+                        .ok()?
+                        .load_written_files(*workspaces)
+                        .ok()
+                });
             let entries = trees.flat_map(Tree::into_entries);
-            entries.filter_map(|it| it.content().map(|it| (it.hash, it.clone()))).collect()
+            entries
+                .filter_map(|it| it.content().map(|it| (it.hash, it.clone())))
+                .collect()
         })
     }
 }
@@ -537,7 +681,10 @@ pub fn not_cacheable(task: &Task, trace: &Trace) -> Option<String> {
     if let Some(doubt) = trace.doubts.first() {
         return Some(doubt.to_string());
     }
-    let allows_network = task.cache.as_ref().is_some_and(|policy| policy.allows_network());
+    let allows_network = task
+        .cache
+        .as_ref()
+        .is_some_and(|policy| policy.allows_network());
     let address = trace.connections.first().filter(|_| !allows_network)?;
     Some(format!(
         "the step used the network ({address}); set `cache: {{network: ignore}}` or a `ttl` to \

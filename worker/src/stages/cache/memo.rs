@@ -93,7 +93,10 @@ impl Memos {
     }
 
     pub(super) fn now(&self) -> Moment {
-        Moment { time: Instant::now(), host_changes: self.host_changes.load(Ordering::SeqCst) }
+        Moment {
+            time: Instant::now(),
+            host_changes: self.host_changes.load(Ordering::SeqCst),
+        }
     }
 
     pub(super) fn of(&self, start: &StartTrial) -> (Arc<RunMemo>, Arc<StepMemo>) {

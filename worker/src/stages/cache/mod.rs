@@ -76,7 +76,12 @@ impl Workspaces {
         if let Some(salt) = self.cache.salt.get() {
             return Ok(*salt);
         }
-        let shared = self.remote.as_ref().map(|remote| remote.cache_salt()).transpose()?.flatten();
+        let shared = self
+            .remote
+            .as_ref()
+            .map(|remote| remote.cache_salt())
+            .transpose()?
+            .flatten();
         let salt = shared.map_or_else(|| ResultCache::next_to(&self.blobs).salt(), Ok)?;
         Ok(*self.cache.salt.get_or_init(|| salt))
     }
@@ -84,7 +89,9 @@ impl Workspaces {
     /// Call it with the worker's own rights, and the result with those of the task user.
     fn file_hashes(&self) -> &FileHashes {
         let directory = || FileHashes::directory_next_to(&self.blobs);
-        self.cache.hashes.get_or_init(|| FileHashes::loaded_from(&directory()))
+        self.cache
+            .hashes
+            .get_or_init(|| FileHashes::loaded_from(&directory()))
     }
 
     fn logs(&self) -> Option<&LogStore> {
@@ -93,10 +100,16 @@ impl Workspaces {
 
     /// The canonical directories of this worker. What a step finds in them belongs to one attempt.
     fn private_dirs(&self) -> Vec<PathBuf> {
-        let Some(own) = self.directory.parent() else { return Vec::new() };
+        let Some(own) = self.directory.parent() else {
+            return Vec::new();
+        };
         let own = canonical(own);
         if self.remote.is_none() {
-            let python = self.cache.executor.get().and_then(|it| it.shared_python.clone());
+            let python = self
+                .cache
+                .executor
+                .get()
+                .and_then(|it| it.shared_python.clone());
             return std::iter::once(own).chain(python).collect();
         }
         // A daemon's directory also holds the home of the task user.
@@ -110,7 +123,9 @@ fn canonical(path: &Path) -> PathBuf {
 
 /// Adds an output in its place. Returns false if the outcome has no room for it.
 fn insert_output(outcome: &mut Outcome, output: OutputValue) -> bool {
-    let index = outcome.outputs.partition_point(|other| other.key < output.key);
+    let index = outcome
+        .outputs
+        .partition_point(|other| other.key < output.key);
     outcome.outputs.insert(index, output);
     let fits = outcome.bytes() <= OUTCOME_BYTES_MAX;
     if !fits {

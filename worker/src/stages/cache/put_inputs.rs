@@ -24,8 +24,15 @@ impl Trial<'_> {
         writes: &[Write],
     ) -> Vec<Input> {
         let view = StepView::of(self, None);
-        let paths = self.unknown_matches(patterns, &view, &[inputs], writes).into_iter();
-        let observe = |path| Some(Input { observed: Observation::State(view.state(&path)?), path });
+        let paths = self
+            .unknown_matches(patterns, &view, &[inputs], writes)
+            .into_iter();
+        let observe = |path| {
+            Some(Input {
+                observed: Observation::State(view.state(&path)?),
+                path,
+            })
+        };
         paths.filter_map(observe).collect()
     }
 
@@ -37,7 +44,9 @@ impl Trial<'_> {
         writes: &[Write],
     ) -> impl Iterator<Item = Change> + use<> {
         let patterns = self.start.task.catalog.put.iter().map(String::as_str);
-        self.unknown_matches(patterns, view, inputs, writes).into_iter().map(Change::Added)
+        self.unknown_matches(patterns, view, inputs, writes)
+            .into_iter()
+            .map(Change::Added)
     }
 
     /// The directory of the step, as traces name it.
@@ -74,7 +83,13 @@ impl Trial<'_> {
         for pattern in patterns.filter_map(|text| PathPattern::new(text).ok()) {
             let directory = self.traced_directory();
             let traced = |path: &Path| {
-                TracedPath::new(directory.as_path().join(path).components().collect::<PathBuf>())
+                TracedPath::new(
+                    directory
+                        .as_path()
+                        .join(path)
+                        .components()
+                        .collect::<PathBuf>(),
+                )
             };
             let base = traced(Path::new(pattern.base()));
             if matches!(written(&base), Some(FileState::File { .. })) {
@@ -89,7 +104,9 @@ impl Trial<'_> {
 
             // If the search fails, so does `put`.
             let on_disk = self.project.join(directory.as_path());
-            let matches = Matches::new(&pattern, &on_disk, false).into_iter().flatten();
+            let matches = Matches::new(&pattern, &on_disk, false)
+                .into_iter()
+                .flatten();
             for found in matches.map_while(Result::ok) {
                 let path = traced(&found.path);
                 let is_hidden = view.predicted.is_some_and(|it| it.state(&path).is_some());

@@ -58,14 +58,27 @@ impl Workspaces {
     /// Finds out what a traced attempt has read and written. Call it before anything changes its
     /// directory.
     pub fn observe(&self, outcome: &Outcome, ended: &EndedTrial) -> Option<Recording> {
-        let attempt = ended.task.is_traced().then(|| self.attempts.get(outcome.fence))??;
-        let project = canonical(ended.workspace.as_ref().map_or(&*self.root, Workspace::path));
+        let attempt = ended
+            .task
+            .is_traced()
+            .then(|| self.attempts.get(outcome.fence))??;
+        let project = canonical(
+            ended
+                .workspace
+                .as_ref()
+                .map_or(&*self.root, Workspace::path),
+        );
         let miss = lock(&attempt.cache_miss).take();
         let observed = match Trial::new(self, &attempt.start, &project) {
             Ok(trial) => trial.observe(outcome, ended, miss.as_ref()),
             Err(error) => not_traced(error.to_string()),
         };
-        Some(Recording { attempt, project, miss, observed })
+        Some(Recording {
+            attempt,
+            project,
+            miss,
+            observed,
+        })
     }
 
     /// Adds its trace and its cache status to the outcome of a published attempt. A failure to
@@ -77,10 +90,20 @@ impl Workspaces {
         ended: &EndedTrial,
         is_awaited: &AtomicBool,
     ) {
-        let Recording { attempt, project, miss, observed } = recording;
+        let Recording {
+            attempt,
+            project,
+            miss,
+            observed,
+        } = recording;
         let recorded = Trial::new(self, &attempt.start, &project).and_then(|trial| {
             let masks = ended.masks.as_deref();
-            let recorder = Recorder { trial: &trial, attempt: &attempt, masks, is_awaited };
+            let recorder = Recorder {
+                trial: &trial,
+                attempt: &attempt,
+                masks,
+                is_awaited,
+            };
             recorder.record(observed, miss.as_ref(), outcome)
         });
         self.file_hashes().save();
@@ -94,7 +117,12 @@ impl Workspaces {
         }
         let display = |text: &String| -> String {
             let masked = ended.masks.as_ref().map(|masks| masks.mask_str(text));
-            masked.as_ref().unwrap_or(text).chars().take(REASON_CHARS_MAX).collect()
+            masked
+                .as_ref()
+                .unwrap_or(text)
+                .chars()
+                .take(REASON_CHARS_MAX)
+                .collect()
         };
         let Miss { since, reasons, .. } = miss.unwrap_or_default();
         let status = |count: usize| CacheStatus::Miss {
@@ -111,7 +139,12 @@ impl Workspaces {
 impl Trial<'_> {
     fn observe(&self, outcome: &Outcome, ended: &EndedTrial, miss: Option<&Miss>) -> Observed {
         let (workspaces, task) = (self.workspaces, &*self.start.task);
-        let mut observed = if workspaces.cache.executor.get().is_some_and(|it| it.has_terminal) {
+        let mut observed = if workspaces
+            .cache
+            .executor
+            .get()
+            .is_some_and(|it| it.has_terminal)
+        {
             not_traced("it ran on a terminal")
         } else if task.environment.executor.is_some() {
             not_traced("an executor plugin started it")
@@ -126,8 +159,11 @@ impl Trial<'_> {
             }
             // A fresh directory is nested, and has the inputs from outside the project around it.
             let is_top = |dir: &&Path| private.iter().any(|own| dir.parent() == Some(own));
-            let fresh_directory =
-                self.project.ancestors().find(is_top).filter(|_| self.is_in_place());
+            let fresh_directory = self
+                .project
+                .ancestors()
+                .find(is_top)
+                .filter(|_| self.is_in_place());
             let layout = Layout {
                 fresh_directory: fresh_directory.map(Path::to_owned),
                 project: self.project.to_owned(),
@@ -144,7 +180,11 @@ impl Trial<'_> {
         let requested = outcome.outputs.iter();
         let requested = requested.filter_map(|it| OutputKind::FileRequest.name_in(&it.key));
         let patterns = task.catalog.put.iter().map(String::as_str).chain(requested);
-        if !observed.doubts.iter().any(|doubt| matches!(doubt, Doubt::NotTraced(_))) {
+        if !observed
+            .doubts
+            .iter()
+            .any(|doubt| matches!(doubt, Doubt::NotTraced(_)))
+        {
             let put = self.put_inputs(patterns, &observed.inputs, &observed.writes);
             observed.inputs.extend(put);
         }
@@ -153,16 +193,18 @@ impl Trial<'_> {
     }
 
     fn observe_container(&self, before: Option<&Result<MountedFiles, String>>) -> Observed {
-        let Some(before) = before else { return not_traced("it ran in a container") };
+        let Some(before) = before else {
+            return not_traced("it ran in a container");
+        };
         let after = MountedFiles::scan(self).map_err(|error| error.to_string());
         match (before, &after) {
             (Ok(before), Ok(after)) => {
                 let previous = self.latest(&self.start.name.path).ok().flatten();
                 before.observe(after, previous.as_ref().map(|(_, trace)| trace))
             }
-            (Err(reason), _) | (_, Err(reason)) => {
-                not_traced(format!("cannot list the directory of its container: {reason}"))
-            }
+            (Err(reason), _) | (_, Err(reason)) => not_traced(format!(
+                "cannot list the directory of its container: {reason}"
+            )),
         }
     }
 }
@@ -189,11 +231,29 @@ impl Recorder<'_> {
         let selected = trial.select(&selector, &outcome.outputs)?;
         let results_entry = fixed.results_entry(&selected);
 
-        let Observed { inputs, writes, connections, doubts, called, started_at, .. } = observed;
+        let Observed {
+            inputs,
+            writes,
+            connections,
+            doubts,
+            called,
+            started_at,
+            ..
+        } = observed;
         let key = fixed.with(selected);
-        let mut trace = Trace { key, inputs, writes, connections, doubts, ..Trace::default() };
+        let mut trace = Trace {
+            key,
+            inputs,
+            writes,
+            connections,
+            doubts,
+            ..Trace::default()
+        };
         let types = trial.output_types(&outcome.outputs);
-        trace.key.parts.extend(types.filter_map(|(part, hash)| Some((part, hash?))));
+        trace
+            .key
+            .parts
+            .extend(types.filter_map(|(part, hash)| Some((part, hash?))));
         let (secret_files, last_shared) = (SecretFiles::new(trial, self.masks), self.last_shared());
         self.protect_secrets(&mut trace, &secret_files, &last_shared);
         trace.code = self.code(&trace.inputs, called);
@@ -222,14 +282,23 @@ impl Recorder<'_> {
         }
         match trial.store_inputs(&mut writer, &trace.inputs, &secret_files) {
             Ok(root) => trace.input_files = root,
-            Err(error) => warn!("{}", error_text("cannot store the inputs of a step", &error)),
+            Err(error) => warn!(
+                "{}",
+                error_text("cannot store the inputs of a step", &error)
+            ),
         }
         if has_succeeded {
             let logs = workspaces.logs().zip(outcome.log.as_ref());
-            let log = logs.map(|(logs, range)| log::capture(logs, range)).transpose()?;
+            let log = logs
+                .map(|(logs, range)| log::capture(logs, range))
+                .transpose()?;
             let log = log.map(|bytes| put_bytes(&mut writer, bytes)).transpose()?;
             let returns = task.returns.iter().map(|it| it.name.to_string()).collect();
-            trace.result = Some(TracedResult { outputs: outcome.outputs.clone(), returns, log });
+            trace.result = Some(TracedResult {
+                outputs: outcome.outputs.clone(),
+                returns,
+                log,
+            });
         }
         let blob = put_bytes(&mut writer, trace.to_bytes())?;
         workspaces.upload(&writer.commit()?, self.is_awaited)?;
@@ -249,7 +318,10 @@ impl Recorder<'_> {
             started_at: started_at.map_or(outcome.started_at, |it| it.min(outcome.started_at)),
             selectors: fixed.selectors_entry,
         };
-        let entry = CacheEntry { results: vec![result], selectors: Vec::new() };
+        let entry = CacheEntry {
+            results: vec![result],
+            selectors: Vec::new(),
+        };
         let mut entries = vec![(trial.history_entry(&name.path), entry.clone())];
         // The entry for all items says which inputs they share.
         let any_item = wildcard_path(&name.path);
@@ -260,7 +332,10 @@ impl Recorder<'_> {
         if is_cacheable && not_stored.is_none() {
             entries.push((results_entry, entry));
             if !trial.selectors(&fixed)?.contains(&selector) {
-                let entry = CacheEntry { results: Vec::new(), selectors: vec![selector] };
+                let entry = CacheEntry {
+                    results: Vec::new(),
+                    selectors: vec![selector],
+                };
                 entries.push((fixed.selectors_entry, entry));
             }
         }
@@ -270,7 +345,9 @@ impl Recorder<'_> {
         };
         // The next item must see a new selector.
         *lock(&trial.step.selectors) = None;
-        Ok(not_stored.or(added.err().map(|it| error_text("cannot write the cache entry", &it))))
+        Ok(not_stored.or(added
+            .err()
+            .map(|it| error_text("cannot write the cache entry", &it))))
     }
 
     fn code(&self, inputs: &[Input], called: BTreeSet<String>) -> TracedCode {
@@ -279,9 +356,14 @@ impl Recorder<'_> {
             Function::Process(TaskCommand::Python(function)) => function.module_and_name(),
             _ => None,
         };
-        let entry = EntryPoints { function: function.map(|(_, name)| name.to_owned()), called };
+        let entry = EntryPoints {
+            function: function.map(|(_, name)| name.to_owned()),
+            called,
+        };
         let mut installations = Installations::new(trial.project);
-        TracedCode::of(entry, inputs, &StepView::of(trial, None), |it| installations.contains(it))
+        TracedCode::of(entry, inputs, &StepView::of(trial, None), |it| {
+            installations.contains(it)
+        })
     }
 
     /// Leaves no secret in a trace, and no hash from which one could be guessed.
@@ -293,7 +375,11 @@ impl Recorder<'_> {
         for Write { path, state, .. } in &mut trace.writes {
             files.protect(path, state, true);
         }
-        for input in trace.inputs.iter_mut().filter(|it| checked.0.binary_search(it).is_err()) {
+        for input in trace
+            .inputs
+            .iter_mut()
+            .filter(|it| checked.0.binary_search(it).is_err())
+        {
             if let Observation::State(state) = &mut input.observed {
                 files.protect(&input.path, state, false);
             }
@@ -328,7 +414,9 @@ impl Recorder<'_> {
         let is_invented =
             |path: &Path| is_secret(path) && !path.ancestors().find(exists).is_some_and(is_secret);
         let count = trace.inputs.len();
-        trace.inputs.retain(|input| !is_invented(input.path.as_path()));
+        trace
+            .inputs
+            .retain(|input| !is_invented(input.path.as_path()));
         if trace.inputs.len() < count {
             trace.doubts = not_traced("it looked for a file whose name has a secret").doubts;
         }
@@ -358,12 +446,16 @@ impl Recorder<'_> {
         let given = ["workspaces", "scratch", "inputs"];
         directories.extend(given.map(|name| workspaces.directory.with_file_name(name)));
         let names_directory = |value: &Value| {
-            let mut names = directories.iter().filter_map(|directory| directory.to_str());
+            let mut names = directories
+                .iter()
+                .filter_map(|directory| directory.to_str());
             names.any(|name| value.raw_json().contains(name))
         };
         let reader = workspaces.value_reader(self.trial.start);
         for OutputValue { key, value, .. } in outputs {
-            let Some(name) = OutputKind::Parameter.name_in(key) else { continue };
+            let Some(name) = OutputKind::Parameter.name_in(key) else {
+                continue;
+            };
             workspaces.prefetch(&large_value::references_in(value))?;
             if reader.any_part(value, names_directory)? {
                 return Ok(Some(format!(
@@ -380,7 +472,10 @@ impl Recorder<'_> {
         let trial = self.trial;
         let known = lock(&trial.step.shared_inputs).clone();
         known.unwrap_or_else(|| {
-            let latest = trial.latest(&wildcard_path(&trial.start.name.path)).ok().flatten();
+            let latest = trial
+                .latest(&wildcard_path(&trial.start.name.path))
+                .ok()
+                .flatten();
             let shared = latest.and_then(|(_, it)| it.load_shared_inputs(trial.workspaces).ok());
             Arc::new(shared.unwrap_or_default())
         })
@@ -422,5 +517,9 @@ fn put_bytes(writer: &mut OutputWriter<'_>, bytes: Vec<u8>) -> Result<Digest, Er
 
 fn not_traced(reason: impl Into<String>) -> Observed {
     let doubts = vec![Doubt::NotTraced(reason.into())];
-    Observed { doubts, saw_all_values: true, ..Observed::default() }
+    Observed {
+        doubts,
+        saw_all_values: true,
+        ..Observed::default()
+    }
 }

@@ -32,8 +32,14 @@ fn worker(dir: &TempDir, variables: &[(&str, &str)]) -> Workspaces {
         &state.join("live/run/workspaces"),
         &state.join("catalog"),
     );
-    let inherited = variables.iter().map(|(name, value)| (name.into(), value.into())).collect();
-    workspaces.cache.executor.get_or_init(|| ExecutorLink { inherited, ..Default::default() });
+    let inherited = variables
+        .iter()
+        .map(|(name, value)| (name.into(), value.into()))
+        .collect();
+    workspaces.cache.executor.get_or_init(|| ExecutorLink {
+        inherited,
+        ..Default::default()
+    });
     workspaces
 }
 
@@ -46,15 +52,20 @@ fn cached(edit: impl FnOnce(&mut Task)) -> StartTrial {
 }
 
 fn values(values: &[(&str, &str)]) -> ValueView {
-    values.iter().fold(ValueView::default(), |view, (name, json)| {
-        view.with(&(*name).into(), 0, Value::from_raw_json(*json))
-    })
+    values
+        .iter()
+        .fold(ValueView::default(), |view, (name, json)| {
+            view.with(&(*name).into(), 0, Value::from_raw_json(*json))
+        })
 }
 
 fn key(workspaces: &Workspaces, start: &StartTrial, observed: &Observed) -> StepKey {
     let trial = Trial::new(workspaces, start, &workspaces.root).unwrap();
     let selector = trial.selector(&workspaces.attempts.register(start), observed);
-    trial.fixed_key().unwrap().with(trial.select(&selector, &[]).unwrap())
+    trial
+        .fixed_key()
+        .unwrap()
+        .with(trial.select(&selector, &[]).unwrap())
 }
 
 fn differences(a: &StepKey, b: &StepKey) -> Vec<String> {
@@ -63,7 +74,12 @@ fn differences(a: &StepKey, b: &StepKey) -> Vec<String> {
 
 #[test]
 fn a_star_matches_any_text() {
-    for (pattern, name) in [("A", "A"), ("A*", "A"), ("*_ID", "RUN_ID"), ("A*B*C", "AxBBC")] {
+    for (pattern, name) in [
+        ("A", "A"),
+        ("A*", "A"),
+        ("*_ID", "RUN_ID"),
+        ("A*B*C", "AxBBC"),
+    ] {
         assert!(matches(pattern, name), "{pattern} {name}");
     }
     for (pattern, name) in [("A", "AB"), ("A*A", "A"), ("A*B*C", "AC"), ("*_ID", "ID")] {
@@ -84,8 +100,18 @@ fn a_key_has_the_definition_and_not_the_policy() {
     assert_eq!(key(&workspaces, &renamed, &nothing), plain);
 
     let edited = cached(|task| task.environment.env = vec![("MODE".into(), "fast".into())]);
-    let edited = key(&workspaces, &StartTrial { project: "other".into(), ..edited }, &nothing);
-    assert_eq!(differences(&plain, &edited), ["the project", "the step's `env.MODE`"]);
+    let edited = key(
+        &workspaces,
+        &StartTrial {
+            project: "other".into(),
+            ..edited
+        },
+        &nothing,
+    );
+    assert_eq!(
+        differences(&plain, &edited),
+        ["the project", "the step's `env.MODE`"]
+    );
 }
 
 #[test]
@@ -94,7 +120,10 @@ fn the_results_of_a_call_are_matched_by_position() {
     let workspaces = worker(&dir, &[]);
     let start = |conversion, names: [&str; 2]| {
         cached(|task| {
-            let function = PythonFunction { conversion, ..PythonFunction::default() };
+            let function = PythonFunction {
+                conversion,
+                ..PythonFunction::default()
+            };
             task.function = Function::Process(TaskCommand::Python(function));
             task.returns = names.map(Return::named).into();
         })
@@ -104,7 +133,10 @@ fn the_results_of_a_call_are_matched_by_position() {
             .map(|names| key(&workspaces, &start(conversion, names), &Observed::default()));
         a == b
     };
-    assert_eq!([ValueConversion::None, ValueConversion::Text].map(is_same), [true, false]);
+    assert_eq!(
+        [ValueConversion::None, ValueConversion::Text].map(is_same),
+        [true, false]
+    );
 
     let outputs = |values: [(&str, &str); 2]| {
         Vec::from(values.map(|(name, text)| OutputValue {
@@ -113,28 +145,50 @@ fn the_results_of_a_call_are_matched_by_position() {
             source: OutputSource::File,
         }))
     };
-    let (stored, returns) =
-        (outputs([("a", "first"), ("b", "second")]), vec!["a".into(), "b".into()]);
+    let (stored, returns) = (
+        outputs([("a", "first"), ("b", "second")]),
+        vec!["a".into(), "b".into()],
+    );
     let trace = Trace {
-        result: Some(TracedResult { outputs: stored, returns, log: None }),
+        result: Some(TracedResult {
+            outputs: stored,
+            returns,
+            log: None,
+        }),
         ..Trace::default()
     };
     let renamed = lookup::with_return_names(trace, &start(ValueConversion::None, ["z", "a"]).task);
-    assert_eq!(lookup::outputs_of(&renamed), outputs([("a", "second"), ("z", "first")]));
+    assert_eq!(
+        lookup::outputs_of(&renamed),
+        outputs([("a", "second"), ("z", "first")])
+    );
 }
 
 #[test]
 fn variables_count_unless_they_are_noise_or_ignored() {
     let dir = TempDir::new().unwrap();
     let ignored_variables = vec!["CI_*".to_owned()];
-    let start =
-        cached(|it| it.cache = Some(CachePolicy { ignored_variables, ..Default::default() }));
+    let start = cached(|it| {
+        it.cache = Some(CachePolicy {
+            ignored_variables,
+            ..Default::default()
+        })
+    });
     let key_with = |value| {
         let variables = ["STAGE", "CI_JOB", "SSH_TTY", "PWD"].map(|name| (name, value));
         key(&worker(&dir, &variables), &start, &Observed::default())
     };
-    assert_eq!(differences(&key_with("a"), &key_with("b")), ["variable STAGE"]);
-    assert!(!key_with("a").parts.values().any(|hash| *hash == Digest::of(b"a")), "it is salted");
+    assert_eq!(
+        differences(&key_with("a"), &key_with("b")),
+        ["variable STAGE"]
+    );
+    assert!(
+        !key_with("a")
+            .parts
+            .values()
+            .any(|hash| *hash == Digest::of(b"a")),
+        "it is salted"
+    );
 }
 
 #[test]
@@ -144,18 +198,37 @@ fn a_function_is_keyed_on_the_values_that_it_asks_for() {
     let function = Function::Process(TaskCommand::Python(PythonFunction::default()));
     let start = cached(|task| task.function = function);
     let changes = |observed: &Observed| {
-        let [a, b] =
-            [&[("x", "1"), ("y", "1")][..], &[("x", "1"), ("y", "2"), ("z", "3")]].map(|it| {
-                let scope = Scope { overlay: values(it), base: None };
-                key(&workspaces, &StartTrial { scope, ..start.clone() }, observed)
-            });
+        let [a, b] = [
+            &[("x", "1"), ("y", "1")][..],
+            &[("x", "1"), ("y", "2"), ("z", "3")],
+        ]
+        .map(|it| {
+            let scope = Scope {
+                overlay: values(it),
+                base: None,
+            };
+            key(
+                &workspaces,
+                &StartTrial {
+                    scope,
+                    ..start.clone()
+                },
+                observed,
+            )
+        });
         differences(&a, &b)
     };
-    let asks_for = |name: &str| Observed { values: [name.to_owned()].into(), ..Default::default() };
+    let asks_for = |name: &str| Observed {
+        values: [name.to_owned()].into(),
+        ..Default::default()
+    };
     assert_eq!(changes(&asks_for("x")), [""; 0]);
     assert_eq!(changes(&asks_for("z")), ["parameter z"]);
     let private_reads = vec!["/worker/tasks/7/parameters/1.json".into()];
-    let all = changes(&Observed { private_reads, ..Default::default() });
+    let all = changes(&Observed {
+        private_reads,
+        ..Default::default()
+    });
     assert_eq!(all, ["parameter y", "the set of parameters", "parameter z"]);
 }
 
@@ -166,33 +239,56 @@ fn an_item_is_keyed_on_its_list_only_if_it_reads_it() {
     let changes = |observed: &Observed| {
         let [a, b] = [(0, "[5]"), (1, "[4, 5]")].map(|(index, list)| {
             let mut start = cached(|_| ());
-            let map = Scope { overlay: values(&[("all", list)]), base: None };
-            let item = Scope { overlay: values(&[("one", "5")]), base: Some(map.into()) };
+            let map = Scope {
+                overlay: values(&[("all", list)]),
+                base: None,
+            };
+            let item = Scope {
+                overlay: values(&[("one", "5")]),
+                base: Some(map.into()),
+            };
             start.scope.base = Some(item.into());
             start.name.indices = [index].into();
-            start.name.maps =
-                [MapNames { lists: vec!["all".into()], items: vec!["one".into()] }].into();
+            start.name.maps = [MapNames {
+                lists: vec!["all".into()],
+                items: vec!["one".into()],
+            }]
+            .into();
             key(&workspaces, &start, observed)
         });
         differences(&a, &b)
     };
     assert_eq!(changes(&Observed::default()), [""; 0]);
     let private_reads = vec!["/worker/tasks/7/parameters/1.lists.json".into()];
-    assert_eq!(changes(&Observed { private_reads, ..Default::default() }), ["parameter all"]);
+    assert_eq!(
+        changes(&Observed {
+            private_reads,
+            ..Default::default()
+        }),
+        ["parameter all"]
+    );
 }
 
 #[test]
 fn shared_inputs_shrink_to_what_attempts_have_in_common() {
     let inputs = |names: &str| -> Vec<Input> {
         let observed = Observation::State(FileState::Absent);
-        let input =
-            |name| Input { path: TracedPath::new(format!("/{name}")), observed: observed.clone() };
+        let input = |name| Input {
+            path: TracedPath::new(format!("/{name}")),
+            observed: observed.clone(),
+        };
         names.chars().map(input).collect()
     };
     let last = SharedInputs(inputs("abcx"));
-    assert_eq!(share(inputs("abcy"), &last), (SharedInputs(inputs("abc")), inputs("y")));
+    assert_eq!(
+        share(inputs("abcy"), &last),
+        (SharedInputs(inputs("abc")), inputs("y"))
+    );
     assert_eq!(share(inputs("abcxy"), &last), (last.clone(), inputs("y")));
-    assert_eq!(share(inputs("ayz"), &last), (SharedInputs(inputs("ayz")), Vec::new()));
+    assert_eq!(
+        share(inputs("ayz"), &last),
+        (SharedInputs(inputs("ayz")), Vec::new())
+    );
 }
 
 #[test]
@@ -204,14 +300,27 @@ fn a_container_depends_on_all_files_except_those_that_it_created() {
     let run = |(name, text), previous: Option<&Trace>| {
         let before = MountedFiles::scan(&trial).unwrap();
         write(name, text);
-        let Observed { inputs, writes, doubts, .. } =
-            before.observe(&MountedFiles::scan(&trial).unwrap(), previous);
-        Trace { inputs, writes, doubts, ..Trace::default() }
+        let Observed {
+            inputs,
+            writes,
+            doubts,
+            ..
+        } = before.observe(&MountedFiles::scan(&trial).unwrap(), previous);
+        Trace {
+            inputs,
+            writes,
+            doubts,
+            ..Trace::default()
+        }
     };
     let changes = |trace: &Trace| {
         let comparison =
             dagmar_storage::trace::Comparison::of(&trace.inputs, &StepView::of(&trial, None), None);
-        comparison.changes.iter().map(ToString::to_string).collect::<Vec<_>>()
+        comparison
+            .changes
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
     };
     write("in", "1");
     let first = run(("out", "1"), None);
@@ -220,7 +329,10 @@ fn a_container_depends_on_all_files_except_those_that_it_created() {
     write("new", "");
     assert_eq!(changes(&first), ["new was added", "in changed"]);
     let second = run(("out", "22"), Some(&first));
-    assert_eq!((&second.doubts[..], changes(&second)), (&[][..], Vec::new()));
+    assert_eq!(
+        (&second.doubts[..], changes(&second)),
+        (&[][..], Vec::new())
+    );
     let third = run(("in", "333"), Some(&second));
     assert_eq!(third.doubts, [Doubt::ModifiedInput(TracedPath::new("in"))]);
 }
@@ -231,16 +343,32 @@ fn a_dry_run_sees_the_writes_of_predicted_hits() {
     let (workspaces, start) = (worker(&dir, &[]), cached(|_| ()));
     let trial = Trial::new(&workspaces, &start, dir.path()).unwrap();
     fs::create_dir(dir.path().join("d")).unwrap();
-    ["d/kept", "d/old"].iter().for_each(|name| fs::write(dir.path().join(name), "").unwrap());
-    let file = FileState::File { hash: Digest::of(b"x"), size: 1, is_executable: false };
-    let write = |path: &str, state| Write { path: TracedPath::new(path), state, mode: 0o644 };
+    ["d/kept", "d/old"]
+        .iter()
+        .for_each(|name| fs::write(dir.path().join(name), "").unwrap());
+    let file = FileState::File {
+        hash: Digest::of(b"x"),
+        size: 1,
+        is_executable: false,
+    };
+    let write = |path: &str, state| Write {
+        path: TracedPath::new(path),
+        state,
+        mode: 0o644,
+    };
     let mut predicted = PredictedFiles::default();
-    predicted.apply(&[write("d/new/x", file.clone()), write("d/old", FileState::Absent)]);
+    predicted.apply(&[
+        write("d/new/x", file.clone()),
+        write("d/old", FileState::Absent),
+    ]);
 
     let view = StepView::of(&trial, Some(&predicted));
     assert_eq!(view.state(&TracedPath::new("d/new/x")), Some(file));
     let names = view.list(&TracedPath::new("d")).unwrap();
-    let names: Vec<_> = names.iter().map(|it| (it.as_bytes(), it.is_directory())).collect();
+    let names: Vec<_> = names
+        .iter()
+        .map(|it| (it.as_bytes(), it.is_directory()))
+        .collect();
     assert_eq!(names, [(&b"kept"[..], false), (b"new", true)]);
 }
 
@@ -252,7 +380,12 @@ fn a_long_log_is_replayed_without_its_middle() {
     logs.start(Fence(1));
     logs.append(
         Fence(1),
-        LogText { stream: LogStream::Stderr, at: None, omitted_bytes: 0, bytes: &text },
+        LogText {
+            stream: LogStream::Stderr,
+            at: None,
+            omitted_bytes: 0,
+            bytes: &text,
+        },
     );
     let range = logs.finish(Fence(1), 0, false).location.unwrap();
     logs.flush_sealed();

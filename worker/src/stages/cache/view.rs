@@ -30,8 +30,15 @@ pub struct PredictedFiles {
 
 impl<'a> StepView<'a> {
     pub fn of(trial: &'a Trial<'a>, predicted: Option<&'a PredictedFiles>) -> Self {
-        let files = LiveFiles { project: trial.project, hashes: trial.workspaces.file_hashes() };
-        StepView { trial, files, predicted }
+        let files = LiveFiles {
+            project: trial.project,
+            hashes: trial.workspaces.file_hashes(),
+        };
+        StepView {
+            trial,
+            files,
+            predicted,
+        }
     }
 }
 
@@ -47,7 +54,11 @@ impl FileView for StepView<'_> {
         };
         let on_disk = self.files.project.join(path.as_path());
         let is_on_disk = !predicted.is_copy && on_disk.is_dir();
-        let mut names = if is_on_disk { list_directory(&on_disk).ok()? } else { Vec::new() };
+        let mut names = if is_on_disk {
+            list_directory(&on_disk).ok()?
+        } else {
+            Vec::new()
+        };
         names.retain(|name| !predicted.states.contains_key(&path.join(name)));
         for (child, state) in predicted.below(path) {
             if child.as_path().parent() == Some(path.as_path()) && *state != FileState::Absent {
@@ -60,20 +71,30 @@ impl FileView for StepView<'_> {
     }
 
     fn module(&self, path: &TracedPath) -> Option<FileState> {
-        self.trial.workspaces.module_state(self.trial.start, path).or_else(|| self.state(path))
+        self.trial
+            .workspaces
+            .module_state(self.trial.start, path)
+            .or_else(|| self.state(path))
     }
 
     fn source(&self, path: &TracedPath, hash: Digest) -> Option<Vec<u8>> {
         let on_disk = run_as::impersonate(|| self.files.source(path, hash));
         let submitted = || stored_source(self.trial.workspaces, self.trial.snapshot(), path);
-        on_disk.filter(|source| Digest::of(source) == hash).or_else(submitted)
+        on_disk
+            .filter(|source| Digest::of(source) == hash)
+            .or_else(submitted)
     }
 }
 
 impl PredictedFiles {
     pub fn copy_of(project: &Tree) -> Self {
-        let mut files = PredictedFiles { states: BTreeMap::new(), is_copy: true };
-        files.states.insert(TracedPath::default(), FileState::Directory);
+        let mut files = PredictedFiles {
+            states: BTreeMap::new(),
+            is_copy: true,
+        };
+        files
+            .states
+            .insert(TracedPath::default(), FileState::Directory);
         files.unpack(project, Path::new(""));
         files
     }
@@ -97,7 +118,9 @@ impl PredictedFiles {
 
     pub fn apply(&mut self, writes: &[Write]) {
         // A hit leaves a credential file as it is.
-        let restored = writes.iter().filter(|it| !matches!(it.state, FileState::Credential(_)));
+        let restored = writes
+            .iter()
+            .filter(|it| !matches!(it.state, FileState::Credential(_)));
         for Write { path, state, .. } in restored.filter(|it| it.path.is_in_project()) {
             self.set(path.as_path(), state.clone());
         }
@@ -115,13 +138,17 @@ impl PredictedFiles {
     /// None if the disk decides.
     pub fn state(&self, path: &TracedPath) -> Option<FileState> {
         let is_absent = self.is_copy && path.is_in_project();
-        self.states.get(path).cloned().or(is_absent.then_some(FileState::Absent))
+        self.states
+            .get(path)
+            .cloned()
+            .or(is_absent.then_some(FileState::Absent))
     }
 
     fn set(&mut self, path: &Path, state: FileState) {
         if state != FileState::Absent {
             let parents = path.ancestors().skip(1).map(TracedPath::new);
-            self.states.extend(parents.map(|parent| (parent, FileState::Directory)));
+            self.states
+                .extend(parents.map(|parent| (parent, FileState::Directory)));
         }
         self.states.insert(TracedPath::new(path), state);
     }

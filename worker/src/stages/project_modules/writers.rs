@@ -42,7 +42,14 @@ pub struct Suspects {
 
 impl Writers {
     pub fn begin(&mut self, fence: Fence, step: String, now: Nanos) {
-        self.running.insert(fence, Writer { step, began: now, unobserved_since: None });
+        self.running.insert(
+            fence,
+            Writer {
+                step,
+                began: now,
+                unobserved_since: None,
+            },
+        );
     }
 
     pub fn may_import(&mut self, step: String, now: Nanos) {
@@ -50,12 +57,22 @@ impl Writers {
     }
 
     pub fn may_write(&mut self, fence: Fence, step: String, now: Nanos) {
-        let writer = Writer { step, began: now, unobserved_since: None };
-        self.running.entry(fence).or_insert(writer).unobserved_since.get_or_insert(now);
+        let writer = Writer {
+            step,
+            began: now,
+            unobserved_since: None,
+        };
+        self.running
+            .entry(fence)
+            .or_insert(writer)
+            .unobserved_since
+            .get_or_insert(now);
     }
 
     pub fn end(&mut self, fence: Fence, trace: Option<Digest>, now: Nanos) {
-        let Some(writer) = self.running.remove(&fence) else { return };
+        let Some(writer) = self.running.remove(&fence) else {
+            return;
+        };
         if let Some(trace) = trace {
             self.traced.push_back((writer, now, trace));
             if self.traced.len() > TRACED_MAX
@@ -80,16 +97,29 @@ impl Writers {
             other != step && (end <= first_start || repeats_together(other, step))
         };
         let mut ended = self.untraced.iter().flat_map(|(other, periods)| {
-            periods.iter().filter(move |period| may_precede(other, *period.end()))
+            periods
+                .iter()
+                .filter(move |period| may_precede(other, *period.end()))
         });
-        let has_untraced =
-            self.running.get(&fence).is_some_and(|it| was_unobserved(it, Nanos::MAX))
-                || ended.any(|it| overlaps(*it.start(), *it.end()));
-        let traced = self.traced.iter().filter(|(writer, end, _)| overlaps(writer.began, *end));
+        let has_untraced = self
+            .running
+            .get(&fence)
+            .is_some_and(|it| was_unobserved(it, Nanos::MAX))
+            || ended.any(|it| overlaps(*it.start(), *it.end()));
+        let traced = self
+            .traced
+            .iter()
+            .filter(|(writer, end, _)| overlaps(writer.began, *end));
         let traced = traced.map(|(writer, end, trace)| {
-            (*trace, may_precede(&writer.step, *end) && was_unobserved(writer, *end))
+            (
+                *trace,
+                may_precede(&writer.step, *end) && was_unobserved(writer, *end),
+            )
         });
-        Suspects { has_untraced, traced: traced.collect() }
+        Suspects {
+            has_untraced,
+            traced: traced.collect(),
+        }
     }
 
     fn add_period(&mut self, step: String, period: Period) {
@@ -110,7 +140,10 @@ impl Writers {
 
 /// Whether two steps are in the same map or loop, where they take turns.
 fn repeats_together(first: &str, second: &str) -> bool {
-    first.split_once('*').zip(second.split_once('*')).is_some_and(|(a, b)| a.0 == b.0)
+    first
+        .split_once('*')
+        .zip(second.split_once('*'))
+        .is_some_and(|(a, b)| a.0 == b.0)
 }
 
 #[cfg(test)]
@@ -154,8 +187,20 @@ mod tests {
         writers.may_write(Fence(1), "make".into(), 10);
         writers.end(Fence(1), Some(trace), 20);
         let at = |time| writers.during(time..=time, Fence(2), "use");
-        assert_eq!(at(7), Suspects { has_untraced: false, traced: vec![(trace, false)] });
-        assert_eq!(at(15), Suspects { has_untraced: false, traced: vec![(trace, true)] });
+        assert_eq!(
+            at(7),
+            Suspects {
+                has_untraced: false,
+                traced: vec![(trace, false)]
+            }
+        );
+        assert_eq!(
+            at(15),
+            Suspects {
+                has_untraced: false,
+                traced: vec![(trace, true)]
+            }
+        );
         assert_eq!(at(21), Suspects::default());
     }
 

@@ -9,7 +9,10 @@ fn a_project_is_copied_ahead_for_the_next_trial() {
     let remote = MemoryStore::default();
     let code = project(&remote);
     let mut fixture = Fixture::isolated(&remote);
-    let start = StartTrial { code_snapshot: Some(code), ..testing::start(1, "true") };
+    let start = StartTrial {
+        code_snapshot: Some(code),
+        ..testing::start(1, "true")
+    };
     let _first = fixture.prepare(start).unwrap().unwrap();
     let pooled = loop {
         match fixture.stages.workspaces.copy_pool.take(code) {
@@ -22,23 +25,49 @@ fn a_project_is_copied_ahead_for_the_next_trial() {
 
 /// Ends a trial that has added a file, and returns how many copies then wait for a trial.
 fn pooled_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
-    let _entered = Arc::new(StepRights { user: run_as.map(Arc::new), confinement: None }).enter();
+    let _entered = Arc::new(StepRights {
+        user: run_as.map(Arc::new),
+        confinement: None,
+    })
+    .enter();
     let (remote, directory) = (MemoryStore::default(), TempDir::new().unwrap());
-    let start = StartTrial { code_snapshot: Some(project(&remote)), ..testing::start(1, "true") };
+    let start = StartTrial {
+        code_snapshot: Some(project(&remote)),
+        ..testing::start(1, "true")
+    };
     // No thread is started, so no copy is made ahead.
-    let mut stages =
-        Stages::isolated(directory.path(), Box::new(remote), StorageSettings::single_user())
-            .unwrap();
-    let ((job_queue, _), workspaces) =
-        (stages.unstarted_channels.take().unwrap(), &stages.workspaces);
+    let mut stages = Stages::isolated(
+        directory.path(),
+        Box::new(remote),
+        StorageSettings::single_user(),
+    )
+    .unwrap();
+    let ((job_queue, _), workspaces) = (
+        stages.unstarted_channels.take().unwrap(),
+        &stages.workspaces,
+    );
     let mut workspace = stages.workspace(workspaces.prepare(&start).unwrap().unwrap(), None);
     workspace.is_reusable = true;
     let (path, task) = (workspace.path().to_owned(), start.task.clone());
     fs::write(path.join("a/secret"), "").unwrap();
     let (directory, output) = (path.clone(), directory.path().join("output"));
-    let ended = EndedTrial { task, directory, output, workspace: Some(workspace), masks: None };
+    let ended = EndedTrial {
+        task,
+        directory,
+        output,
+        workspace: Some(workspace),
+        masks: None,
+    };
     let (outcome, is_awaited) = (outcome(start.fence, status), Arc::default());
-    drop(run_job(workspaces, Job::Publish { outcome, ended, is_awaited, lock: None }));
+    drop(run_job(
+        workspaces,
+        Job::Publish {
+            outcome,
+            ended,
+            is_awaited,
+            lock: None,
+        },
+    ));
     run_job(workspaces, job_queue.recv().unwrap());
     assert!(!path.exists());
     for pooled in workspaces.list() {
@@ -51,7 +80,10 @@ fn pooled_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
 #[test]
 fn only_the_copy_of_a_successful_trial_is_reused() {
     assert_eq!(pooled_after(TrialStatus::Succeeded, None), 1);
-    assert_eq!(pooled_after(TrialStatus::Failed(ExitReason::TimeLimit), None), 0);
+    assert_eq!(
+        pooled_after(TrialStatus::Failed(ExitReason::TimeLimit), None),
+        0
+    );
 }
 
 #[test]
@@ -71,7 +103,9 @@ fn an_idle_pool_shrinks_to_two_copies() {
     let copies =
         [1, 2, 3, 4].map(|fence| workspaces.copy_to(code, &workspaces.workspace_of(Fence(fence))));
     let started_at = Instant::now();
-    copies.into_iter().for_each(|copy| workspaces.recycle(copy.unwrap()));
+    copies
+        .into_iter()
+        .for_each(|copy| workspaces.recycle(copy.unwrap()));
     workspaces.remove_surplus(started_at);
     assert_eq!(workspaces.list().len(), 4);
     while let Some(due) = workspaces.copy_pool.next_expiry() {

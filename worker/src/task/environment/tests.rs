@@ -43,7 +43,10 @@ fn drain_kinds(batch: &mut RequestBatch) -> Vec<String> {
 
 fn scope(name: &str, value: i64) -> Scope {
     let value = Value::infer(&value.to_string());
-    Scope { overlay: ValueView::default().with(&Arc::from(name), 0, value), base: None }
+    Scope {
+        overlay: ValueView::default().with(&Arc::from(name), 0, value),
+        base: None,
+    }
 }
 
 #[test]
@@ -51,15 +54,23 @@ fn a_scope_is_sent_once_and_its_file_outlives_its_trials() {
     let directory = TempDir::new().unwrap();
     let mut batch = RequestBatch::default();
     let inherited = ["A", "DAGMAR_RUN", "MAGNUS_PRM_x"].map(|name| (name.into(), "1".into()));
-    let mut environments =
-        Environments::new(directory.path().into(), inherited, LIBRARY.as_ref(), &mut batch);
+    let mut environments = Environments::new(
+        directory.path().into(),
+        inherited,
+        LIBRARY.as_ref(),
+        &mut batch,
+    );
     assert_eq!(drain_kinds(&mut batch), ["environment 1"]);
     let shared = scope("x", 1);
     let mut prepared_trials = Vec::new();
     for fence in 1..=3 {
         let mut trial = start(fence, "true");
         trial.scope = shared.clone();
-        prepared_trials.push(environments.prepare(&trial, false, &[], &mut batch).unwrap());
+        prepared_trials.push(
+            environments
+                .prepare(&trial, false, &[], &mut batch)
+                .unwrap(),
+        );
     }
     assert_eq!(drain_kinds(&mut batch), ["environment 2"]);
     let dir = directory.path().join("7/parameters");
@@ -69,18 +80,30 @@ fn a_scope_is_sent_once_and_its_file_outlives_its_trials() {
     for value in 0..idle as i64 {
         let mut trial = start(10 + value as u64, "true");
         trial.scope = scope("y", value);
-        let prepared = environments.prepare(&trial, false, &[], &mut batch).unwrap();
+        let prepared = environments
+            .prepare(&trial, false, &[], &mut batch)
+            .unwrap();
         environments.release(prepared.key, &mut batch);
     }
     assert_eq!(files(), 1, "only unused environments are removed");
     let kinds = drain_kinds(&mut batch);
-    assert_eq!(kinds.iter().filter(|kind| kind.starts_with("forget")).count(), idle);
+    assert_eq!(
+        kinds
+            .iter()
+            .filter(|kind| kind.starts_with("forget"))
+            .count(),
+        idle
+    );
     for prepared in prepared_trials {
         environments.release(prepared.key, &mut batch);
     }
     environments.remove_idle(&mut batch);
     assert_eq!(drain_kinds(&mut batch), ["forget 2"]);
-    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0, "the run leaves nothing");
+    assert_eq!(
+        fs::read_dir(directory.path()).unwrap().count(),
+        0,
+        "the run leaves nothing"
+    );
 }
 
 #[test]
@@ -93,7 +116,9 @@ fn a_parameters_file_that_a_step_replaced_is_rewritten() {
     let mut prepare = |fence| {
         let mut trial = start(fence, "true");
         trial.scope = shared.clone();
-        environments.prepare(&trial, false, &[], &mut batch).unwrap();
+        environments
+            .prepare(&trial, false, &[], &mut batch)
+            .unwrap();
         let dir = fs::read_dir(directory.path().join("7/parameters")).unwrap();
         let mut files: Vec<_> = dir.map(|file| file.unwrap().path()).collect();
         files.sort();
@@ -104,17 +129,30 @@ fn a_parameters_file_that_a_step_replaced_is_rewritten() {
     fs::remove_file(&first[0]).unwrap();
     fs::write(&first[0], "{}").unwrap();
     let last = prepare(3).pop().unwrap();
-    assert!(fs::read_to_string(&last).unwrap().contains("\"x\": 1"), "{last:?}");
+    assert!(
+        fs::read_to_string(&last).unwrap().contains("\"x\": 1"),
+        "{last:?}"
+    );
 }
 
 /// The scope of step `fence` in an item of a map over `names`.
 fn in_map(fence: u64, map: &Arc<Scope>, own: (&str, &str)) -> StartTrial {
     let item = ValueView::default().with(&"name".into(), 0, Value::text(&format!("n{fence}")));
-    let item = Arc::new(Scope { overlay: item, base: Some(map.clone()) });
+    let item = Arc::new(Scope {
+        overlay: item,
+        base: Some(map.clone()),
+    });
     let written = ValueView::default().with(&own.0.into(), 0, Value::text(own.1));
     let mut trial = start(fence, "true");
-    trial.scope = Scope { overlay: written, base: Some(item) };
-    trial.name.maps = [MapNames { lists: vec!["names".into()], items: vec!["name".into()] }].into();
+    trial.scope = Scope {
+        overlay: written,
+        base: Some(item),
+    };
+    trial.name.maps = [MapNames {
+        lists: vec!["names".into()],
+        items: vec!["name".into()],
+    }]
+    .into();
     trial
 }
 
@@ -127,18 +165,32 @@ fn map_items_share_an_environment_and_get_the_list_only_as_a_file() {
     let list = Value::infer("[\"n1\", \"n2\"]");
     let names = ValueView::default().with(&"names".into(), 0, list);
     let names = names.with(&"tone".into(), 0, Value::text("low"));
-    let map = Arc::new(Scope { overlay: names, base: Some(Arc::default()) });
+    let map = Arc::new(Scope {
+        overlay: names,
+        base: Some(Arc::default()),
+    });
     for fence in 1..=2 {
-        environments.prepare(&in_map(fence, &map, ("a", "b")), false, &[], &mut batch).unwrap();
+        environments
+            .prepare(&in_map(fence, &map, ("a", "b")), false, &[], &mut batch)
+            .unwrap();
     }
     // An item that redefines a parameter of its map stands alone.
-    environments.prepare(&in_map(3, &map, ("tone", "high")), false, &[], &mut batch).unwrap();
+    environments
+        .prepare(&in_map(3, &map, ("tone", "high")), false, &[], &mut batch)
+        .unwrap();
     let mut sent = Vec::new();
     drain_requests(&mut batch, |request| {
-        let Request::DefineEnvironment { base_id, entries, .. } = request else {
+        let Request::DefineEnvironment {
+            base_id, entries, ..
+        } = request
+        else {
             panic!("{request:?}")
         };
-        let shown = |name| entries.value_of(name).map(|text| String::from_utf8_lossy(text));
+        let shown = |name| {
+            entries
+                .value_of(name)
+                .map(|text| String::from_utf8_lossy(text))
+        };
         let [tone, name, names] = ["tone", "DAGMAR_PRM_name", "names"].map(shown);
         sent.push(format!("over {base_id:?}: {tone:?} {name:?} {names:?}"));
     });
@@ -154,7 +206,10 @@ fn map_items_share_an_environment_and_get_the_list_only_as_a_file() {
     let read =
         |name: &str| fs::read_to_string(directory.path().join("7/parameters").join(name)).unwrap();
     assert_eq!(read("1.lists.json"), "{\"names\": [\"n1\", \"n2\"]}\n");
-    assert_eq!(read("2.json"), "{\"a\": \"b\", \"name\": \"n2\", \"tone\": \"low\"}\n");
+    assert_eq!(
+        read("2.json"),
+        "{\"a\": \"b\", \"name\": \"n2\", \"tone\": \"low\"}\n"
+    );
     assert_eq!(read("3.json"), "{\"name\": \"n3\", \"tone\": \"high\"}\n");
 }
 
@@ -167,31 +222,58 @@ fn a_step_with_more_parameters_extends_the_latest_environment() {
     drain_kinds(&mut batch);
     let with = |scope: &Scope, name: &str, value: &str, rank| {
         let value = Value::text(value);
-        Scope { overlay: scope.overlay.with(&name.into(), rank, value), base: None }
+        Scope {
+            overlay: scope.overlay.with(&name.into(), rank, value),
+            base: None,
+        }
     };
     let trial = with(&Scope::default(), "b", "1", 0);
-    let two = with(&with(&trial, "a", "2", 1), &OutputKind::File.key("x"), "3", 1);
+    let two = with(
+        &with(&trial, "a", "2", 1),
+        &OutputKind::File.key("x"),
+        "3",
+        1,
+    );
     // One parameter has another value, and one is missing.
     let other = with(&two, "b", "4", 2);
     let large = with(&two, "c", &"x".repeat(90 << 10), 1);
-    let full = ["d", "e"]
-        .iter()
-        .fold(large.clone(), |scope, name| with(&scope, name, &"x".repeat(95 << 10), 1));
+    let full = ["d", "e"].iter().fold(large.clone(), |scope, name| {
+        with(&scope, name, &"x".repeat(95 << 10), 1)
+    });
     let mut sent = Vec::new();
     for (fence, scope) in (1..).zip([&trial, &two, &other, &two, &large, &full, &full]) {
         let mut start = start(fence, "true");
         start.scope = scope.clone();
-        environments.prepare(&start, false, &[], &mut batch).unwrap();
+        environments
+            .prepare(&start, false, &[], &mut batch)
+            .unwrap();
         drain_requests(&mut batch, |request| {
-            let Request::DefineEnvironment { base_id, entries, .. } = request else { panic!() };
+            let Request::DefineEnvironment {
+                base_id, entries, ..
+            } = request
+            else {
+                panic!()
+            };
             let names = ["a", "b", "c", "d", "e"].into_iter();
             let names = names.filter(|name| entries.value_of(name).is_some());
-            sent.push(format!("{fence} over {}: {}", base_id.unwrap(), names.collect::<String>()));
+            sent.push(format!(
+                "{fence} over {}: {}",
+                base_id.unwrap(),
+                names.collect::<String>()
+            ));
         });
     }
-    let expected =
-        ["1 over 1: b", "2 over 2: a", "3 over 1: ab", "5 over 1: abc", "6 over 1: abcd"];
-    assert_eq!(sent, expected, "a full environment is made of all parameters");
+    let expected = [
+        "1 over 1: b",
+        "2 over 2: a",
+        "3 over 1: ab",
+        "5 over 1: abc",
+        "6 over 1: abcd",
+    ];
+    assert_eq!(
+        sent, expected,
+        "a full environment is made of all parameters"
+    );
     let read = |name: &str| fs::read_to_string(directory.path().join("7/parameters").join(name));
     assert_eq!(read("2.json").unwrap(), "{\"a\": \"2\", \"b\": \"1\"}\n");
     assert!(read("6.json").unwrap().contains("\"e\": \"xx"));
@@ -203,15 +285,25 @@ fn the_environment_of_a_map_outlives_its_items() {
     let mut batch = RequestBatch::default();
     let mut environments =
         Environments::new(directory.path().into(), [], LIBRARY.as_ref(), &mut batch);
-    let map = Arc::new(Scope { overlay: ValueView::default(), base: Some(Arc::default()) });
+    let map = Arc::new(Scope {
+        overlay: ValueView::default(),
+        base: Some(Arc::default()),
+    });
     for fence in 1..=3 * IDLE_MAX as u64 {
-        let prepared =
-            environments.prepare(&in_map(fence, &map, ("a", "b")), false, &[], &mut batch).unwrap();
+        let prepared = environments
+            .prepare(&in_map(fence, &map, ("a", "b")), false, &[], &mut batch)
+            .unwrap();
         environments.release(prepared.key, &mut batch);
     }
     let kinds = drain_kinds(&mut batch);
-    assert!(!kinds.contains(&"forget 2".to_owned()), "the list is written again");
-    assert!(environments.by_key.len() <= IDLE_MAX + 1, "items are forgotten");
+    assert!(
+        !kinds.contains(&"forget 2".to_owned()),
+        "the list is written again"
+    );
+    assert!(
+        environments.by_key.len() <= IDLE_MAX + 1,
+        "items are forgotten"
+    );
 }
 
 #[test]
@@ -222,7 +314,9 @@ fn each_trial_has_its_own_names_and_output_file() {
         Environments::new(directory.path().into(), [], LIBRARY.as_ref(), &mut batch);
     let mut trial = start(12, "true");
     trial.name.indices = [3, 0].into();
-    let prepared = environments.prepare(&trial, false, &[], &mut batch).unwrap();
+    let prepared = environments
+        .prepare(&trial, false, &[], &mut batch)
+        .unwrap();
     let value = |name| {
         let value = prepared.additions.view().value_of(name)?;
         Some(String::from_utf8(value.to_vec()).unwrap())
@@ -247,25 +341,54 @@ fn reserved_variables_are_never_inherited() {
     let mut batch = RequestBatch::default();
     let directory = TempDir::new().unwrap();
     let inherited = RESERVED.map(|name| (name.into(), "forged".into()));
-    let mut environments =
-        Environments::new(directory.path().into(), inherited, LIBRARY.as_ref(), &mut batch)
-            .on_cluster(true);
+    let mut environments = Environments::new(
+        directory.path().into(),
+        inherited,
+        LIBRARY.as_ref(),
+        &mut batch,
+    )
+    .on_cluster(true);
     let mut trial = start(1, "true");
     trial.name.indices = [1].into();
-    trial.name.maps = [MapNames { lists: vec!["all".into()], items: vec!["x".into()] }].into();
-    let item = Scope { base: Some(Arc::default()), ..scope("x", 5) };
-    trial.scope = Scope { overlay: ValueView::default(), base: Some(Arc::new(item)) };
-    let prepared = environments.prepare(&trial, false, &[], &mut batch).unwrap();
+    trial.name.maps = [MapNames {
+        lists: vec!["all".into()],
+        items: vec!["x".into()],
+    }]
+    .into();
+    let item = Scope {
+        base: Some(Arc::default()),
+        ..scope("x", 5)
+    };
+    trial.scope = Scope {
+        overlay: ValueView::default(),
+        base: Some(Arc::new(item)),
+    };
+    let prepared = environments
+        .prepare(&trial, false, &[], &mut batch)
+        .unwrap();
     let mut sent = Vec::new();
     drain_requests(&mut batch, |request| {
         if let Request::DefineEnvironment { entries, .. } = request {
-            sent.extend(entries.iter().map(|entry| entry.to_str().unwrap().to_owned()));
+            sent.extend(
+                entries
+                    .iter()
+                    .map(|entry| entry.to_str().unwrap().to_owned()),
+            );
         }
     });
-    sent.extend(prepared.additions.view().iter().map(|trial| trial.to_str().unwrap().to_owned()));
+    sent.extend(
+        prepared
+            .additions
+            .view()
+            .iter()
+            .map(|trial| trial.to_str().unwrap().to_owned()),
+    );
     for name in RESERVED {
         let prefix = format!("{name}=");
-        let matching: Vec<_> = sent.iter().filter(|trial| trial.starts_with(&prefix)).collect();
+        let matching: Vec<_> = sent
+            .iter()
+            .filter(|trial| trial.starts_with(&prefix))
+            .collect();
         // Only some kinds of steps get these.
         let others = [
             "DAGMAR_AHEAD",
@@ -280,11 +403,18 @@ fn reserved_variables_are_never_inherited() {
             "DAGMAR_SCHEDULED_TIME",
         ];
         // These are added with the attempt's scratch directory.
-        let of_attempt =
-            ["DAGMAR_SCRATCH", "DAGMAR_DATA_SOCKET", "DAGMAR_DATA_TOKEN", "DAGMAR_SNAPSHOT"];
+        let of_attempt = [
+            "DAGMAR_SCRATCH",
+            "DAGMAR_DATA_SOCKET",
+            "DAGMAR_DATA_TOKEN",
+            "DAGMAR_SNAPSHOT",
+        ];
         let count = usize::from(!others.contains(&name) && !of_attempt.contains(&name));
         assert_eq!(matching.len(), count, "{name}: {matching:?}");
-        assert!(matching.iter().all(|entry| !entry.ends_with("=forged")), "{matching:?}");
+        assert!(
+            matching.iter().all(|entry| !entry.ends_with("=forged")),
+            "{matching:?}"
+        );
     }
     for entry in [
         "MAGNUS_MAP_VARIABLE={\"x\": 5}",
@@ -302,20 +432,28 @@ fn the_sdk_comes_after_the_users_python_path() {
     #[track_caller]
     fn path_in(entries: &[u8], expected: &str) {
         let text = String::from_utf8_lossy(entries);
-        let paths: Vec<&str> =
-            text.split('\0').filter_map(|entry| entry.strip_prefix("PYTHONPATH=")).collect();
+        let paths: Vec<&str> = text
+            .split('\0')
+            .filter_map(|entry| entry.strip_prefix("PYTHONPATH="))
+            .collect();
         assert_eq!(paths, [expected]);
     }
     for (inherited, expected) in [(None, "/library"), (Some("a:b"), "a:b:/library")] {
         let mut batch = RequestBatch::default();
         let inherited = inherited.map(|value: &str| ("PYTHONPATH".into(), value.into()));
-        let mut environments =
-            Environments::new(directory.path().into(), inherited, LIBRARY.as_ref(), &mut batch);
+        let mut environments = Environments::new(
+            directory.path().into(),
+            inherited,
+            LIBRARY.as_ref(),
+            &mut batch,
+        );
         let mut trial = start(1, "true");
         let env = vec![("PYTHONPATH".to_owned(), "src".to_owned())];
         let task = Arc::make_mut(&mut trial.task);
         task.environment.env = env;
-        environments.prepare(&trial, false, &[], &mut batch).unwrap();
+        environments
+            .prepare(&trial, false, &[], &mut batch)
+            .unwrap();
         let mut found = Vec::new();
         drain_requests(&mut batch, |request| {
             if let Request::DefineEnvironment { entries, .. } = request {
@@ -332,11 +470,17 @@ fn the_sdk_comes_after_the_users_python_path() {
 fn the_python_path_of_a_traced_step_replaces_the_inherited_one() {
     let (directory, mut batch) = (TempDir::new().unwrap(), RequestBatch::default());
     let inherited = [("PYTHONPATH".into(), "a".into())];
-    let mut environments =
-        Environments::new(directory.path().into(), inherited, LIBRARY.as_ref(), &mut batch);
+    let mut environments = Environments::new(
+        directory.path().into(),
+        inherited,
+        LIBRARY.as_ref(),
+        &mut batch,
+    );
     let mut trial = start(1, "true");
     Arc::make_mut(&mut trial.task).cache = Some(Default::default());
-    let prepared = environments.prepare(&trial, false, &[], &mut batch).unwrap();
+    let prepared = environments
+        .prepare(&trial, false, &[], &mut batch)
+        .unwrap();
     assert!(prepared.additions.view().value_of("PYTHONPATH").is_none());
     let mut last = None;
     drain_requests(&mut batch, |request| {
@@ -355,15 +499,30 @@ fn a_cached_function_gets_no_parameter_variables() {
     let shared = scope("x", 1);
     for (fence, cache) in [(1, None), (2, Some(Default::default()))] {
         let (function, is_cached) = (TaskCommand::Python(Default::default()), cache.is_some());
-        let task =
-            Arc::new(Task { function: Function::Process(function), cache, ..Task::default() });
-        let trial = StartTrial { task, scope: shared.clone(), ..start(fence, "") };
+        let task = Arc::new(Task {
+            function: Function::Process(function),
+            cache,
+            ..Task::default()
+        });
+        let trial = StartTrial {
+            task,
+            scope: shared.clone(),
+            ..start(fence, "")
+        };
         batch.clear();
-        environments.prepare(&trial, false, &[], &mut batch).unwrap();
+        environments
+            .prepare(&trial, false, &[], &mut batch)
+            .unwrap();
         let mut defined = Vec::new();
         drain_requests(&mut batch, |request| {
-            if let Request::DefineEnvironment { base_id, entries, .. } = request {
-                defined.push((base_id, entries.iter().any(|entry| entry.to_bytes() == b"x=1")));
+            if let Request::DefineEnvironment {
+                base_id, entries, ..
+            } = request
+            {
+                defined.push((
+                    base_id,
+                    entries.iter().any(|entry| entry.to_bytes() == b"x=1"),
+                ));
             }
         });
         assert_eq!(defined, [(Some(BASE_ID), !is_cached)]);

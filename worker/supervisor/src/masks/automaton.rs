@@ -51,7 +51,11 @@ impl Automaton {
             pairs[pair / 64] |= 1 << (pair % 64);
         }
 
-        let mut automaton = Automaton { nodes: vec![Node::default()], labels: vec![0], pairs };
+        let mut automaton = Automaton {
+            nodes: vec![Node::default()],
+            labels: vec![0],
+            pairs,
+        };
         let mut queue = VecDeque::from([Subtree { texts, depth: 0 }]);
         let mut current = ROOT;
         while let Some(subtree) = queue.pop_front() {
@@ -70,16 +74,28 @@ impl Automaton {
         queue: &mut VecDeque<Subtree<'a>>,
     ) {
         let fallback = self.node(state).fallback;
-        let is_match = texts.first().is_some_and(|shortest| shortest.len() == depth);
+        let is_match = texts
+            .first()
+            .is_some_and(|shortest| shortest.len() == depth);
         let longer = &texts[usize::from(is_match)..];
 
         let first_child = self.nodes.len();
         for texts in longer.chunk_by(|left, right| left[depth] == right[depth]) {
             let label = texts[0][depth];
-            let fallback = if state == ROOT { ROOT } else { self.next(fallback, label) };
-            self.nodes.push(Node { fallback, ..Node::default() });
+            let fallback = if state == ROOT {
+                ROOT
+            } else {
+                self.next(fallback, label)
+            };
+            self.nodes.push(Node {
+                fallback,
+                ..Node::default()
+            });
             self.labels.push(label);
-            queue.push_back(Subtree { texts, depth: depth + 1 });
+            queue.push_back(Subtree {
+                texts,
+                depth: depth + 1,
+            });
         }
 
         let suffix = self.node(fallback);
@@ -87,8 +103,16 @@ impl Automaton {
             first_child: first_child as u32,
             children: (self.nodes.len() - first_child) as u16,
             fallback,
-            match_length: if is_match { depth as u32 } else { suffix.match_length },
-            open_length: if longer.is_empty() { suffix.open_length } else { depth as u32 },
+            match_length: if is_match {
+                depth as u32
+            } else {
+                suffix.match_length
+            },
+            open_length: if longer.is_empty() {
+                suffix.open_length
+            } else {
+                depth as u32
+            },
         };
     }
 

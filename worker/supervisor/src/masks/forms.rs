@@ -16,20 +16,44 @@ type Rules = &'static [(u8, &'static str)];
 const SHELL_QUOTES: [Rules; 3] = [
     &[(b'\'', r"'\''")],
     &[(b'\'', r#"'"'"'"#)],
-    &[(b'"', r#"\""#), (b'\\', r"\\"), (b'$', r"\$"), (b'`', r"\`")],
+    &[
+        (b'"', r#"\""#),
+        (b'\\', r"\\"),
+        (b'$', r"\$"),
+        (b'`', r"\`"),
+    ],
 ];
 
 /// In `$'…'` of bash and in `repr` of Python, which escapes a quote only if there are both.
 const BACKSLASH_ESCAPES: [Rules; 2] = [
-    &[(b'\'', r"\'"), (b'\\', r"\\"), (b'\n', r"\n"), (b'\r', r"\r"), (b'\t', r"\t")],
-    &[(b'\\', r"\\"), (b'\n', r"\n"), (b'\r', r"\r"), (b'\t', r"\t")],
+    &[
+        (b'\'', r"\'"),
+        (b'\\', r"\\"),
+        (b'\n', r"\n"),
+        (b'\r', r"\r"),
+        (b'\t', r"\t"),
+    ],
+    &[
+        (b'\\', r"\\"),
+        (b'\n', r"\n"),
+        (b'\r', r"\r"),
+        (b'\t', r"\t"),
+    ],
 ];
 
-const JSON: Rules =
-    &[(b'"', r#"\""#), (b'\\', r"\\"), (b'\n', r"\n"), (b'\r', r"\r"), (b'\t', r"\t")];
+const JSON: Rules = &[
+    (b'"', r#"\""#),
+    (b'\\', r"\\"),
+    (b'\n', r"\n"),
+    (b'\r', r"\r"),
+    (b'\t', r"\t"),
+];
 /// Additional rules of Go and PHP.
-const JSON_EXTRA: [Rules; 3] =
-    [&[], &[(b'<', r"\u003c"), (b'>', r"\u003e"), (b'&', r"\u0026")], &[(b'/', r"\/")]];
+const JSON_EXTRA: [Rules; 3] = [
+    &[],
+    &[(b'<', r"\u003c"), (b'>', r"\u003e"), (b'&', r"\u0026")],
+    &[(b'/', r"\/")],
+];
 
 const HTML: Rules = &[(b'&', "&amp;"), (b'<', "&lt;"), (b'>', "&gt;")];
 /// Quotes in HTML, which each library escapes differently, or not at all between tags.
@@ -44,8 +68,13 @@ const HTML_QUOTES: [Rules; 6] = [
 
 /// The characters that stay in URLs beside letters and digits, and the text for a space: in
 /// general, in paths, in forms, by `encodeURIComponent`, and in forms of browsers and Java.
-const URLS: [(&[u8], &str); 5] =
-    [(b"-_.~", "%20"), (b"-_.~/", "%20"), (b"-_.~", "+"), (b"-_.~!*'()", "%20"), (b"-_.*", "+")];
+const URLS: [(&[u8], &str); 5] = [
+    (b"-_.~", "%20"),
+    (b"-_.~/", "%20"),
+    (b"-_.~", "+"),
+    (b"-_.~!*'()", "%20"),
+    (b"-_.*", "+"),
+];
 
 /// The lengths of lines in base64: those of `base64` and Python, and of `openssl` and PEM.
 const BASE64_LINE_WIDTHS: [usize; 2] = [76, 64];
@@ -80,14 +109,21 @@ fn forms_of_text(text: &[u8]) -> Vec<Vec<u8>> {
     let mut forms = Vec::new();
     let base64 = (0..3).filter_map(|offset| base64_at_offset(text, offset));
     let encoded = base64_at_offset(text, 0).unwrap_or_default();
-    forms.extend(BASE64_LINE_WIDTHS.iter().filter_map(|width| wrap(&encoded, *width)));
+    forms.extend(
+        BASE64_LINE_WIDTHS
+            .iter()
+            .filter_map(|width| wrap(&encoded, *width)),
+    );
     // A secret is often in base64 itself.
     for form in base64.chain([text.to_vec()]) {
         forms.push(form.iter().map(|byte| to_url_safe(*byte)).collect());
         forms.push(form);
     }
     // Plain letters and digits are written as they are everywhere.
-    if !text.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte)) {
+    if !text
+        .iter()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte))
+    {
         add_escaped(text, &mut forms);
     }
     forms
@@ -95,7 +131,11 @@ fn forms_of_text(text: &[u8]) -> Vec<Vec<u8>> {
 
 /// Adds the escaped forms of a text.
 fn add_escaped(text: &[u8], forms: &mut Vec<Vec<u8>>) {
-    forms.extend(SHELL_QUOTES.iter().map(|rules| escape(text, rules, |_| None)));
+    forms.extend(
+        SHELL_QUOTES
+            .iter()
+            .map(|rules| escape(text, rules, |_| None)),
+    );
     for rules in BACKSLASH_ESCAPES {
         forms.push(escape(text, rules, |_| None));
         forms.push(escape(text, rules, |byte| Some(format!("\\{byte:03o}"))));
@@ -173,8 +213,16 @@ fn url_encode(text: &[u8], unreserved: &[u8], space: &str, is_upper: bool) -> Ve
         } else if *byte == b' ' {
             url.extend_from_slice(space.as_bytes());
         } else {
-            let digits = if is_upper { b"0123456789ABCDEF" } else { b"0123456789abcdef" };
-            url.extend([b'%', digits[usize::from(byte >> 4)], digits[usize::from(byte & 15)]]);
+            let digits = if is_upper {
+                b"0123456789ABCDEF"
+            } else {
+                b"0123456789abcdef"
+            };
+            url.extend([
+                b'%',
+                digits[usize::from(byte >> 4)],
+                digits[usize::from(byte & 15)],
+            ]);
         }
     }
     url
@@ -184,7 +232,12 @@ fn url_encode(text: &[u8], unreserved: &[u8], space: &str, is_upper: bool) -> Ve
 fn base64_at_offset(text: &[u8], offset: usize) -> Option<Vec<u8>> {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let bits = (offset + text.len()) * 8;
-    let byte = |at: usize| at.checked_sub(offset).and_then(|at| text.get(at)).copied().unwrap_or(0);
+    let byte = |at: usize| {
+        at.checked_sub(offset)
+            .and_then(|at| text.get(at))
+            .copied()
+            .unwrap_or(0)
+    };
     // A letter has six bits; those that it shares with other bytes are left out.
     let letters = (offset * 8).div_ceil(6)..bits / 6;
     let letter = |at: usize| {

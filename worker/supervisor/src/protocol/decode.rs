@@ -58,7 +58,9 @@ impl<'a> Event<'a> {
 }
 
 fn split_header(body: &[u8]) -> Result<(u8, Fields<'_>), MalformedFrame> {
-    let [version, kind, fields @ ..] = body else { return Err(MalformedFrame::Fields { kind: 0 }) };
+    let [version, kind, fields @ ..] = body else {
+        return Err(MalformedFrame::Fields { kind: 0 });
+    };
     if !(VERSION_MIN..=VERSION).contains(version) {
         return Err(MalformedFrame::Version { found: *version });
     }
@@ -72,7 +74,11 @@ fn read_hello<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
     };
     let cpu_millis = fields.u32()?;
     let mark = fields.rest();
-    (!mark.contains(&0)).then_some(Request::Hello { on_close, cpu_millis, mark })
+    (!mark.contains(&0)).then_some(Request::Hello {
+        on_close,
+        cpu_millis,
+        mark,
+    })
 }
 
 fn read_environment<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
@@ -82,7 +88,11 @@ fn read_environment<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
         None => None,
     };
     let entries = PackedView::from_bytes(fields.rest())?;
-    Some(Request::DefineEnvironment { id, base_id, entries })
+    Some(Request::DefineEnvironment {
+        id,
+        base_id,
+        entries,
+    })
 }
 
 fn read_cgroups<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
@@ -110,11 +120,19 @@ fn read_secrets<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
 fn read_fork<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
     let (fence, environment) = (fields.u64()?, fields.u32()?);
     let (changes, argv) = (fields.strings()?, fields.strings()?);
-    Some(Request::Fork { fence, environment, changes, argv })
+    Some(Request::Fork {
+        fence,
+        environment,
+        changes,
+        argv,
+    })
 }
 
 fn read_resident<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
-    Some(Request::Resident { fence: fields.u64()?, pool: fields.u64()? })
+    Some(Request::Resident {
+        fence: fields.u64()?,
+        pool: fields.u64()?,
+    })
 }
 
 fn read_spawn<'a>(fields: &mut Fields<'a>) -> Option<Spawn<'a>> {
@@ -143,12 +161,19 @@ fn read_spawn<'a>(fields: &mut Fields<'a>) -> Option<Spawn<'a>> {
         output_max,
         exclusive,
         cpu_millis,
-        limits: Limits { memory, processes, is_best_effort },
+        limits: Limits {
+            memory,
+            processes,
+            is_best_effort,
+        },
     })
 }
 
 fn read_stop<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
-    Some(Request::Stop { fence: fields.u64()?, grace_us: fields.u64()? })
+    Some(Request::Stop {
+        fence: fields.u64()?,
+        grace_us: fields.u64()?,
+    })
 }
 
 fn read_started(fields: &mut Fields<'_>) -> Option<Started> {
@@ -169,8 +194,17 @@ fn read_output<'a>(fields: &mut Fields<'a>) -> Option<Event<'a>> {
     };
     let (at_us, omitted) = (fields.u64()? as i64, fields.u64()?);
     let position = fields.u64()?;
-    let header = OutputHeader { fence, stream, at_us, omitted, position };
-    Some(Event::Output { header, bytes: fields.rest() })
+    let header = OutputHeader {
+        fence,
+        stream,
+        at_us,
+        omitted,
+        position,
+    };
+    Some(Event::Output {
+        header,
+        bytes: fields.rest(),
+    })
 }
 
 fn read_exited(fields: &mut Fields<'_>) -> Option<Exited> {
@@ -182,8 +216,18 @@ fn read_exited(fields: &mut Fields<'_>) -> Option<Exited> {
     };
     let cause = fields.cause()?;
     let (duration_us, omitted) = (fields.u64()?, fields.u64()?);
-    let usage = Usage { cpu_us: fields.u64()?, peak_memory: fields.u64()? };
-    Some(Exited { fence, exit, cause, duration_us, omitted, usage })
+    let usage = Usage {
+        cpu_us: fields.u64()?,
+        peak_memory: fields.u64()?,
+    };
+    Some(Exited {
+        fence,
+        exit,
+        cause,
+        duration_us,
+        omitted,
+        usage,
+    })
 }
 
 fn read_spawn_failed<'a>(fields: &mut Fields<'a>) -> Option<Event<'a>> {
@@ -196,7 +240,11 @@ fn read_spawn_failed<'a>(fields: &mut Fields<'a>) -> Option<Event<'a>> {
         4 => SpawnStage::Lock,
         _ => return None,
     };
-    Some(Event::SpawnFailed { fence, stage, errno: fields.u32()? as i32 })
+    Some(Event::SpawnFailed {
+        fence,
+        stage,
+        errno: fields.u32()? as i32,
+    })
 }
 
 fn read_rejected<'a>(fields: &mut Fields<'a>) -> Option<Event<'a>> {
@@ -211,12 +259,26 @@ fn read_task_list(fields: &mut Fields<'_>) -> Option<Vec<ListedTask>> {
         let fence = fields.u64()?;
         let (has_started, cause) = (fields.flag()?, fields.cause()?);
         let (pid, wall_us) = (fields.u32()?, fields.u64()? as i64);
-        let started = Started { fence, pid, wall_us, boot_us: fields.u64()? };
-        let placeholder = Started { fence, pid: 0, wall_us: 0, boot_us: 0 };
+        let started = Started {
+            fence,
+            pid,
+            wall_us,
+            boot_us: fields.u64()?,
+        };
+        let placeholder = Started {
+            fence,
+            pid: 0,
+            wall_us: 0,
+            boot_us: 0,
+        };
         if !has_started && started != placeholder {
             return None;
         }
-        tasks.push(ListedTask { fence, started: has_started.then_some(started), cause });
+        tasks.push(ListedTask {
+            fence,
+            started: has_started.then_some(started),
+            cause,
+        });
     }
     Some(tasks)
 }

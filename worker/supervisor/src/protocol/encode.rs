@@ -17,7 +17,11 @@ pub struct EventBatch(Vec<u8>);
 impl RequestBatch {
     pub fn push(&mut self, request: &Request<'_>) {
         match *request {
-            Request::Hello { on_close, cpu_millis, mark } => {
+            Request::Hello {
+                on_close,
+                cpu_millis,
+                mark,
+            } => {
                 put_frame(&mut self.0, kind::HELLO, |out| {
                     put_option(
                         out,
@@ -30,7 +34,11 @@ impl RequestBatch {
                     out.extend_from_slice(mark);
                 });
             }
-            Request::DefineEnvironment { id, base_id, entries } => {
+            Request::DefineEnvironment {
+                id,
+                base_id,
+                entries,
+            } => {
                 put_frame(&mut self.0, kind::DEFINE_ENVIRONMENT, |out| {
                     out.extend(id.to_le_bytes());
                     put_option(out, base_id.map(u64::from));
@@ -59,7 +67,12 @@ impl RequestBatch {
                 out.extend(fence.to_le_bytes());
                 out.extend_from_slice(values.bytes());
             }),
-            Request::Fork { fence, environment, changes, argv } => {
+            Request::Fork {
+                fence,
+                environment,
+                changes,
+                argv,
+            } => {
                 put_frame(&mut self.0, kind::FORK, |out| {
                     out.extend(fence.to_le_bytes());
                     out.extend(environment.to_le_bytes());
@@ -72,10 +85,14 @@ impl RequestBatch {
                 out.extend(pool.to_le_bytes());
             }),
             Request::AwaitReleased { fence } => {
-                put_frame(&mut self.0, kind::AWAIT_RELEASED, |out| out.extend(fence.to_le_bytes()));
+                put_frame(&mut self.0, kind::AWAIT_RELEASED, |out| {
+                    out.extend(fence.to_le_bytes())
+                });
             }
             Request::ReleasePool { pool } => {
-                put_frame(&mut self.0, kind::RELEASE_POOL, |out| out.extend(pool.to_le_bytes()));
+                put_frame(&mut self.0, kind::RELEASE_POOL, |out| {
+                    out.extend(pool.to_le_bytes())
+                });
             }
             Request::Spawn(spawn) => {
                 put_frame(&mut self.0, kind::SPAWN, |out| put_spawn(out, &spawn))
@@ -85,20 +102,30 @@ impl RequestBatch {
                 out.extend(grace_us.to_le_bytes());
             }),
             Request::Kill { fence } => {
-                put_frame(&mut self.0, kind::KILL, |out| out.extend(fence.to_le_bytes()));
+                put_frame(&mut self.0, kind::KILL, |out| {
+                    out.extend(fence.to_le_bytes())
+                });
             }
             Request::Recall { fence } => {
-                put_frame(&mut self.0, kind::RECALL, |out| out.extend(fence.to_le_bytes()));
+                put_frame(&mut self.0, kind::RECALL, |out| {
+                    out.extend(fence.to_le_bytes())
+                });
             }
             Request::List => put_frame(&mut self.0, kind::LIST, |_| ()),
             Request::Acknowledge { fence } => {
-                put_frame(&mut self.0, kind::ACKNOWLEDGE, |out| out.extend(fence.to_le_bytes()));
+                put_frame(&mut self.0, kind::ACKNOWLEDGE, |out| {
+                    out.extend(fence.to_le_bytes())
+                });
             }
             Request::Deadline { at_us } => {
-                put_frame(&mut self.0, kind::DEADLINE, |out| out.extend(at_us.to_le_bytes()));
+                put_frame(&mut self.0, kind::DEADLINE, |out| {
+                    out.extend(at_us.to_le_bytes())
+                });
             }
             Request::Shutdown { grace_us } => {
-                put_frame(&mut self.0, kind::SHUTDOWN, |out| out.extend(grace_us.to_le_bytes()));
+                put_frame(&mut self.0, kind::SHUTDOWN, |out| {
+                    out.extend(grace_us.to_le_bytes())
+                });
             }
         }
     }
@@ -125,7 +152,9 @@ impl EventBatch {
     pub fn push(&mut self, event: &Event<'_>) {
         match event {
             Event::Welcome { pid } => {
-                put_frame(&mut self.0, kind::WELCOME, |out| out.extend(pid.to_le_bytes()));
+                put_frame(&mut self.0, kind::WELCOME, |out| {
+                    out.extend(pid.to_le_bytes())
+                });
             }
             Event::Started(started) => put_started(&mut self.0, started),
             Event::Output { header, bytes } => put_frame(&mut self.0, kind::OUTPUT, |out| {
@@ -140,7 +169,11 @@ impl EventBatch {
                 out.extend_from_slice(bytes);
             }),
             Event::Exited(exited) => put_exited(&mut self.0, exited),
-            Event::SpawnFailed { fence, stage, errno } => {
+            Event::SpawnFailed {
+                fence,
+                stage,
+                errno,
+            } => {
                 put_frame(&mut self.0, kind::SPAWN_FAILED, |out| {
                     out.extend(fence.to_le_bytes());
                     out.push(match stage {
@@ -154,17 +187,21 @@ impl EventBatch {
                 });
             }
             Event::Dequeued { fence } => {
-                put_frame(&mut self.0, kind::DEQUEUED, |out| out.extend(fence.to_le_bytes()));
+                put_frame(&mut self.0, kind::DEQUEUED, |out| {
+                    out.extend(fence.to_le_bytes())
+                });
             }
             Event::Rejected { fence, started } => put_frame(&mut self.0, kind::REJECTED, |out| {
                 out.extend(fence.to_le_bytes());
                 out.push(u8::from(*started));
             }),
-            Event::TaskList(tasks) => {
-                put_frame(&mut self.0, kind::TASK_LIST, |out| put_task_list(out, tasks))
-            }
+            Event::TaskList(tasks) => put_frame(&mut self.0, kind::TASK_LIST, |out| {
+                put_task_list(out, tasks)
+            }),
             Event::PoolReleased { pool } => {
-                put_frame(&mut self.0, kind::POOL_RELEASED, |out| out.extend(pool.to_le_bytes()));
+                put_frame(&mut self.0, kind::POOL_RELEASED, |out| {
+                    out.extend(pool.to_le_bytes())
+                });
             }
             Event::ForkUnavailable { reason } => {
                 put_frame(&mut self.0, kind::FORK_UNAVAILABLE, |out| {
@@ -216,7 +253,11 @@ fn put_frame(out: &mut Vec<u8>, kind: u8, fill: impl FnOnce(&mut Vec<u8>)) {
 
 /// Encodes a number as `number + 1` and None as 0.
 fn put_option(out: &mut Vec<u8>, number: Option<u64>) {
-    out.extend(number.map_or(0, |number| number.saturating_add(1)).to_le_bytes());
+    out.extend(
+        number
+            .map_or(0, |number| number.saturating_add(1))
+            .to_le_bytes(),
+    );
 }
 
 fn put_spawn(out: &mut Vec<u8>, spawn: &Spawn<'_>) {
@@ -266,8 +307,12 @@ fn put_exited(out: &mut Vec<u8>, exited: &Exited) {
 
 fn put_task_list(out: &mut Vec<u8>, tasks: &[ListedTask]) {
     for task in tasks {
-        let started =
-            task.started.unwrap_or(Started { fence: task.fence, pid: 0, wall_us: 0, boot_us: 0 });
+        let started = task.started.unwrap_or(Started {
+            fence: task.fence,
+            pid: 0,
+            wall_us: 0,
+            boot_us: 0,
+        });
         out.extend(task.fence.to_le_bytes());
         out.extend([u8::from(task.started.is_some()), cause_code(task.cause)]);
         out.extend(started.pid.to_le_bytes());

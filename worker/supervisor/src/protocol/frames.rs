@@ -33,7 +33,9 @@ impl FrameReader {
 
     /// The body of the next complete frame: version, kind, fields.
     pub fn next_body(&mut self) -> Result<Option<&[u8]>, MalformedFrame> {
-        let Some(head) = self.bytes[self.consumed..].first_chunk::<4>() else { return Ok(None) };
+        let Some(head) = self.bytes[self.consumed..].first_chunk::<4>() else {
+            return Ok(None);
+        };
         let length = u32::from_le_bytes(*head) as usize;
         if length > FRAME_BYTES_MAX {
             return Err(MalformedFrame::TooLong { bytes: length });

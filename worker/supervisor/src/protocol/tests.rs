@@ -26,30 +26,73 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
         output_max: 64 << 20,
         exclusive: false,
         cpu_millis: 250,
-        limits: Limits { memory: Some(1 << 40), processes: Some(u32::MAX), is_best_effort: true },
+        limits: Limits {
+            memory: Some(1 << 40),
+            processes: Some(u32::MAX),
+            is_best_effort: true,
+        },
     };
     check(&[
-        Request::Hello { on_close: OnClose::Kill, cpu_millis: 2_000, mark: b"mark" },
-        Request::DefineEnvironment { id: 3, base_id: None, entries: entries.view() },
+        Request::Hello {
+            on_close: OnClose::Kill,
+            cpu_millis: 2_000,
+            mark: b"mark",
+        },
+        Request::DefineEnvironment {
+            id: 3,
+            base_id: None,
+            entries: entries.view(),
+        },
         Request::DefineEnvironment {
             id: 4,
             base_id: Some(u32::MAX),
             entries: PackedView::default(),
         },
         Request::Spawn(spawn),
-        Request::Hello { on_close: OnClose::Keep { for_us: 0 }, cpu_millis: 0, mark: b"" },
-        Request::Lock { fence: 7, lock: lock.view() },
-        Request::Secrets { fence: 7, values: lock.view() },
-        Request::Fork { fence: 7, environment: 3, changes: entries.view(), argv: argv.view() },
-        Request::Spawn(Spawn { time_limit_us: None, exclusive: true, ..spawn }),
-        Request::Spawn(Spawn { limits: Limits::default(), ..spawn }),
-        Request::UseCgroups { version: CgroupVersion::V2, parents: lock.view() },
+        Request::Hello {
+            on_close: OnClose::Keep { for_us: 0 },
+            cpu_millis: 0,
+            mark: b"",
+        },
+        Request::Lock {
+            fence: 7,
+            lock: lock.view(),
+        },
+        Request::Secrets {
+            fence: 7,
+            values: lock.view(),
+        },
+        Request::Fork {
+            fence: 7,
+            environment: 3,
+            changes: entries.view(),
+            argv: argv.view(),
+        },
+        Request::Spawn(Spawn {
+            time_limit_us: None,
+            exclusive: true,
+            ..spawn
+        }),
+        Request::Spawn(Spawn {
+            limits: Limits::default(),
+            ..spawn
+        }),
+        Request::UseCgroups {
+            version: CgroupVersion::V2,
+            parents: lock.view(),
+        },
         Request::Acknowledge { fence: 7 },
         Request::Deadline { at_us: 8 },
-        Request::Stop { fence: 7, grace_us: 1 },
+        Request::Stop {
+            fence: 7,
+            grace_us: 1,
+        },
         Request::Kill { fence: u64::MAX },
         Request::Recall { fence: 8 },
-        Request::Resident { fence: 7, pool: u64::MAX },
+        Request::Resident {
+            fence: 7,
+            pool: u64::MAX,
+        },
         Request::AwaitReleased { fence: 7 },
         Request::ReleasePool { pool: 1 },
         Request::RemoveEnvironment { id: 3 },
@@ -60,7 +103,16 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
 
 fn output(stream: Stream, bytes: &[u8]) -> Event<'_> {
     let (omitted, position) = (1 << 40, 1 << 41);
-    Event::Output { header: OutputHeader { fence: 9, stream, at_us: -5, omitted, position }, bytes }
+    Event::Output {
+        header: OutputHeader {
+            fence: 9,
+            stream,
+            at_us: -5,
+            omitted,
+            position,
+        },
+        bytes,
+    }
 }
 
 fn events() -> Vec<Event<'static>> {
@@ -70,11 +122,19 @@ fn events() -> Vec<Event<'static>> {
         cause: ExitCause::Natural,
         duration_us: 12,
         omitted: 1 << 40,
-        usage: Usage { cpu_us: 3, peak_memory: 1 << 41 },
+        usage: Usage {
+            cpu_us: 3,
+            peak_memory: 1 << 41,
+        },
     };
     vec![
         Event::Welcome { pid: 77 },
-        Event::Started(Started { fence: 9, pid: 1, wall_us: -5, boot_us: 6 }),
+        Event::Started(Started {
+            fence: 9,
+            pid: 1,
+            wall_us: -5,
+            boot_us: 6,
+        }),
         output(Stream::Stderr, b"\0\xff\n"),
         Event::Exited(exited),
         Event::Exited(Exited {
@@ -82,21 +142,55 @@ fn events() -> Vec<Event<'static>> {
             cause: ExitCause::TimeLimit,
             ..exited
         }),
-        Event::SpawnFailed { fence: 9, stage: SpawnStage::Program, errno: 2 },
+        Event::SpawnFailed {
+            fence: 9,
+            stage: SpawnStage::Program,
+            errno: 2,
+        },
         Event::Dequeued { fence: 9 },
-        Event::ForkUnavailable { reason: "a thread runs" },
+        Event::ForkUnavailable {
+            reason: "a thread runs",
+        },
         Event::PoolReleased { pool: u64::MAX },
-        Event::Rejected { fence: 9, started: true },
-        Event::Exited(Exited { cause: ExitCause::Deadline, ..exited }),
-        Event::Exited(Exited { cause: ExitCause::LoadTimeLimit, ..exited }),
-        Event::Exited(Exited { cause: ExitCause::MemoryLimit, ..exited }),
-        Event::Exited(Exited { cause: ExitCause::ProcessLimit, ..exited }),
-        Event::SpawnFailed { fence: 9, stage: SpawnStage::Guard, errno: 2 },
+        Event::Rejected {
+            fence: 9,
+            started: true,
+        },
+        Event::Exited(Exited {
+            cause: ExitCause::Deadline,
+            ..exited
+        }),
+        Event::Exited(Exited {
+            cause: ExitCause::LoadTimeLimit,
+            ..exited
+        }),
+        Event::Exited(Exited {
+            cause: ExitCause::MemoryLimit,
+            ..exited
+        }),
+        Event::Exited(Exited {
+            cause: ExitCause::ProcessLimit,
+            ..exited
+        }),
+        Event::SpawnFailed {
+            fence: 9,
+            stage: SpawnStage::Guard,
+            errno: 2,
+        },
         Event::TaskList(vec![
-            ListedTask { fence: 1, started: None, cause: ExitCause::Natural },
+            ListedTask {
+                fence: 1,
+                started: None,
+                cause: ExitCause::Natural,
+            },
             ListedTask {
                 fence: 2,
-                started: Some(Started { fence: 2, pid: 3, wall_us: -4, boot_us: 5 }),
+                started: Some(Started {
+                    fence: 2,
+                    pid: 3,
+                    wall_us: -4,
+                    boot_us: 5,
+                }),
                 cause: ExitCause::Stopped,
             },
         ]),
@@ -128,9 +222,15 @@ fn events_match_the_golden_file() {
     let mut batch = EventBatch::default();
     events().iter().for_each(|event| batch.push(event));
     let mut frames = FrameReader::default();
-    frames.extend(&dagmar_golden::frozen("supervisor-events-v1.bin", batch.bytes()));
+    frames.extend(&dagmar_golden::frozen(
+        "supervisor-events-v1.bin",
+        batch.bytes(),
+    ));
     for event in events() {
-        assert_eq!(Event::decode(frames.next_body().unwrap().unwrap()), Ok(event));
+        assert_eq!(
+            Event::decode(frames.next_body().unwrap().unwrap()),
+            Ok(event)
+        );
     }
     assert_eq!(frames.next_body(), Ok(None));
 }
@@ -143,8 +243,14 @@ fn take_outputs_keeps_only_output_events() {
     batch.push(&output(Stream::Stderr, b"two"));
     let mut frames = FrameReader::default();
     frames.extend(batch.take_outputs().bytes());
-    for expected in [output(Stream::Stdout, b"one"), output(Stream::Stderr, b"two")] {
-        assert_eq!(Event::decode(frames.next_body().unwrap().unwrap()), Ok(expected));
+    for expected in [
+        output(Stream::Stdout, b"one"),
+        output(Stream::Stderr, b"two"),
+    ] {
+        assert_eq!(
+            Event::decode(frames.next_body().unwrap().unwrap()),
+            Ok(expected)
+        );
     }
     assert_eq!(frames.next_body(), Ok(None));
     assert!(batch.is_empty());
@@ -152,13 +258,30 @@ fn take_outputs_keeps_only_output_events() {
 
 #[test]
 fn errors_name_version_kind_and_length() {
-    assert_eq!(Request::decode(&[2, 7]), Err(MalformedFrame::Version { found: 2 }));
-    assert_eq!(Request::decode(&[0, 7]), Err(MalformedFrame::Version { found: 0 }));
-    assert_eq!(Request::decode(&[1, 99]), Err(MalformedFrame::Kind { found: 99 }));
-    assert_eq!(Request::decode(&[1, 7, 0]), Err(MalformedFrame::Fields { kind: 7 }));
+    assert_eq!(
+        Request::decode(&[2, 7]),
+        Err(MalformedFrame::Version { found: 2 })
+    );
+    assert_eq!(
+        Request::decode(&[0, 7]),
+        Err(MalformedFrame::Version { found: 0 })
+    );
+    assert_eq!(
+        Request::decode(&[1, 99]),
+        Err(MalformedFrame::Kind { found: 99 })
+    );
+    assert_eq!(
+        Request::decode(&[1, 7, 0]),
+        Err(MalformedFrame::Fields { kind: 7 })
+    );
     let mut frames = FrameReader::default();
     frames.extend(&u32::MAX.to_le_bytes());
-    assert_eq!(frames.next_body(), Err(MalformedFrame::TooLong { bytes: u32::MAX as usize }));
+    assert_eq!(
+        frames.next_body(),
+        Err(MalformedFrame::TooLong {
+            bytes: u32::MAX as usize
+        })
+    );
 }
 
 /// Random bytes, and real messages with a few bytes changed.
@@ -179,7 +302,9 @@ fn decoding_arbitrary_bytes_never_panics() {
     }
     let mut seed = 11_u64;
     let mut random = move |bound: usize| {
-        seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+        seed = seed
+            .wrapping_mul(6364136223846793005)
+            .wrapping_add(1442695040888963407);
         (seed >> 33) as usize % bound
     };
     let (mut decoded, mut rejected) = (0, 0);
@@ -194,5 +319,8 @@ fn decoding_arbitrary_bytes_never_panics() {
             *(if read { &mut decoded } else { &mut rejected }) += 1;
         }
     }
-    assert!(decoded > 1_000 && rejected > 1_000, "{decoded} read, {rejected} refused");
+    assert!(
+        decoded > 1_000 && rejected > 1_000,
+        "{decoded} read, {rejected} refused"
+    );
 }

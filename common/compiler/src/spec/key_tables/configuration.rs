@@ -82,8 +82,12 @@ pub const CONFIGURATION: Keys = Keys {
             Mapping(&SERVICE),
             "Accepted for compatibility with runnable. The only type is `pickle`.",
         ),
-        key("job-executor", Any, "Accepted for compatibility with runnable, and ignored.")
-            .aliases(&["job_executor"]),
+        key(
+            "job-executor",
+            Any,
+            "Accepted for compatibility with runnable, and ignored.",
+        )
+        .aliases(&["job_executor"]),
     ],
     ..Keys::new(
         "configuration",
@@ -134,7 +138,11 @@ pub const LOCAL: Keys = Keys {
             Named(&Any),
             "Named sets of these options. A step selects one with `overrides: {local: NAME}`.",
         ),
-        key("object_serialisation", Any, "Accepted for compatibility with runnable, and ignored."),
+        key(
+            "object_serialisation",
+            Any,
+            "Accepted for compatibility with runnable, and ignored.",
+        ),
     ],
     ..Keys::new(
         "local",
@@ -190,7 +198,11 @@ pub const MOCKED: Keys = Keys {
     types: &["mocked"],
     own: &[
         TYPE,
-        key("patches", Named(&Mapping(&PATCH)), "Replacement commands, by the name of the task."),
+        key(
+            "patches",
+            Named(&Mapping(&PATCH)),
+            "Replacement commands, by the name of the task.",
+        ),
     ],
     allows_unknown: true,
     ..Keys::new(
@@ -209,7 +221,12 @@ pub const PATCH: Keys = Keys {
             "The command to run instead of the task's own, with the same `command_type`.",
         )
         .required(),
-        key("returns", RETURNS, "The outputs of the replacement command.").default("the task's"),
+        key(
+            "returns",
+            RETURNS,
+            "The outputs of the replacement command.",
+        )
+        .default("the task's"),
     ],
     allows_unknown: true,
     ..Keys::new(
@@ -245,8 +262,11 @@ const TOLERATIONS: Key = key(
      `tolerationSeconds`.",
 );
 
-const SERVICE_ACCOUNT_NAME: Key =
-    key("service_account_name", Text, "The Kubernetes service account of the pods.");
+const SERVICE_ACCOUNT_NAME: Key = key(
+    "service_account_name",
+    Text,
+    "The Kubernetes service account of the pods.",
+);
 
 pub const ARGO: Keys = Keys {
     guide: Some("guides/argo"),
@@ -254,8 +274,12 @@ pub const ARGO: Keys = Keys {
     own: &[
         TYPE,
         key("image", Text, "The container image in which steps run.").required(),
-        key("dagmar_image", Text, "The image that provides the `dagmar` binary to the pods.")
-            .default("`dagmar-worker:VERSION`"),
+        key(
+            "dagmar_image",
+            Text,
+            "The image that provides the `dagmar` binary to the pods.",
+        )
+        .default("`dagmar-worker:VERSION`"),
         key(
             "store",
             Text,
@@ -265,11 +289,27 @@ pub const ARGO: Keys = Keys {
         .default("the bucket of `run_log_store`"),
         key("output_file", Text, "The file that `dagmar run` writes.")
             .default("`argo-pipeline.yaml`"),
-        key("name", Text, "The prefix of workflow names, which are also the run ids.")
-            .default("the pipeline's name"),
-        key("namespace", Text, "The Kubernetes namespace of the workflow."),
-        key("labels", Named(&Text), "The Kubernetes labels of the workflow."),
-        key("annotations", Named(&Text), "The Kubernetes annotations of the workflow."),
+        key(
+            "name",
+            Text,
+            "The prefix of workflow names, which are also the run ids.",
+        )
+        .default("the pipeline's name"),
+        key(
+            "namespace",
+            Text,
+            "The Kubernetes namespace of the workflow.",
+        ),
+        key(
+            "labels",
+            Named(&Text),
+            "The Kubernetes labels of the workflow.",
+        ),
+        key(
+            "annotations",
+            Named(&Text),
+            "The Kubernetes annotations of the workflow.",
+        ),
         key(
             "expose_parameters_as_inputs",
             Boolean,
@@ -321,26 +361,42 @@ pub const ARGO: Keys = Keys {
 pub const ARGO_OVERRIDE: Keys = Keys {
     guide: Some("guides/argo"),
     own: &[
-        key("image", Text, "The container image of the steps that select this override."),
+        key(
+            "image",
+            Text,
+            "The container image of the steps that select this override.",
+        ),
         IMAGE_PULL_POLICY,
         POD_RESOURCES,
         NODE_SELECTOR,
         TOLERATIONS,
         SERVICE_ACCOUNT_NAME,
     ],
-    ..Keys::new("argo-override", "Argo override", "An entry of the Argo executor's `overrides`.")
+    ..Keys::new(
+        "argo-override",
+        "Argo override",
+        "An entry of the Argo executor's `overrides`.",
+    )
 };
 
 /// The parser reads these keys in order.
 pub const ARGO_SECRET: Keys = Keys {
     guide: Some("guides/argo"),
     own: &[
-        key("environment_variable", Text, "The environment variable that receives the value.")
-            .required(),
+        key(
+            "environment_variable",
+            Text,
+            "The environment variable that receives the value.",
+        )
+        .required(),
         key("secret_name", Text, "The name of the Kubernetes secret.").required(),
         key("secret_key", Text, "The key within the Kubernetes secret.").required(),
     ],
-    ..Keys::new("argo-secret", "Argo secret", "An entry of the Argo executor's `secrets_from_k8s`.")
+    ..Keys::new(
+        "argo-secret",
+        "Argo secret",
+        "An entry of the Argo executor's `secrets_from_k8s`.",
+    )
 };
 
 /// The parser reads these keys in order.
@@ -348,7 +404,12 @@ pub const ARGO_VOLUME: Keys = Keys {
     guide: Some("guides/argo"),
     own: &[
         key("name", Text, "The name of the persistent volume claim.").required(),
-        key("mount_path", Text, "The path at which the volume is mounted.").required(),
+        key(
+            "mount_path",
+            Text,
+            "The path at which the volume is mounted.",
+        )
+        .required(),
     ],
     ..Keys::new(
         "argo-volume",
@@ -363,19 +424,41 @@ pub const STEP_FUNCTIONS: Keys = Keys {
     own: &[
         TYPE,
         key("cluster", Text, "The ECS cluster in which steps run.").required(),
-        key("task_definition", Text, "The ECS task definition of the steps.").required(),
-        key("container", Text, "The name of the container in the task definition.")
-            .default("`dagmar`"),
-        key("launch_type", Text, "The ECS launch type: `FARGATE` or `EC2`.").default("`FARGATE`"),
+        key(
+            "task_definition",
+            Text,
+            "The ECS task definition of the steps.",
+        )
+        .required(),
+        key(
+            "container",
+            Text,
+            "The name of the container in the task definition.",
+        )
+        .default("`dagmar`"),
+        key(
+            "launch_type",
+            Text,
+            "The ECS launch type: `FARGATE` or `EC2`.",
+        )
+        .default("`FARGATE`"),
         key("subnets", List(&Text), "The VPC subnets of the ECS tasks."),
-        key("security_groups", List(&Text), "The security groups of the ECS tasks."),
+        key(
+            "security_groups",
+            List(&Text),
+            "The security groups of the ECS tasks.",
+        ),
         key(
             "assign_public_ip",
             Either(&[Boolean, OneOf(&["ENABLED", "DISABLED"])]),
             "Whether the ECS tasks get a public IP address.",
         ),
-        key("store", Text, "The bucket through which steps share results: `s3://BUCKET/PREFIX`.")
-            .default("the bucket of `run_log_store`"),
+        key(
+            "store",
+            Text,
+            "The bucket through which steps share results: `s3://BUCKET/PREFIX`.",
+        )
+        .default("the bucket of `run_log_store`"),
         key("output_file", Text, "The file that `dagmar run` writes.")
             .default("`state-machine.json`"),
     ],
@@ -427,9 +510,13 @@ pub const BUCKET: Keys = Keys {
     types: &["s3", "gcs", "azure", "minio", "chunked-s3", "chunked-minio"],
     own: &[
         TYPE,
-        key("bucket", Text, "The name of the bucket, or of the container in Azure.")
-            .aliases(&["s3_bucket"])
-            .required(),
+        key(
+            "bucket",
+            Text,
+            "The name of the bucket, or of the container in Azure.",
+        )
+        .aliases(&["s3_bucket"])
+        .required(),
         key("prefix", Text, "A prefix for the names of all objects."),
         key(
             "endpoint_url",
@@ -459,7 +546,11 @@ pub const DATABASE: Keys = Keys {
     types: &["database"],
     own: &[
         TYPE,
-        key("url", Text, "The URL of the database: `sqlite:PATH` or `postgres://USER@HOST/NAME`."),
+        key(
+            "url",
+            Text,
+            "The URL of the database: `sqlite:PATH` or `postgres://USER@HOST/NAME`.",
+        ),
         URL_VARIABLE,
         key(
             "name",
@@ -479,8 +570,12 @@ pub const DATABASE: Keys = Keys {
 pub const NAMED_STORE: Keys = Keys {
     guide: Some("guides/integrations"),
     own: &[
-        key("name", Text, "The name given to `dagmar coordinator --run-log-store` or `--catalog`.")
-            .required(),
+        key(
+            "name",
+            Text,
+            "The name given to `dagmar coordinator --run-log-store` or `--catalog`.",
+        )
+        .required(),
         COMPUTE_DATA_FOLDER,
     ],
     ..Keys::new(

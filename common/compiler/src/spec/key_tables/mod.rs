@@ -87,7 +87,10 @@ impl Keys {
 
     /// The keys of the base table, then those of this one.
     pub fn all(&self) -> impl Iterator<Item = &'static Key> + use<> {
-        self.base.into_iter().flat_map(|base| base.own).chain(self.own)
+        self.base
+            .into_iter()
+            .flat_map(|base| base.own)
+            .chain(self.own)
     }
 
     /// The names and aliases of all keys.
@@ -96,7 +99,8 @@ impl Keys {
     }
 
     pub fn get(&self, name: &str) -> Option<&'static Key> {
-        self.all().find(|key| key.name == name || key.aliases.contains(&name))
+        self.all()
+            .find(|key| key.name == name || key.aliases.contains(&name))
     }
 
     pub fn has(&self, name: &str) -> bool {
@@ -122,16 +126,29 @@ impl Keys {
 }
 
 const fn key(name: &'static str, value: ValueType, description: &'static str) -> Key {
-    Key { name, aliases: &[], value, presence: Presence::Optional, description, guide: None }
+    Key {
+        name,
+        aliases: &[],
+        value,
+        presence: Presence::Optional,
+        description,
+        guide: None,
+    }
 }
 
 impl Key {
     const fn required(self) -> Key {
-        Key { presence: Presence::Required, ..self }
+        Key {
+            presence: Presence::Required,
+            ..self
+        }
     }
 
     const fn default(self, default: &'static str) -> Key {
-        Key { presence: Presence::Default(default), ..self }
+        Key {
+            presence: Presence::Default(default),
+            ..self
+        }
     }
 
     const fn aliases(self, aliases: &'static [&'static str]) -> Key {
@@ -139,7 +156,10 @@ impl Key {
     }
 
     const fn guide(self, guide: &'static str) -> Key {
-        Key { guide: Some(guide), ..self }
+        Key {
+            guide: Some(guide),
+            ..self
+        }
     }
 
     /// The name, then the aliases.
@@ -204,7 +224,11 @@ mod tests {
 
     #[test]
     fn every_table_is_listed_for_the_reference() {
-        let sources = [include_str!("pipeline.rs"), include_str!("configuration.rs")].concat();
+        let sources = [
+            include_str!("pipeline.rs"),
+            include_str!("configuration.rs"),
+        ]
+        .concat();
         assert_eq!(sources.matches("..Keys::new(").count(), tables().count());
     }
 

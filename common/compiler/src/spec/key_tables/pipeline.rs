@@ -7,8 +7,20 @@ use super::ValueType::{
 use super::{Key, Keys, key};
 
 /// The table of each step type.
-pub const STEP_TABLES: &[Keys] =
-    &[TASK, MAP, PARALLEL, CONDITIONAL, LOOP, USE, FILE, APPROVAL, WAIT, RUN, STUB, TERMINAL];
+pub const STEP_TABLES: &[Keys] = &[
+    TASK,
+    MAP,
+    PARALLEL,
+    CONDITIONAL,
+    LOOP,
+    USE,
+    FILE,
+    APPROVAL,
+    WAIT,
+    RUN,
+    STUB,
+    TERMINAL,
+];
 
 /// The tables of the mappings that are values of other keys.
 pub const NESTED_TABLES: &[Keys] = &[
@@ -18,7 +30,10 @@ pub const NESTED_TABLES: &[Keys] = &[
 
 /// All tables of pipeline files, in the order of the reference.
 pub fn pipeline_tables() -> impl Iterator<Item = &'static Keys> {
-    [&PIPELINE, &STEP].into_iter().chain(STEP_TABLES).chain(NESTED_TABLES)
+    [&PIPELINE, &STEP]
+        .into_iter()
+        .chain(STEP_TABLES)
+        .chain(NESTED_TABLES)
 }
 
 pub(crate) const TYPES: &[&str] = &[
@@ -39,8 +54,12 @@ pub(crate) const TYPES: &[&str] = &[
 
 pub(crate) const PLANNED_COMMAND_TYPES: &[&str] = &["container", "torch"];
 
-const PLANNED_STEP_KEYS: &[&str] =
-    &["context_path", "data_folder", "output_parameters_file", "stream_end_type"];
+const PLANNED_STEP_KEYS: &[&str] = &[
+    "context_path",
+    "data_folder",
+    "output_parameters_file",
+    "stream_end_type",
+];
 
 /// The keys of a step whose type is invalid: only links to other steps are read.
 pub(crate) const UNSUPPORTED_STEP: Keys = STUB;
@@ -257,8 +276,12 @@ pub const STEP: Keys = Keys {
              as `{argo: large}`. Entries for other executors are ignored.",
         )
         .guide("reference/configuration"),
-        key("executor_config", Any, "Accepted for compatibility with Magnus, and ignored.")
-            .guide("get-started/from-magnus"),
+        key(
+            "executor_config",
+            Any,
+            "Accepted for compatibility with Magnus, and ignored.",
+        )
+        .guide("get-started/from-magnus"),
     ],
     ..Keys::new(
         "step",
@@ -547,8 +570,12 @@ pub const MAP: Keys = Keys {
             "The parameter in which the steps receive their item. Required, except with a `matrix` \
              without `batch`, where it receives the whole combination as an object.",
         ),
-        key("glob", Text, "Selects the files of a directory by their paths, such as `**/*.jpg`.")
-            .default("all files"),
+        key(
+            "glob",
+            Text,
+            "Selects the files of a directory by their paths, such as `**/*.jpg`.",
+        )
+        .default("all files"),
         key(
             "batch",
             PositiveInteger,
@@ -573,7 +600,12 @@ pub const MAP: Keys = Keys {
             Text,
             "The parameter in which the steps receive the index of their item, starting at 0.",
         ),
-        key("branch", Mapping(&SECTION), "The steps to run for each item.").required(),
+        key(
+            "branch",
+            Mapping(&SECTION),
+            "The steps to run for each item.",
+        )
+        .required(),
         key(
             "max_parallel",
             PositiveInteger,
@@ -617,7 +649,11 @@ pub const PARALLEL: Keys = Keys {
         FAIL_FAST,
     ],
     planned: PLANNED_STEP_KEYS,
-    ..Keys::new("parallel", "Parallel", "Runs several named groups of steps at the same time.")
+    ..Keys::new(
+        "parallel",
+        "Parallel",
+        "Runs several named groups of steps at the same time.",
+    )
 };
 
 pub const CONDITIONAL: Keys = Keys {
@@ -625,8 +661,18 @@ pub const CONDITIONAL: Keys = Keys {
     types: &["conditional"],
     base: Some(&STEP),
     own: &[
-        key("parameter", Text, "The parameter whose value selects the branch.").required(),
-        key("branches", Named(&Mapping(&SECTION)), "The steps to run for each value.").required(),
+        key(
+            "parameter",
+            Text,
+            "The parameter whose value selects the branch.",
+        )
+        .required(),
+        key(
+            "branches",
+            Named(&Mapping(&SECTION)),
+            "The steps to run for each value.",
+        )
+        .required(),
         key(
             "default",
             Either(&[Mapping(&SECTION), Null]),
@@ -681,7 +727,11 @@ pub const USE: Keys = Keys {
     types: &["section"],
     base: Some(&STEP),
     own: &[
-        key("use", Text, "The name of an entry in the pipeline's `sections`."),
+        key(
+            "use",
+            Text,
+            "The name of an entry in the pipeline's `sections`.",
+        ),
         key(
             "from",
             Text,
@@ -740,7 +790,11 @@ pub const APPROVAL: Keys = Keys {
              The name of a parameter stands for the files in it. `${name}` is replaced by that \
              parameter.",
         ),
-        key("timeout", Duration, "The step fails if nobody has decided within this time."),
+        key(
+            "timeout",
+            Duration,
+            "The step fails if nobody has decided within this time.",
+        ),
         key(
             "role",
             OneOf(&["operator", "admin"]),
@@ -783,13 +837,21 @@ pub const WAIT: Keys = Keys {
             "Runs this command repeatedly until it exits with 0. The exit codes 126 and 127 fail \
              the step; all others mean \"not yet\".",
         ),
-        key("every", Duration, "With `until`: the pause between two polls.").default("`1m`"),
+        key(
+            "every",
+            Duration,
+            "With `until`: the pause between two polls.",
+        )
+        .default("`1m`"),
         key(
             "timeout",
             Duration,
             "With `until`: the step fails if no poll has succeeded within this time.",
         ),
-        poll_key("command_type", OneOf(&["shell", "python", "python-lambda", "async-python"])),
+        poll_key(
+            "command_type",
+            OneOf(&["shell", "python", "python-lambda", "async-python"]),
+        ),
         poll_key("shell", SHELL),
         poll_key("env", Named(&Text)),
         poll_key("with", Named(&Any)),
@@ -853,8 +915,12 @@ pub const TERMINAL: Keys = Keys {
     guide: Some("guides/control-flow"),
     types: &["success", "fail"],
     own: &[
-        key("type", OneOf(&["success", "fail"]), "The result that this step stands for.")
-            .required(),
+        key(
+            "type",
+            OneOf(&["success", "fail"]),
+            "The result that this step stands for.",
+        )
+        .required(),
         DESCRIPTION,
     ],
     ..Keys::new(
@@ -875,9 +941,13 @@ pub const SECTION: Keys = Keys {
             "The name of the first step. Without it, every step that has no dependencies starts \
              immediately.",
         ),
-        key("time_limit", Duration, "An upper limit for the `timeout` of each task in the branch.")
-            .aliases(&["max_time"])
-            .guide("guides/retries"),
+        key(
+            "time_limit",
+            Duration,
+            "An upper limit for the `timeout` of each task in the branch.",
+        )
+        .aliases(&["max_time"])
+        .guide("guides/retries"),
         key(
             "fail_fast",
             Boolean,
@@ -885,8 +955,16 @@ pub const SECTION: Keys = Keys {
              rest.",
         )
         .default("`false`"),
-        key("name", Text, "A label for readers of the file. It has no effect."),
-        key("description", Text, "A note for readers of the file. It has no effect."),
+        key(
+            "name",
+            Text,
+            "A label for readers of the file. It has no effect.",
+        ),
+        key(
+            "description",
+            Text,
+            "A note for readers of the file. It has no effect.",
+        ),
     ],
     ..Keys::new(
         "section",
@@ -913,7 +991,11 @@ pub const PARAMETER: Keys = Keys {
             Any,
             "The value to use if the run sets none. A parameter without a default is required.",
         ),
-        key("choices", List(&Any), "The only values that the parameter accepts."),
+        key(
+            "choices",
+            List(&Any),
+            "The only values that the parameter accepts.",
+        ),
         key("description", Text, "A description of the parameter."),
     ],
     ..Keys::new(
@@ -933,9 +1015,18 @@ pub const PARTITION: Keys = Keys {
             "The length of a partition. Weeks start on Monday.",
         )
         .required(),
-        key("from", Text, "The start of the first partition, such as `2026-10-01`.").required(),
-        key("time_zone", Text, "The IANA time zone in which partitions start and end.")
-            .default("`UTC`"),
+        key(
+            "from",
+            Text,
+            "The start of the first partition, such as `2026-10-01`.",
+        )
+        .required(),
+        key(
+            "time_zone",
+            Text,
+            "The IANA time zone in which partitions start and end.",
+        )
+        .default("`UTC`"),
     ],
     ..Keys::new("partition", "Partition", "The entry of `partition`.")
 };
@@ -980,20 +1071,39 @@ pub const OBJECTS: Keys = Keys {
              partition once, as in `s3://bucket/in/${day}/`.",
         )
         .required(),
-        key("every", Duration, "The time between polls, at least one second.").default("`1m`"),
+        key(
+            "every",
+            Duration,
+            "The time between polls, at least one second.",
+        )
+        .default("`1m`"),
     ],
-    ..Keys::new("objects", "Object trigger", "The long form of `on.objects`.")
+    ..Keys::new(
+        "objects",
+        "Object trigger",
+        "The long form of `on.objects`.",
+    )
 };
 
-const ALERT_EVENT: ValueType =
-    OneOf(&["failure", "recovery", "late", "missed", "approval", "success"]);
+const ALERT_EVENT: ValueType = OneOf(&[
+    "failure", "recovery", "late", "missed", "approval", "success",
+]);
 
 pub const ALERT_RULE: Keys = Keys {
     guide: Some("guides/alerts"),
     own: &[
-        key("on", Either(&[ALERT_EVENT, List(&ALERT_EVENT)]), "The events that cause an alert.")
-            .required(),
-        key("to", Text, "The name of the notifier that receives the alert.").required(),
+        key(
+            "on",
+            Either(&[ALERT_EVENT, List(&ALERT_EVENT)]),
+            "The events that cause an alert.",
+        )
+        .required(),
+        key(
+            "to",
+            Text,
+            "The name of the notifier that receives the alert.",
+        )
+        .required(),
     ],
     ..Keys::new("notify", "Alert rule", "An entry of `notify`.")
 };
@@ -1008,8 +1118,12 @@ pub const SCHEDULE: Keys = Keys {
              or `@hourly`, `@daily`, `@weekly`, `@monthly` or `@yearly`.",
         )
         .required(),
-        key("time_zone", Text, "An IANA time zone, such as `Europe/Oslo` or `UTC`.")
-            .default("that of `partition`, or else UTC on a cluster and the local one elsewhere"),
+        key(
+            "time_zone",
+            Text,
+            "An IANA time zone, such as `Europe/Oslo` or `UTC`.",
+        )
+        .default("that of `partition`, or else UTC on a cluster and the local one elsewhere"),
         key(
             "catch_up",
             Duration,
@@ -1038,7 +1152,11 @@ pub const SECRETS: Keys = Keys {
             "For `env` and `aws-secrets-manager`: a prefix added to the name of each secret for \
              the lookup.",
         ),
-        key("suffix", Text, "For `env`: a suffix added to the name of each secret for the lookup."),
+        key(
+            "suffix",
+            Text,
+            "For `env`: a suffix added to the name of each secret for the lookup.",
+        ),
         key(
             "location",
             Text,
@@ -1109,13 +1227,22 @@ pub const BACKOFF: Keys = Keys {
         .required(),
         key("most", Duration, "The maximum delay.").default("`5m`, or `first` if longer"),
     ],
-    ..Keys::new("backoff", "Backoff", "The long form of `backoff`, with a maximum delay.")
+    ..Keys::new(
+        "backoff",
+        "Backoff",
+        "The long form of `backoff`, with a maximum delay.",
+    )
 };
 
 pub const RESOURCES: Keys = Keys {
     guide: Some("guides/resources"),
     own: &[
-        key("cpus", Number, "The number of CPUs to reserve, at least 0.001.").default("`1`"),
+        key(
+            "cpus",
+            Number,
+            "The number of CPUs to reserve, at least 0.001.",
+        )
+        .default("`1`"),
         key(
             "memory",
             Size,
@@ -1180,8 +1307,12 @@ pub const CATALOG: Keys = Keys {
             "The input artifacts: files of upstream steps to fetch before the step starts. \
              `${name}` is replaced by that parameter.",
         ),
-        key("optional", Boolean, "Do not fail the step if an entry matches no files.")
-            .default("`false`"),
+        key(
+            "optional",
+            Boolean,
+            "Do not fail the step if an entry matches no files.",
+        )
+        .default("`false`"),
         key(
             "store_copy",
             Boolean,

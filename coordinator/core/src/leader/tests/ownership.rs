@@ -19,12 +19,18 @@ fn with_second_worker() -> Harness {
 }
 
 fn started(fences: std::ops::Range<u64>) -> FromWorker {
-    let trials = fences.map(|fence| StartedTrial { fence: Fence(fence), started_at: WallTime(5) });
+    let trials = fences.map(|fence| StartedTrial {
+        fence: Fence(fence),
+        started_at: WallTime(5),
+    });
     FromWorker::Started(trials.collect())
 }
 
 fn large_outcomes(count: usize) -> FromWorker {
-    let large = Outcome { last_lines: "x".repeat(OUTCOME_BYTES_MAX - 100).into(), ..outcome(99) };
+    let large = Outcome {
+        last_lines: "x".repeat(OUTCOME_BYTES_MAX - 100).into(),
+        ..outcome(99)
+    };
     FromWorker::Outcomes(vec![large; count])
 }
 
@@ -43,7 +49,9 @@ fn a_worker_cannot_report_the_start_of_a_foreign_lease() {
     let mut harness = with_second_worker();
     harness.send_message(2, started(1..3));
     assert!(harness.leader.running_trials(&harness.state).is_empty());
-    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(2) }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(2),
+    }]);
     assert!(harness.leader.running_trials(&harness.state).is_empty());
 }
 
@@ -66,7 +74,12 @@ fn reports_that_outrun_the_log_close_the_stream() {
         harness.apply();
     }
     harness.send_message(1, large_outcomes(count));
-    assert!(!harness.actions.iter().any(|action| action.starts_with("closes")));
+    assert!(
+        !harness
+            .actions
+            .iter()
+            .any(|action| action.starts_with("closes"))
+    );
 
     harness.actions.clear();
     harness.send_message(1, large_outcomes(1));
@@ -82,7 +95,10 @@ fn unanswered_hellos_hold_bounded_memory() {
     }
     harness.assert_actions(&format!("closes {} LimitExceeded", streams + 1));
 
-    harness.send_message(1, large_outcomes(HELLO_BACKLOG_BYTES_MAX / OUTCOME_BYTES_MAX + 1));
+    harness.send_message(
+        1,
+        large_outcomes(HELLO_BACKLOG_BYTES_MAX / OUTCOME_BYTES_MAX + 1),
+    );
     harness.assert_actions("closes 1 LimitExceeded");
 }
 
@@ -91,16 +107,27 @@ fn outcomes_from_before_a_restore_are_accepted() {
     let mut harness = Harness::ready();
     harness.submit(1);
     for (stream, cluster) in [(2, 5), (3, 6)] {
-        harness.apply_all(vec![Command::Restored { cluster: ClusterId(cluster << 64) }]);
+        harness.apply_all(vec![Command::Restored {
+            cluster: ClusterId(cluster << 64),
+        }]);
         let worker = harness.state.scoped_worker_id(WORKER);
-        assert!(harness.state.worker_no(worker).is_none(), "the worker is new to this cluster");
+        assert!(
+            harness.state.worker_no(worker).is_none(),
+            "the worker is new to this cluster"
+        );
         harness.send_hello_as(worker, stream, 1, &[(1, LeaseState::Finished)]);
         harness.confirm();
         (0..3).for_each(|_| harness.apply());
         harness.actions.clear();
     }
-    let worker = harness.state.worker_no(harness.state.scoped_worker_id(WORKER)).unwrap();
-    assert!(harness.state.has_lease_in(worker, &Default::default()), "it may upload its files");
+    let worker = harness
+        .state
+        .worker_no(harness.state.scoped_worker_id(WORKER))
+        .unwrap();
+    assert!(
+        harness.state.has_lease_in(worker, &Default::default()),
+        "it may upload its files"
+    );
     harness.send_message(3, outcomes(&[1]));
     harness.assert_actions("proposes Outcomes 1");
     harness.apply();

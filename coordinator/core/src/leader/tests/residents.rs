@@ -8,9 +8,17 @@ use crate::tests::builder::{graph, task, with_residents};
 /// A worker that has run `m:f`, which a later step calls again. The step between them is running.
 fn between_two_calls() -> Harness {
     let mut harness = Harness::ready();
-    let steps = [task("f1").next("slow"), task("slow").next("f2"), task("f2").next("z"), task("z")];
+    let steps = [
+        task("f1").next("slow"),
+        task("slow").next("f2"),
+        task("f2").next("z"),
+        task("z"),
+    ];
     let graph = Payload::Inline(graph::encode(&with_residents(graph(&steps))));
-    harness.apply_all(vec![Command::Submit(SubmitRun { graph, ..submission(1) })]);
+    harness.apply_all(vec![Command::Submit(SubmitRun {
+        graph,
+        ..submission(1)
+    })]);
     finish(&mut harness, 1);
     harness
 }
@@ -22,7 +30,10 @@ fn finish(harness: &mut Harness, fence: u64) {
 }
 
 fn idle(run: u64) -> FromWorker {
-    FromWorker::Idle(ResidentFunction { run: RunNo(run), path: "m:f".into() })
+    FromWorker::Idle(ResidentFunction {
+        run: RunNo(run),
+        path: "m:f".into(),
+    })
 }
 
 #[test]
@@ -46,7 +57,10 @@ fn residents_of_an_unknown_run_are_released() {
 #[test]
 fn a_drained_worker_releases_its_residents() {
     let mut harness = between_two_calls();
-    harness.apply_all(vec![Command::Drain { worker: WORKER, enabled: true }]);
+    harness.apply_all(vec![Command::Drain {
+        worker: WORKER,
+        enabled: true,
+    }]);
     harness.actions.clear();
     harness.send_message(1, idle(1));
     harness.assert_actions("1: release m:f");

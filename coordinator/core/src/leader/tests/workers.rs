@@ -7,12 +7,18 @@ fn the_same_number_with_another_nonce_is_stale() {
     let mut harness = Harness::ready();
     let hello = Hello {
         worker: WORKER,
-        incarnation: Incarnation { number: 1, nonce: 2 },
+        incarnation: Incarnation {
+            number: 1,
+            nonce: 2,
+        },
         name: "w".into(),
         cpu_millis: 2_000,
         ..Hello::default()
     };
-    let message = Sequenced { sequence: 0, message: FromWorker::Hello(Box::new(hello)) };
+    let message = Sequenced {
+        sequence: 0,
+        message: FromWorker::Hello(Box::new(hello)),
+    };
     let stream = StreamNo(2);
     harness.turn(vec![
         LeaderInput::StreamOpened { stream },
@@ -29,12 +35,18 @@ fn a_worker_with_changed_capacity_is_registered_again() {
     let mut harness = Harness::ready();
     let hello = Hello {
         worker: WORKER,
-        incarnation: Incarnation { number: 1, nonce: 1 },
+        incarnation: Incarnation {
+            number: 1,
+            nonce: 1,
+        },
         name: "w".into(),
         cpu_millis: 5_000,
         ..Hello::default()
     };
-    let message = Sequenced { sequence: 0, message: FromWorker::Hello(Box::new(hello)) };
+    let message = Sequenced {
+        sequence: 0,
+        message: FromWorker::Hello(Box::new(hello)),
+    };
     let stream = StreamNo(2);
     harness.turn(vec![
         LeaderInput::StreamOpened { stream },
@@ -52,7 +64,9 @@ fn a_worker_with_changed_capacity_is_registered_again() {
 fn an_older_stream_cannot_make_its_worker_ready_after_a_newer_hello() {
     let mut harness = Harness::ready();
     harness.submit(2);
-    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(1),
+    }]);
     harness.send_hello(2, 1, &[(1, LeaseState::Finished)]);
     harness.confirm();
     harness.send_hello(3, 2, &[(2, LeaseState::Running)]);
@@ -86,7 +100,9 @@ fn several_workers_are_independent() {
     harness.assert_actions(
         "proposes Hello 1, proposes Ready, 2: answer, 1: start [1, 2], 2: start [3, 4]",
     );
-    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(1),
+    }]);
     harness.advance(2);
     harness.assert_actions("proposes Suspended");
     harness.apply();
@@ -102,7 +118,9 @@ fn several_workers_are_independent() {
 fn a_worker_whose_hello_waits_for_its_answer_is_not_declared_lost() {
     let mut harness = Harness::ready();
     harness.submit(2);
-    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(1),
+    }]);
     harness.advance(2);
     harness.apply();
     harness.advance(299);
@@ -137,7 +155,9 @@ fn a_removed_worker_is_stale_and_not_acknowledged_from_its_proposal_on() {
 #[test]
 fn an_unsent_lease_is_returned_immediately() {
     let mut harness = Harness::ready();
-    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(1),
+    }]);
     harness.submit(2);
     harness.advance(2);
     harness.apply();
@@ -150,11 +170,17 @@ fn an_unsent_lease_is_returned_immediately() {
 fn a_started_trial_is_running_until_its_end_is_in_the_log() {
     let mut harness = Harness::ready();
     harness.submit(2);
-    let running = StartedTrial { fence: Fence(1), started_at: WallTime(5) };
+    let running = StartedTrial {
+        fence: Fence(1),
+        started_at: WallTime(5),
+    };
     harness.send_message(1, FromWorker::Started(vec![running]));
     let running_trials = |harness: &Harness| {
         let running = harness.leader.running_trials(&harness.state);
-        running.fences().map(|fence| (fence.0, running.started_at(fence))).collect::<Vec<_>>()
+        running
+            .fences()
+            .map(|fence| (fence.0, running.started_at(fence)))
+            .collect::<Vec<_>>()
     };
     assert_eq!(running_trials(&harness), [(1, Some(WallTime(5)))]);
     harness.send_message(1, outcomes(&[1, 2]));
@@ -170,13 +196,17 @@ fn a_started_trial_is_running_until_its_end_is_in_the_log() {
 #[test]
 fn a_start_resent_after_a_hello_is_no_longer_unsent() {
     let mut harness = Harness::ready();
-    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(1),
+    }]);
     harness.submit(2);
     harness.send_hello(2, 1, &[]);
     harness.confirm();
     harness.apply();
     harness.assert_actions("proposes Ready, 2: answer, 2: start [1, 2]");
-    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(2) }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(2),
+    }]);
     harness.advance(2);
     harness.apply();
     harness.advance(306);
@@ -192,8 +222,12 @@ fn closing_a_stale_stream_preserves_the_state_of_its_worker() {
     harness.apply();
     harness.apply();
     harness.actions.clear();
-    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(2) }]);
-    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(2),
+    }]);
+    harness.turn(vec![LeaderInput::StreamClosed {
+        stream: StreamNo(1),
+    }]);
     harness.assert_actions("");
     harness.advance(2);
     harness.apply();
@@ -252,7 +286,10 @@ fn a_lost_worker_does_not_reacquire_a_returned_lease() {
 fn a_lost_worker_kills_a_trial_that_was_granted_to_another() {
     let mut harness = reconnected_after_loss(&[(1, LeaseState::Running), (2, LeaseState::Running)]);
     let ready = std::mem::take(&mut harness.proposed);
-    let incarnation = Incarnation { number: 1, nonce: 1 };
+    let incarnation = Incarnation {
+        number: 1,
+        nonce: 1,
+    };
     harness.apply_all(vec![Command::Hello(WorkerHello {
         worker: WorkerId(8),
         incarnation,
@@ -266,7 +303,10 @@ fn a_lost_worker_kills_a_trial_that_was_granted_to_another() {
     })]);
     harness.apply_all(ready);
     let actions = std::mem::take(&mut harness.actions);
-    assert!(actions.contains(&"2: answer 1=Keep 2=Keep".to_owned()), "{actions:?}");
+    assert!(
+        actions.contains(&"2: answer 1=Keep 2=Keep".to_owned()),
+        "{actions:?}"
+    );
     assert_eq!(actions.last().map(String::as_str), Some("2: kill [1]"));
 }
 
@@ -288,11 +328,23 @@ fn an_older_incarnation_reacquires_no_lease() {
 
 /// Lets the worker connect again with a changed hello; returns whether that went into the log.
 fn reconnect(harness: &mut Harness, stream: u64, change: impl FnOnce(&mut Hello)) -> bool {
-    let incarnation = Incarnation { number: 1, nonce: 1 };
+    let incarnation = Incarnation {
+        number: 1,
+        nonce: 1,
+    };
     let (worker, name) = (WORKER, "w".into());
-    let mut hello = Hello { worker, incarnation, name, cpu_millis: 2_000, ..Hello::default() };
+    let mut hello = Hello {
+        worker,
+        incarnation,
+        name,
+        cpu_millis: 2_000,
+        ..Hello::default()
+    };
     change(&mut hello);
-    let message = Sequenced { sequence: 0, message: FromWorker::Hello(Box::new(hello)) };
+    let message = Sequenced {
+        sequence: 0,
+        message: FromWorker::Hello(Box::new(hello)),
+    };
     let stream = StreamNo(stream);
     harness.turn(vec![
         LeaderInput::StreamOpened { stream },
@@ -332,7 +384,8 @@ fn lost_after_defaults_to_that_of_the_leader_of_the_last_hello() {
 #[test]
 fn a_health_change_is_logged() {
     let mut harness = Harness::ready();
-    assert!(reconnect(&mut harness, 2, |hello| hello.unhealthy_reason = Some("disk full".into())));
+    assert!(reconnect(&mut harness, 2, |hello| hello.unhealthy_reason =
+        Some("disk full".into())));
     harness.submit(1);
     harness.assert_actions("");
     assert!(reconnect(&mut harness, 3, |_| {}));

@@ -10,10 +10,14 @@ impl State {
         let counted = self.runs.count_usage();
         for namespace in self.namespaces.names() {
             let expected = counted[namespace];
-            holds!(self.runs.usage[namespace] == expected, "{namespace} holds {expected:?}");
+            holds!(
+                self.runs.usage[namespace] == expected,
+                "{namespace} holds {expected:?}"
+            );
         }
         for (_, run) in self.runs.live() {
-            run.check_budgets().map_err(|violation| format!("run {}: {violation}", run.number))?;
+            run.check_budgets()
+                .map_err(|violation| format!("run {}: {violation}", run.number))?;
         }
         Ok(())
     }
@@ -26,16 +30,26 @@ impl RunRow {
             open_steps +=
                 u64::from(group.open.saturating_sub(1)) * self.steps_of_further_item(group);
         }
-        holds!(self.open_steps == open_steps, "it has {open_steps} open steps, not as counted");
+        holds!(
+            self.open_steps == open_steps,
+            "it has {open_steps} open steps, not as counted"
+        );
 
         for number in &self.throttled_maps {
             let group = self.groups.get(*number);
             let will_resume = group.open > 0 || !self.agenda.is_empty();
-            holds!(group.phase != Phase::Ended && will_resume, "group {number} stays throttled");
+            holds!(
+                group.phase != Phase::Ended && will_resume,
+                "group {number} stays throttled"
+            );
         }
 
         let retained = self.retained_footprint();
-        holds!(self.footprint >= retained, "it retains {retained}, not {} bytes", self.footprint);
+        holds!(
+            self.footprint >= retained,
+            "it retains {retained}, not {} bytes",
+            self.footprint
+        );
         Ok(())
     }
 
@@ -56,7 +70,15 @@ impl RunRow {
             bytes += footprint::ENTRY + (path.len() + reason.len()) as u64;
         }
         bytes += self.trials.iter().map(footprint::of_trial).sum::<u64>();
-        bytes += self.lists.values().map(|list| footprint::of_value("", list)).sum::<u64>();
-        bytes + self.imported.as_ref().map_or(0, |imported| imported.footprint())
+        bytes += self
+            .lists
+            .values()
+            .map(|list| footprint::of_value("", list))
+            .sum::<u64>();
+        bytes
+            + self
+                .imported
+                .as_ref()
+                .map_or(0, |imported| imported.footprint())
     }
 }

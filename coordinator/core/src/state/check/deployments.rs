@@ -12,28 +12,42 @@ use crate::state::run_quota::RunQuotaStatus;
 impl State {
     pub(super) fn check_deployments(&self, namespace: &Namespace) -> Result<(), String> {
         let all = &self.deployments[namespace];
-        holds!(all.is_index_consistent(), "the index of deployed pipelines differs from the rows");
+        holds!(
+            all.is_index_consistent(),
+            "the index of deployed pipelines differs from the rows"
+        );
         let mut tickets = BTreeSet::new();
         for (name, pipeline) in all.iter() {
-            let checked = self.check_admission(name, pipeline).and(check_backfills(pipeline));
+            let checked = self
+                .check_admission(name, pipeline)
+                .and(check_backfills(pipeline));
             checked.map_err(|violation| format!("pipeline {name}: {violation}"))?;
             let has_version = pipeline.versions.contains_key(&pipeline.current);
             holds!(has_version, "pipeline {name} lacks its current version");
             let due = pipeline.due.iter().map(|due| due.ticket);
             for ticket in due.chain(pipeline.unassigned.iter().map(|success| success.id)) {
-                holds!(ticket <= all.rows.last_ticket, "ticket {ticket} was never issued");
+                holds!(
+                    ticket <= all.rows.last_ticket,
+                    "ticket {ticket} was never issued"
+                );
                 holds!(tickets.insert(ticket), "ticket {ticket} was issued twice");
             }
         }
-        for (_, run) in
-            self.runs.live().filter(|(_, run)| run.awaits_admission && run.namespace == *namespace)
+        for (_, run) in self
+            .runs
+            .live()
+            .filter(|(_, run)| run.awaits_admission && run.namespace == *namespace)
         {
             let deployment = run.context.fields.deployment.as_ref();
             let pipeline = deployment.and_then(|it| all.get(&it.pipeline));
             let is_queued = pipeline.is_some_and(|it| it.queued.contains_key(&run.number));
             let is_queued = is_queued || run.quota_status == RunQuotaStatus::Queued;
             holds!(is_queued, "run {} awaits admission in no queue", run.number);
-            holds!(run.leases == 0, "run {} has leases before its admission", run.number);
+            holds!(
+                run.leases == 0,
+                "run {} has leases before its admission",
+                run.number
+            );
         }
         Ok(())
     }
@@ -53,11 +67,17 @@ impl State {
             // A queued run that was cancelled works on its agenda in order to end.
             let waits =
                 is_queued && run.stop.is_none() || run.quota_status == RunQuotaStatus::Queued;
-            holds!(run.awaits_admission == waits, "run {number} and the queue disagree");
+            holds!(
+                run.awaits_admission == waits,
+                "run {number} and the queue disagree"
+            );
         }
         let mut partitions = BTreeSet::new();
         for partition in pipeline.active.values().filter_map(|run| run.partition) {
-            holds!(partitions.insert(partition), "{partition:?} has two active runs");
+            holds!(
+                partitions.insert(partition),
+                "{partition:?} has two active runs"
+            );
         }
         Ok(())
     }
@@ -65,15 +85,29 @@ impl State {
 
 fn check_backfills(pipeline: &DeployedPipeline) -> Result<(), String> {
     let due = pipeline.due.iter().filter_map(|due| due.backfill);
-    let open: Vec<u64> = due.chain(pipeline.active.values().filter_map(|it| it.backfill)).collect();
-    holds!(open.iter().all(|id| pipeline.backfills.contains_key(id)), "a run's backfill is gone");
+    let open: Vec<u64> = due
+        .chain(pipeline.active.values().filter_map(|it| it.backfill))
+        .collect();
+    holds!(
+        open.iter().all(|id| pipeline.backfills.contains_key(id)),
+        "a run's backfill is gone"
+    );
     for (id, backfill) in &pipeline.backfills {
         let count = open.iter().filter(|it| *it == id).count() as u32;
-        holds!(backfill.open == count, "backfill {id} has {count} open partitions, not as counted");
-        holds!(count <= backfill.plan.max_runs, "backfill {id} exceeds its limit");
+        holds!(
+            backfill.open == count,
+            "backfill {id} has {count} open partitions, not as counted"
+        );
+        holds!(
+            count <= backfill.plan.max_runs,
+            "backfill {id} exceeds its limit"
+        );
         let considered = backfill.next.0.abs_diff(backfill.plan.first.0);
         let counted = count + backfill.succeeded + backfill.failed + backfill.skipped;
-        holds!(counted == considered, "backfill {id} counts {counted} of {considered} partitions");
+        holds!(
+            counted == considered,
+            "backfill {id} counts {counted} of {considered} partitions"
+        );
         let is_early = backfill.state == BackfillState::Finished
             && (count > 0 || considered < backfill.total());
         holds!(!is_early, "backfill {id} has finished with partitions left");

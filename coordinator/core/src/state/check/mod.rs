@@ -30,21 +30,37 @@ use holds;
 impl State {
     /// Checks every invariant; returns the first violation.
     pub fn check(&self) -> Result<(), String> {
-        holds!(self.touched.is_empty(), "runs are marked as touched between entries");
-        holds!(self.timers.is_order_consistent(), "the timer index differs from the rows");
+        holds!(
+            self.touched.is_empty(),
+            "runs are marked as touched between entries"
+        );
+        holds!(
+            self.timers.is_order_consistent(),
+            "the timer index differs from the rows"
+        );
         holds!(
             self.requests.values().all(Requests::is_consistent),
             "a request is not found by its id"
         );
         self.check_runs()?;
-        self.namespaces.names().try_for_each(|namespace| self.check_deployments(namespace))?;
+        self.namespaces
+            .names()
+            .try_for_each(|namespace| self.check_deployments(namespace))?;
         self.check_leases()?;
         for number in (0..self.workers.rows.len() as u32).map(WorkerNo) {
             self.check_worker(number)
                 .map_err(|violation| format!("worker {number}: {violation}"))?;
         }
-        let leases = self.workers.rows.iter().map(|worker| u64::from(worker.leases)).sum::<u64>();
-        holds!(self.workers.leases == leases, "workers have {leases} leases, not as counted");
+        let leases = self
+            .workers
+            .rows
+            .iter()
+            .map(|worker| u64::from(worker.leases))
+            .sum::<u64>();
+        holds!(
+            self.workers.leases == leases,
+            "workers have {leases} leases, not as counted"
+        );
         self.check_pools()?;
         self.check_accounts()?;
         self.check_run_quotas()?;
@@ -57,15 +73,24 @@ impl State {
         for (fence, lease) in self.leases.iter().filter(|(_, lease)| lease.is_live) {
             let class = &self.scheduler.classes[lease.class as usize];
             if let Some(pool) = &class.pool {
-                holders.entry((&class.namespace, pool)).or_default().insert(fence);
+                holders
+                    .entry((&class.namespace, pool))
+                    .or_default()
+                    .insert(fence);
             }
         }
         for (namespace, pools) in self.scheduler.pools.usage.iter() {
             for (pool, usage) in pools {
                 let leases = holders.remove(&(namespace, pool)).unwrap_or_default();
-                holds!(usage.leases == leases, "the {pool} is held by {leases:?}, not as recorded");
+                holds!(
+                    usage.leases == leases,
+                    "the {pool} is held by {leases:?}, not as recorded"
+                );
                 let (used, limit) = (usage.used(), self.scheduler.pools.limit(namespace, pool));
-                holds!(used <= limit || usage.was_resized, "{used} of {limit} slots of the {pool}");
+                holds!(
+                    used <= limit || usage.was_resized,
+                    "{used} of {limit} slots of the {pool}"
+                );
             }
         }
         holds!(holders.is_empty(), "leases hold no slot: {holders:?}");
@@ -83,19 +108,35 @@ impl State {
                 continue;
             };
             let indexed_slot = self.runs.by_number.get(&run.number);
-            holds!(indexed_slot == Some(&slot), "run {} is not found by its number", run.number);
-            run.check().map_err(|violation| format!("run {}: {violation}", run.number))?;
+            holds!(
+                indexed_slot == Some(&slot),
+                "run {} is not found by its number",
+                run.number
+            );
+            run.check()
+                .map_err(|violation| format!("run {}: {violation}", run.number))?;
             holds!(
                 run.is_queued == (!run.agenda.is_empty() && !run.awaits_admission),
                 "run {}: its agenda and the run queue disagree",
                 run.number
             );
             for (node, wait) in &run.waits {
-                let event = Some(TimerEvent::Wait { run: run.number, node: *node });
-                let owns_timer =
-                    wait.timer.is_none_or(|it| self.timers.rows.get(it).event == event);
-                holds!(owns_timer, "run {}: row {node} waits for another's timer", run.number);
-                holds!(!run.nodes.get(*node).status.has_ended(), "row {node} waits after its end");
+                let event = Some(TimerEvent::Wait {
+                    run: run.number,
+                    node: *node,
+                });
+                let owns_timer = wait
+                    .timer
+                    .is_none_or(|it| self.timers.rows.get(it).event == event);
+                holds!(
+                    owns_timer,
+                    "run {}: row {node} waits for another's timer",
+                    run.number
+                );
+                holds!(
+                    !run.nodes.get(*node).status.has_ended(),
+                    "row {node} waits after its end"
+                );
             }
             if run.is_queued {
                 queued.insert(slot);
@@ -112,7 +153,10 @@ impl State {
             | TimerEvent::Wait { run, .. }
             | TimerEvent::RunTimeLimit { run }
             | TimerEvent::FinalizerTimeLimit { run, .. }) = due;
-            holds!(self.runs.slot(run).is_some(), "a timer of run {run}, which does not exist");
+            holds!(
+                self.runs.slot(run).is_some(),
+                "a timer of run {run}, which does not exist"
+            );
         }
         Ok(())
     }
@@ -120,33 +164,60 @@ impl State {
     fn check_leases(&self) -> Result<(), String> {
         let mut live_by_slot: BTreeMap<u32, u32> = BTreeMap::new();
         for (fence, lease) in self.leases.iter() {
-            holds!(fence.0 <= self.leases.last_fence, "fence {fence} was never granted");
+            holds!(
+                fence.0 <= self.leases.last_fence,
+                "fence {fence} was never granted"
+            );
             let Some(run) = self.runs.slots.get(lease.slot) else {
                 return Err(format!("fence {fence} belongs to no run"));
             };
             let node = run.nodes.get(lease.node);
-            holds!(node.fence == fence.0, "fence {fence} is not its trial's latest");
+            holds!(
+                node.fence == fence.0,
+                "fence {fence} is not its trial's latest"
+            );
             let is_consistent = match node.status {
                 NodeStatus::Leased => lease.is_live,
                 NodeStatus::Ready => !lease.is_live,
                 NodeStatus::Waiting => !lease.is_live && node.flags.has(NodeFlags::BACKOFF),
                 _ => false,
             };
-            holds!(is_consistent, "fence {fence}: its node is {:?}", node.status);
+            holds!(
+                is_consistent,
+                "fence {fence}: its node is {:?}",
+                node.status
+            );
             *live_by_slot.entry(lease.slot).or_default() += u32::from(lease.is_live);
         }
-        holds!(self.leases.recorded.len() as u64 <= RECORDED_OUTCOMES_MAX, "too many outcomes");
-        for (row, recorded) in
-            (0..).zip(self.leases.recorded.iter()).filter(|(_, recorded)| recorded.fence != 0)
+        holds!(
+            self.leases.recorded.len() as u64 <= RECORDED_OUTCOMES_MAX,
+            "too many outcomes"
+        );
+        for (row, recorded) in (0..)
+            .zip(self.leases.recorded.iter())
+            .filter(|(_, recorded)| recorded.fence != 0)
         {
             let fence = Fence(recorded.fence);
-            holds!(fence.0 <= self.leases.last_fence, "fence {fence} was never granted");
-            holds!(fence.0 % RECORDED_OUTCOMES_MAX == row, "fence {fence} is in row {row}");
-            holds!(self.leases.get(fence).is_none(), "fence {fence} is recorded and still open");
+            holds!(
+                fence.0 <= self.leases.last_fence,
+                "fence {fence} was never granted"
+            );
+            holds!(
+                fence.0 % RECORDED_OUTCOMES_MAX == row,
+                "fence {fence} is in row {row}"
+            );
+            holds!(
+                self.leases.get(fence).is_none(),
+                "fence {fence} is recorded and still open"
+            );
         }
         for (slot, run) in self.runs.live() {
             let leases = live_by_slot.get(&slot).copied().unwrap_or(0);
-            holds!(run.leases == leases, "run {} has {leases} leases", run.number);
+            holds!(
+                run.leases == leases,
+                "run {} has {leases} leases",
+                run.number
+            );
             let leased_tasks = run.leased_tasks();
             holds!(
                 leased_tasks == leases,
@@ -167,13 +238,19 @@ impl State {
                 return Err(format!("fence {fence} in its list is no live lease"));
             };
             holds!(lease.worker == number, "fence {fence} is another worker's");
-            holds!(lease.previous == previous, "fence {fence} is linked wrongly");
+            holds!(
+                lease.previous == previous,
+                "fence {fence} is linked wrongly"
+            );
             holds!(previous < fence, "fence {fence} is linked after {previous}");
             leases += 1;
             recalled += u32::from(lease.is_recalled);
             has_isolated |= self.scheduler.classes[lease.class as usize].is_isolated;
             if lease.is_charged {
-                holds!(first_prefetched == 0, "fence {fence} is charged after a prefetched lease");
+                holds!(
+                    first_prefetched == 0,
+                    "fence {fence} is charged after a prefetched lease"
+                );
                 charged += 1;
                 used += u64::from(self.scheduler.cpu_millis(lease.class));
             } else if first_prefetched == 0 {
@@ -182,8 +259,14 @@ impl State {
             previous = fence;
             fence = lease.next;
         }
-        holds!(worker.last_lease == previous, "the tail of its list is wrong");
-        holds!(!has_isolated || leases == 1, "an isolated trial is one of {leases}");
+        holds!(
+            worker.last_lease == previous,
+            "the tail of its list is wrong"
+        );
+        holds!(
+            !has_isolated || leases == 1,
+            "an isolated trial is one of {leases}"
+        );
         let counted = (leases, charged, recalled, used, first_prefetched);
         let stored = (
             worker.leases,
@@ -196,16 +279,24 @@ impl State {
         let mut counted = worker.clone();
         counted.recount(&self.leases, &self.scheduler.classes);
         counted.used_resources.retain(|_, amount| *amount > 0);
-        let stored = worker.used_resources.iter().filter(|(_, amount)| **amount > 0);
+        let stored = worker
+            .used_resources
+            .iter()
+            .filter(|(_, amount)| **amount > 0);
         holds!(
             stored.eq(&counted.used_resources),
             "used resources should be {:?}",
             counted.used_resources
         );
-        let worker_leases =
-            self.leases.iter().filter(|(_, row)| row.is_live && row.worker == number);
+        let worker_leases = self
+            .leases
+            .iter()
+            .filter(|(_, row)| row.is_live && row.worker == number);
         let total = worker_leases.count();
-        holds!(total == leases as usize, "{total} leases, {leases} of them in its list");
+        holds!(
+            total == leases as usize,
+            "{total} leases, {leases} of them in its list"
+        );
         Ok(())
     }
 
@@ -216,23 +307,45 @@ impl State {
             let may_run = run.is_live() && run.may_start();
             for queue in &run.queues {
                 let key = (may_run && queue.len > 0).then_some(run.serving_key());
-                holds!(queue.key == key, "run {}: {:?} is not {key:?}", run.number, queue.key);
+                holds!(
+                    queue.key == key,
+                    "run {}: {:?} is not {key:?}",
+                    run.number,
+                    queue.key
+                );
                 if let Some(leases) = key {
-                    let head = WaitingRun { leases, run: run.number, slot };
+                    let head = WaitingRun {
+                        leases,
+                        run: run.number,
+                        slot,
+                    };
                     waiting.entry(queue.class).or_default().insert(head);
                 }
             }
         }
         for (number, class) in (0..).zip(&self.scheduler.classes) {
             let expected = waiting.remove(&number).unwrap_or_default();
-            holds!(class.waiting == expected, "class {number} has wrong waiting runs");
+            holds!(
+                class.waiting == expected,
+                "class {number} has wrong waiting runs"
+            );
             let idle = self.find_idle_worker(number);
             let may_wait = class.waiting.is_empty() || self.scheduler.is_unfinished;
-            holds!(may_wait || idle.is_none(), "class {number} waits, and {idle:?} is idle");
+            holds!(
+                may_wait || idle.is_none(),
+                "class {number} waits, and {idle:?} is idle"
+            );
             if let Some(worker) = class.reserved {
-                let reserved_for =
-                    self.workers.get(worker).reserved_for.get(&class.namespace).copied();
-                holds!(reserved_for == Some(number), "class {number} has a stale reservation");
+                let reserved_for = self
+                    .workers
+                    .get(worker)
+                    .reserved_for
+                    .get(&class.namespace)
+                    .copied();
+                holds!(
+                    reserved_for == Some(number),
+                    "class {number} has a stale reservation"
+                );
             }
         }
         Ok(())

@@ -13,20 +13,35 @@ impl State {
         for (fence, lease) in self.leases.iter().filter(|(_, lease)| lease.is_live) {
             let class = &self.scheduler.classes[lease.class as usize];
             let namespace = &self.runs.get(lease.slot).namespace;
-            holds!(class.namespace == *namespace, "fence {fence} counts for another namespace");
+            holds!(
+                class.namespace == *namespace,
+                "fence {fence} counts for another namespace"
+            );
             let (used, leases) = held.entry(namespace).or_default();
             (*used, *leases) = (used.plus(class.allocation()), *leases + 1);
             // Quotas and workers may have changed since older leases were granted.
             if lease.granted_at == self.last_applied.0 {
-                let is_served = self.workers.get(lease.worker).namespaces.contains(namespace);
-                holds!(is_served, "fence {fence} is on a worker of other namespaces");
-                let exceeded = self.quotas_of(lease.class).find(|quota| quota.used > quota.limit);
+                let is_served = self
+                    .workers
+                    .get(lease.worker)
+                    .namespaces
+                    .contains(namespace);
+                holds!(
+                    is_served,
+                    "fence {fence} is on a worker of other namespaces"
+                );
+                let exceeded = self
+                    .quotas_of(lease.class)
+                    .find(|quota| quota.used > quota.limit);
                 holds!(exceeded.is_none(), "fence {fence} exceeds {exceeded:?}");
             }
         }
         for (namespace, account) in &self.scheduler.accounts {
             let counted = held.remove(namespace).unwrap_or_default();
-            holds!((account.used, account.leases) == counted, "{namespace} holds {counted:?}");
+            holds!(
+                (account.used, account.leases) == counted,
+                "{namespace} holds {counted:?}"
+            );
         }
         holds!(held.is_empty(), "leases are in no account: {held:?}");
         // Only the end of a lease or another round frees what a claim withholds.
@@ -39,14 +54,22 @@ impl State {
     }
 
     pub(super) fn check_run_quotas(&self) -> Result<(), String> {
-        holds!(self.runs.quotas == self.runs.count_quotas(), "the index of run quotas is wrong");
+        holds!(
+            self.runs.quotas == self.runs.count_quotas(),
+            "the index of run quotas is wrong"
+        );
         for (_, run) in self.runs.live() {
             let is_consistent = match run.quota_status {
                 RunQuotaStatus::Uncounted => true,
                 RunQuotaStatus::Queued => run.is_live() && run.awaits_admission,
                 RunQuotaStatus::Counted => run.is_live() && !run.awaits_admission,
             };
-            holds!(is_consistent, "run {} is {:?}", run.number, run.quota_status);
+            holds!(
+                is_consistent,
+                "run {} is {:?}",
+                run.number,
+                run.quota_status
+            );
         }
         Ok(())
     }

@@ -34,11 +34,17 @@ impl RunRow {
             }
             while group != NONE {
                 nested_counts[group as usize] += frame_counts.counts;
-                group = self.frames.get(self.nodes.get(self.groups.get(group).node).frame).group;
+                group = self
+                    .frames
+                    .get(self.nodes.get(self.groups.get(group).node).frame)
+                    .group;
             }
         }
         self.check_queues(ready)?;
-        holds!(self.awaiting_approval.is_subset(&self.deciding), "an approval has no ticket");
+        holds!(
+            self.awaiting_approval.is_subset(&self.deciding),
+            "an approval has no ticket"
+        );
         if self.is_live() {
             let can_progress =
                 has_pending_work || !self.agenda.is_empty() || !self.deciding.is_empty();
@@ -46,19 +52,28 @@ impl RunRow {
         }
         self.check_groups(&open)?;
         let ended = self.closed_frame_counts();
-        for (number, group) in
-            (0..).zip(self.groups.iter()).filter(|(_, group)| is_live(group.phase))
+        for (number, group) in (0..)
+            .zip(self.groups.iter())
+            .filter(|(_, group)| is_live(group.phase))
         {
             let mut expected = nested_counts[number as usize];
             expected += ended[number as usize];
-            holds!(group.counts == expected, "group {number}: {:?} is {expected:?}", group.counts);
+            holds!(
+                group.counts == expected,
+                "group {number}: {:?} is {expected:?}",
+                group.counts
+            );
         }
         let root = (0..).zip(self.groups.iter()).filter(|(number, group)| {
             self.frames.get(self.nodes.get(group.node).frame).is_root()
                 && self.is_group_of(group.node, *number)
         });
         root.for_each(|(number, _)| total += ended[number as usize]);
-        holds!(self.counts == total, "it counts {:?} and has {total:?}", self.counts);
+        holds!(
+            self.counts == total,
+            "it counts {:?} and has {total:?}",
+            self.counts
+        );
         Ok(())
     }
 
@@ -83,12 +98,22 @@ impl RunRow {
             let row = frame.row(no);
             let node = self.nodes.get(row);
             let name = section.name(no);
-            holds!(node.frame == number, "{name} in frame {number} says {}", node.frame);
-            holds!(node.ended_edges <= section.incoming(no), "{name} has too many ended edges");
+            holds!(
+                node.frame == number,
+                "{name} in frame {number} says {}",
+                node.frame
+            );
+            holds!(
+                node.ended_edges <= section.incoming(no),
+                "{name} has too many ended edges"
+            );
             remaining += u32::from(!node.status.has_ended());
             let all_edges_ended = node.ended_edges == section.incoming(no);
             if node.status != NodeStatus::Waiting {
-                holds!(all_edges_ended, "{name} in frame {number} started before its edges ended");
+                holds!(
+                    all_edges_ended,
+                    "{name} in frame {number} started before its edges ended"
+                );
             }
             let is_backoff =
                 node.status == NodeStatus::Waiting && node.flags.has(NodeFlags::BACKOFF);
@@ -120,31 +145,49 @@ impl RunRow {
             let (mut row, mut previous, mut sequence, mut length) = (queue.head, NONE, 0, 0);
             while row != NONE {
                 let node = self.nodes.get(row);
-                holds!(node.status == NodeStatus::Ready, "row {row} is queued and not ready");
+                holds!(
+                    node.status == NodeStatus::Ready,
+                    "row {row} is queued and not ready"
+                );
                 holds!(node.back_link == previous, "row {row} is linked wrongly");
                 holds!(node.at > sequence, "row {row} is queued out of order");
                 (sequence, previous, row) = (node.at, row, node.link);
                 length += 1;
             }
             holds!(queue.tail == previous, "the tail of a queue is wrong");
-            holds!(queue.len == length, "a queue of {length} has length {}", queue.len);
+            holds!(
+                queue.len == length,
+                "a queue of {length} has length {}",
+                queue.len
+            );
             queued += length;
         }
-        holds!(queued == ready, "{ready} nodes are ready and {queued} are queued");
+        holds!(
+            queued == ready,
+            "{ready} nodes are ready and {queued} are queued"
+        );
         Ok(())
     }
 
     fn check_groups(&self, open: &[u32]) -> Result<(), String> {
         for (number, group) in self.groups.iter().enumerate() {
             let opened = group.next - group.first;
-            holds!(group.open == open[number], "group {number} has {} frames open", open[number]);
+            holds!(
+                group.open == open[number],
+                "group {number} has {} frames open",
+                open[number]
+            );
             let recorded: u32 = group.ranges.iter().map(|range| range.count).sum();
             let retried = group.retried.len() as u32;
             holds!(
                 group.open + retried + recorded == opened,
                 "group {number}: {recorded} frames are recorded"
             );
-            let dropped = if group.is_truncated() { group.count - group.next } else { 0 };
+            let dropped = if group.is_truncated() {
+                group.count - group.next
+            } else {
+                0
+            };
             holds!(
                 group.ended == recorded + dropped,
                 "group {number}: {} frames ended",
@@ -172,7 +215,10 @@ impl RunRow {
             let mut sum = NodeCounts::default();
             for range in group.ranges.iter().filter(|range| range.count > 0) {
                 let section = self.graph.graph.section(self.body(group, range.first));
-                for no in section.nodes().filter(|no| !section.kind(*no).is_terminal()) {
+                for no in section
+                    .nodes()
+                    .filter(|no| !section.kind(*no).is_terminal())
+                {
                     let node = self.ended_nodes.get(range.block + no.0);
                     let count = u64::from(range.count);
                     match node.status {
@@ -207,7 +253,10 @@ impl RunRow {
     /// Adds maps inside open frames to the map around them.
     fn add_open_nested_counts(&self, sums: &mut [NodeCounts]) {
         for number in self.open_nested_groups().into_iter().rev() {
-            let parent = self.frames.get(self.nodes.get(self.groups.get(number).node).frame).group;
+            let parent = self
+                .frames
+                .get(self.nodes.get(self.groups.get(number).node).frame)
+                .group;
             let inner = sums[number as usize];
             sums[parent as usize] += inner;
         }

@@ -40,10 +40,19 @@ struct Backward<'s, 'a> {
 /// `runs` has the newest first. `origin` may be empty.
 pub(super) fn search(search: &mut Search<'_>, runs: &[RunId], origin: &str) -> Result<(), Error> {
     // Newer runs cannot have contributed, so they come last, as other producers only.
-    let (newer, older) =
-        runs.split_at(runs.iter().position(|it| it.as_str() == origin).unwrap_or(0));
+    let (newer, older) = runs.split_at(
+        runs.iter()
+            .position(|it| it.as_str() == origin)
+            .unwrap_or(0),
+    );
     let (files, values) = (HashMap::new(), HashMap::new());
-    let mut backward = Backward { search, files, wanted_count: 0, values, origin: None };
+    let mut backward = Backward {
+        search,
+        files,
+        wanted_count: 0,
+        values,
+        origin: None,
+    };
     older.iter().try_for_each(|run| backward.run(run))?;
     backward.files.clear();
     newer.iter().try_for_each(|run| backward.run(run))
@@ -54,23 +63,35 @@ impl Backward<'_, '_> {
         if self.search.is_cut_short() {
             return Ok(());
         }
-        let Some(run) = self.search.load(run)? else { return Ok(()) };
+        let Some(run) = self.search.load(run)? else {
+            return Ok(());
+        };
         self.values.clear();
         // A composite repeats the outputs of its steps.
-        for index in (0..run.steps.len()).rev().filter(|it| run.steps[*it].frame_count == 0) {
+        for index in (0..run.steps.len())
+            .rev()
+            .filter(|it| run.steps[*it].frame_count == 0)
+        {
             if self.search.is_cut_short() {
                 return Ok(());
             }
             self.step(&run, index)?;
         }
-        let parameters = self.search.reader.outputs(&run.record.initial_parameters, None)?;
+        let parameters = self
+            .search
+            .reader
+            .outputs(&run.record.initial_parameters, None)?;
         let mut found = self.matching(parameters)?;
         found.retain(|data| self.search.is_searched(data.hash()));
         self.note_location(&found);
         // An older run may have produced it, so this is not the origin yet.
         if self.origin.is_none() && !found.is_empty() {
-            let outputs = found.iter().map(|data| data.to_item(&run.credentials)).collect();
-            self.search.add_step(&run, None, false, [Vec::new(), outputs]);
+            let outputs = found
+                .iter()
+                .map(|data| data.to_item(&run.credentials))
+                .collect();
+            self.search
+                .add_step(&run, None, false, [Vec::new(), outputs]);
         }
         Ok(())
     }
@@ -108,7 +129,9 @@ impl Backward<'_, '_> {
             let wanted = self.files.remove(&data.hash()).unwrap_or_default();
             self.search.reader.charge(wanted.len());
             let (provided, open): (Vec<_>, Vec<_>) = wanted.into_iter().partition(is_provided);
-            provided.iter().for_each(|wanted| self.link(wanted.input, &reference));
+            provided
+                .iter()
+                .for_each(|wanted| self.link(wanted.input, &reference));
             if !open.is_empty() {
                 self.files.insert(data.hash(), open);
             }
@@ -121,12 +144,16 @@ impl Backward<'_, '_> {
             self.link(input, &reference);
             names.insert(name);
         }
-        let returned = step.outputs.iter().filter(|(name, _)| names.contains(&**name));
+        let returned = step
+            .outputs
+            .iter()
+            .filter(|(name, _)| names.contains(&**name));
         outputs.extend(returned.map(|(name, value)| value_item(Kind::Value, name, Some(value))));
         if !outputs.is_empty() {
             let inputs = self.want(run, index, inputs, trace.as_ref())?;
             let is_traced = trace.is_some_and(|trace| trace.is_complete());
-            self.search.add_step(run, Some(step), is_traced, [inputs, outputs]);
+            self.search
+                .add_step(run, Some(step), is_traced, [inputs, outputs]);
         }
         Ok(())
     }
@@ -138,7 +165,9 @@ impl Backward<'_, '_> {
             if let LayerContent::Tree(tree) = &data.layer.content {
                 let files = self.search.reader.tree(tree.root)?;
                 self.search.reader.charge(files.len());
-                let files = files.iter().filter(|file| self.is_of_interest(hash_of(file)));
+                let files = files
+                    .iter()
+                    .filter(|file| self.is_of_interest(hash_of(file)));
                 found.extend(files.filter_map(|file| data.file(file)));
             }
             if self.is_of_interest(data.hash()) {
@@ -186,9 +215,20 @@ impl Backward<'_, '_> {
             items.push(item);
             match origin {
                 Origin::Data(data) => self.want_file(run, input, &data),
-                Origin::Parameter(Parameter { name, provider: Some(provider), .. }) => {
-                    for task in run.tasks_behind(provider, &name).into_iter().take(STEPS_MAX) {
-                        self.values.entry(task).or_default().push((input, name.to_string()));
+                Origin::Parameter(Parameter {
+                    name,
+                    provider: Some(provider),
+                    ..
+                }) => {
+                    for task in run
+                        .tasks_behind(provider, &name)
+                        .into_iter()
+                        .take(STEPS_MAX)
+                    {
+                        self.values
+                            .entry(task)
+                            .or_default()
+                            .push((input, name.to_string()));
                     }
                 }
                 Origin::Parameter(_) | Origin::Outside => {}
@@ -209,7 +249,11 @@ impl Backward<'_, '_> {
         self.files.entry(data.hash()).or_default().push(WantedFile {
             input,
             run: run.record.run_id.clone(),
-            path: if is_returned { PathBuf::new() } else { data.layer.path.clone() },
+            path: if is_returned {
+                PathBuf::new()
+            } else {
+                data.layer.path.clone()
+            },
             is_initial: is_parameter && !is_returned,
         });
     }

@@ -60,7 +60,9 @@ impl Forward<'_, '_> {
         if self.search.is_cut_short() {
             return Ok(());
         }
-        let Some(run) = self.search.load(run)? else { return Ok(()) };
+        let Some(run) = self.search.load(run)? else {
+            return Ok(());
+        };
         self.values.clear();
         self.versions.clear();
         self.matches.clear();
@@ -78,7 +80,10 @@ impl Forward<'_, '_> {
             self.step(&run, index, trace.as_ref())?;
         }
         if has_untraced_step && self.is_in_snapshot(&run)? {
-            self.search.response.untraced_runs.push(run.record.run_id.to_string());
+            self.search
+                .response
+                .untraced_runs
+                .push(run.record.run_id.to_string());
         }
         Ok(())
     }
@@ -89,7 +94,12 @@ impl Forward<'_, '_> {
         let (mut read, mut items) = (self.with_files(run, inputs.data)?, Vec::new());
         if let Some(blob) = trace.and_then(|trace| trace.shared_inputs) {
             let files = self.search.reader.shared_inputs(blob)?;
-            read.extend(self.matching(blob, &files).iter().cloned().map(Data::traced));
+            read.extend(
+                self.matching(blob, &files)
+                    .iter()
+                    .cloned()
+                    .map(Data::traced),
+            );
         }
         let mut listed = HashSet::new();
         for data in &read {
@@ -101,23 +111,34 @@ impl Forward<'_, '_> {
                     .is_none_or(|it| data.kind == Kind::Data || data.is_named_like(it))
             });
             if is_searched {
-                self.search.response.artifact.get_or_insert_with(|| describe_layer(&data.layer));
+                self.search
+                    .response
+                    .artifact
+                    .get_or_insert_with(|| describe_layer(&data.layer));
             } else if self.is_at_path(run, data) && self.versions.insert(hash) {
                 let versions = &mut self.search.response.other_versions;
                 if versions.len() < STEPS_MAX && !run.credentials.contains(self.path) {
                     let (run_id, step) =
                         (run.record.run_id.to_string(), format_step_path(&step.path));
-                    versions.push(v1::FileVersion { run_id, step, sha256: hash.to_string() });
+                    versions.push(v1::FileVersion {
+                        run_id,
+                        step,
+                        sha256: hash.to_string(),
+                    });
                 }
             }
             if (is_searched || derived.is_some()) && listed.insert((hash, &data.layer.path)) {
                 let mut item = data.to_item(&run.credentials);
-                derived.into_iter().for_each(|it| add_producer(&mut item, &it.producer));
+                derived
+                    .into_iter()
+                    .for_each(|it| add_producer(&mut item, &it.producer));
                 items.push(item);
             }
         }
         for parameter in inputs.parameters {
-            let Some(provider) = parameter.provider else { continue };
+            let Some(provider) = parameter.provider else {
+                continue;
+            };
             let key = (run.steps[provider].path.to_string(), parameter.name);
             if let Some(producer) = self.values.get(&key) {
                 let mut item = value_item(Kind::Value, &key.1, parameter.value.as_ref());
@@ -192,8 +213,12 @@ impl Forward<'_, '_> {
         for data in &outputs {
             self.add_derived(data, &producer, read);
             if let LayerContent::Tree(tree) = &data.layer.content {
-                for file in
-                    self.search.reader.tree(tree.root)?.iter().filter_map(|it| data.file(it))
+                for file in self
+                    .search
+                    .reader
+                    .tree(tree.root)?
+                    .iter()
+                    .filter_map(|it| data.file(it))
                 {
                     self.add_derived(&file, &producer, read);
                 }
@@ -202,10 +227,17 @@ impl Forward<'_, '_> {
         if !outputs.is_empty() {
             self.matches.clear();
         }
-        let ends = step.path.match_indices('.').map(|(end, _)| end).chain([step.path.len()]);
+        let ends = step
+            .path
+            .match_indices('.')
+            .map(|(end, _)| end)
+            .chain([step.path.len()]);
         for end in ends.step_by(2) {
             for (name, _) in &step.outputs {
-                self.values.insert((step.path[..end].to_owned(), name.clone()), producer.clone());
+                self.values.insert(
+                    (step.path[..end].to_owned(), name.clone()),
+                    producer.clone(),
+                );
             }
         }
         let files = outputs.iter().map(|data| data.to_item(&run.credentials));
@@ -223,7 +255,13 @@ impl Forward<'_, '_> {
             return;
         }
         let path = (is_empty(hash) || read.contains(&hash)).then(|| data.layer.path.clone());
-        self.derived.insert(hash, Derived { producer: producer.clone(), path });
+        self.derived.insert(
+            hash,
+            Derived {
+                producer: producer.clone(),
+                path,
+            },
+        );
     }
 
     fn is_at_path(&self, run: &RunSteps, data: &Data) -> bool {
@@ -234,13 +272,17 @@ impl Forward<'_, '_> {
     fn is_in_snapshot(&self, run: &RunSteps) -> Result<bool, Error> {
         let is_in_project = self.path.is_relative() && !self.path.as_os_str().is_empty();
         let snapshot = recorded_inputs::snapshot(&run.record, None).filter(|_| is_in_project);
-        let (Some(root), mut is_found) = (snapshot, false) else { return Ok(false) };
+        let (Some(root), mut is_found) = (snapshot, false) else {
+            return Ok(false);
+        };
         if_available(tree::for_each_entry(
             self.search.reader.source,
             root,
             self.path,
             &mut |entry| {
-                is_found |= entry.content().is_some_and(|it| self.search.is_searched(it.hash));
+                is_found |= entry
+                    .content()
+                    .is_some_and(|it| self.search.is_searched(it.hash));
                 Ok(())
             },
         ))?;
@@ -250,12 +292,23 @@ impl Forward<'_, '_> {
 
 /// The path of an input in the project. That of a `file` or `dir` parameter is where it was read.
 fn project_path(run: &RunSteps, data: &Data) -> PathBuf {
-    let mut origins = run.record.context.data_paths.iter().filter(|_| data.kind == Kind::Data);
+    let mut origins = run
+        .record
+        .context
+        .data_paths
+        .iter()
+        .filter(|_| data.kind == Kind::Data);
     let found = origins.find_map(|(name, origin)| {
-        let (inner, origin) =
-            (data.layer.path.strip_prefix(directory_name(name)).ok()?, Path::new(origin));
+        let (inner, origin) = (
+            data.layer.path.strip_prefix(directory_name(name)).ok()?,
+            Path::new(origin),
+        );
         // A file has its own name below that of its parameter.
-        Some(if origin.ends_with(inner) { origin.to_owned() } else { origin.join(inner) })
+        Some(if origin.ends_with(inner) {
+            origin.to_owned()
+        } else {
+            origin.join(inner)
+        })
     });
     found.unwrap_or_else(|| data.layer.path.clone())
 }

@@ -46,11 +46,15 @@ pub(super) fn find_stored(
     service: &dyn RunService,
     hash: Digest,
 ) -> Result<Option<FileContent>, Error> {
-    let mut request =
-        v1::GetLineageRequest { sha256_prefix: hash.to_string(), ..Default::default() };
+    let mut request = v1::GetLineageRequest {
+        sha256_prefix: hash.to_string(),
+        ..Default::default()
+    };
     loop {
         let lineage = service.lineage(request.clone())?;
-        let content = lineage.artifact.and_then(|artifact| stored_content(&artifact).ok());
+        let content = lineage
+            .artifact
+            .and_then(|artifact| stored_content(&artifact).ok());
         if content.is_some() || lineage.next_page_token.is_empty() {
             return Ok(content);
         }
@@ -64,7 +68,12 @@ pub fn hash_local(path: &Path) -> Result<Digest, Error> {
         let read = File::open(path).and_then(|file| Ok((file.metadata()?, hash(file)?)));
         let (metadata, hash) = read.map_err(|error| Error::storage("read", path, &error))?;
         let (size, is_executable) = (metadata.len(), metadata.mode() & 0o100 != 0);
-        Ok::<_, Error>(FileContent { hash, size, is_executable, location: FileLocation::Unstored })
+        Ok::<_, Error>(FileContent {
+            hash,
+            size,
+            is_executable,
+            location: FileLocation::Unstored,
+        })
     };
     if !path.is_dir() {
         return Ok(content_of(path)?.hash);
@@ -80,7 +89,10 @@ pub fn hash_local(path: &Path) -> Result<Digest, Error> {
             Found::EmptyDir => EntryKind::EmptyDir,
             Found::Unsupported(reason) => return Err(reason.error(&name)),
         };
-        entries.push(Entry { path: name.into(), kind });
+        entries.push(Entry {
+            path: name.into(),
+            kind,
+        });
     }
     Ok(Tree::new(entries)?.hash())
 }
@@ -92,11 +104,22 @@ pub(crate) fn search(
 ) -> Result<v1::GetLineageResponse, Error> {
     let has_only_path =
         request.forward && request.sha256_prefix.is_empty() && !request.path.is_empty();
-    let prefix = (!has_only_path).then(|| parse_prefix(&request.sha256_prefix)).transpose()?;
+    let prefix = (!has_only_path)
+        .then(|| parse_prefix(&request.sha256_prefix))
+        .transpose()?;
     let (runs, next_page_token) = list_runs(service, &request.page_token)?;
-    let response = v1::GetLineageResponse { next_page_token, ..Default::default() };
+    let response = v1::GetLineageResponse {
+        next_page_token,
+        ..Default::default()
+    };
     let reader = Reader::new(source);
-    let mut search = Search { service, reader, prefix, response, listed_items: 0 };
+    let mut search = Search {
+        service,
+        reader,
+        prefix,
+        response,
+        listed_items: 0,
+    };
     if request.forward {
         forward::search(&mut search, &runs, Path::new(&request.path))?;
     } else {
@@ -115,19 +138,24 @@ pub(crate) fn inputs_of(
     limit: usize,
 ) -> Result<(Vec<v1::LineageItem>, usize), Error> {
     let mut reader = Reader::new(source);
-    let Some(run) = reader.load(run_log)? else { return Ok(Default::default()) };
+    let Some(run) = reader.load(run_log)? else {
+        return Ok(Default::default());
+    };
     let Some(index) = run.steps.iter().position(|step| *step.path == *path) else {
         return Ok(Default::default());
     };
     let inputs = reader.inputs(&run, index, trace)?;
     let mut inputs = reader.describe(&run, index, inputs, trace)?;
     inputs.sort_by_key(|(_, origin)| !matches!(origin, Origin::Parameter(_)));
-    let (omitted, artifacts) = (inputs.len().saturating_sub(limit), run.artifact_producers(index));
+    let (omitted, artifacts) = (
+        inputs.len().saturating_sub(limit),
+        run.artifact_producers(index),
+    );
     let items = inputs.into_iter().take(limit).map(|(mut item, origin)| {
         let producer = match origin {
-            Origin::Data(data) if data.kind == v1::LineageItemKind::Artifact => {
-                artifacts.get(&(data.layer.path.clone(), data.hash())).copied()
-            }
+            Origin::Data(data) if data.kind == v1::LineageItemKind::Artifact => artifacts
+                .get(&(data.layer.path.clone(), data.hash()))
+                .copied(),
             Origin::Data(data) => data.provider,
             Origin::Parameter(parameter) => parameter.provider,
             Origin::Outside => None,
@@ -142,7 +170,11 @@ pub(crate) fn inputs_of(
 fn list_runs(service: &dyn RunService, token: &str) -> Result<(Vec<RunId>, String), Error> {
     let (mut runs, mut page_token) = (Vec::new(), token.to_owned());
     loop {
-        let query = ListRunsQuery { limit: RUNS_PER_PAGE, page_token, ..Default::default() };
+        let query = ListRunsQuery {
+            limit: RUNS_PER_PAGE,
+            page_token,
+            ..Default::default()
+        };
         let page = service.list(&query)?;
         runs.extend(page.runs.into_iter().map(|run| run.run_id));
         page_token = page.next_page_token;
@@ -164,7 +196,9 @@ struct Search<'a> {
 
 impl Search<'_> {
     fn is_searched(&self, hash: Digest) -> bool {
-        self.prefix.as_ref().is_some_and(|prefix| has_prefix(hash, prefix))
+        self.prefix
+            .as_ref()
+            .is_some_and(|prefix| has_prefix(hash, prefix))
     }
 
     /// Whether the search has to stop although there is more to look at.
@@ -196,7 +230,10 @@ impl Search<'_> {
     ) -> usize {
         let mut omitted_item_count = 0;
         let [outputs, inputs] = [outputs, inputs].map(|mut items| {
-            let listed = items.len().min(ITEMS_PER_LIST_MAX).min(ITEMS_MAX - self.listed_items);
+            let listed = items
+                .len()
+                .min(ITEMS_PER_LIST_MAX)
+                .min(ITEMS_MAX - self.listed_items);
             omitted_item_count += (items.len() - listed) as u64;
             self.listed_items += listed;
             items.truncate(listed);
@@ -211,14 +248,18 @@ impl Search<'_> {
         };
         self.response.steps.push(v1::LineageStep {
             run_id: run.record.run_id.to_string(),
-            step: step.map(|step| format_step_path(&step.path)).unwrap_or_default(),
+            step: step
+                .map(|step| format_step_path(&step.path))
+                .unwrap_or_default(),
             inputs,
             outputs,
             omitted_item_count,
             traced,
             cached_from,
             snapshot: snapshot.map(|root| root.to_string()).unwrap_or_default(),
-            commit: commit.map(|commit| commit.identifier.clone()).unwrap_or_default(),
+            commit: commit
+                .map(|commit| commit.identifier.clone())
+                .unwrap_or_default(),
             uncommitted_changes: commit.is_some_and(|commit| !commit.dependable),
         });
         self.response.steps.len() - 1
@@ -237,11 +278,20 @@ fn has_prefix(hash: Digest, prefix: &[u8]) -> bool {
 }
 
 fn parse_prefix(text: &str) -> Result<Vec<u8>, Error> {
-    let digits: Option<Vec<u8>> = text.chars().map(|it| Some(it.to_digit(16)? as u8)).collect();
-    digits.filter(|digits| digits.len() >= PREFIX_DIGITS_MIN).ok_or_else(|| {
-        let detail = format!("a hash prefix needs at least {PREFIX_DIGITS_MIN} hexadecimal digits");
-        Error::new(Code::NotFound, format!("{} is neither a file nor a hash", sanitize(text)))
+    let digits: Option<Vec<u8>> = text
+        .chars()
+        .map(|it| Some(it.to_digit(16)? as u8))
+        .collect();
+    digits
+        .filter(|digits| digits.len() >= PREFIX_DIGITS_MIN)
+        .ok_or_else(|| {
+            let detail =
+                format!("a hash prefix needs at least {PREFIX_DIGITS_MIN} hexadecimal digits");
+            Error::new(
+                Code::NotFound,
+                format!("{} is neither a file nor a hash", sanitize(text)),
+            )
             .with_detail(detail)
             .with_help("dagmar catalog lineage RUN:PATH")
-    })
+        })
 }

@@ -126,13 +126,21 @@ impl RunSteps {
             let mut outputs = self.steps[*writer].outputs.iter();
             outputs.any(|(key, found)| **key == *name && value.is_none_or(|value| value == found))
         };
-        earlier.iter().rev().take(WRITERS_MAX).copied().find(is_match)
+        earlier
+            .iter()
+            .rev()
+            .take(WRITERS_MAX)
+            .copied()
+            .find(is_match)
     }
 
     /// The last task before `index` that has put each artifact, by its path and its hash.
     pub fn artifact_producers(&self, index: usize) -> HashMap<(PathBuf, Digest), usize> {
         let mut producers = HashMap::new();
-        for (at, step) in self.steps[..index].iter().enumerate().filter(|it| it.1.frame_count == 0)
+        for (at, step) in self.steps[..index]
+            .iter()
+            .enumerate()
+            .filter(|it| it.1.frame_count == 0)
         {
             for artifact in artifacts_in(&step.outputs) {
                 let layer = Layer::from(&artifact);
@@ -146,22 +154,36 @@ impl RunSteps {
     /// The tasks that have returned a parameter: a provider itself, or the steps inside it.
     pub fn tasks_behind(&self, provider: usize, name: &str) -> Vec<usize> {
         let writers = self.writers.get(name).map_or(&[][..], Vec::as_slice);
-        let writers = writers[..writers.partition_point(|writer| *writer <= provider)].iter().rev();
+        let writers = writers[..writers.partition_point(|writer| *writer <= provider)]
+            .iter()
+            .rev();
         let outer = &self.steps[provider].path;
         let inside = writers.take_while(|writer| is_inside(&self.steps[**writer].path, outer));
-        inside.copied().filter(|writer| self.steps[*writer].frame_count == 0).collect()
+        inside
+            .copied()
+            .filter(|writer| self.steps[*writer].frame_count == 0)
+            .collect()
     }
 }
 
 impl Data {
     fn new(kind: Kind, layer: Layer) -> Data {
-        Data { kind, layer, patterns: None, provider: None }
+        Data {
+            kind,
+            layer,
+            patterns: None,
+            provider: None,
+        }
     }
 
     /// A file that a trace has observed.
     pub fn traced(layer: Layer) -> Data {
         Data::new(
-            if layer.path.is_relative() { Kind::ProjectFile } else { Kind::ExternalFile },
+            if layer.path.is_relative() {
+                Kind::ProjectFile
+            } else {
+                Kind::ExternalFile
+            },
             layer,
         )
     }
@@ -172,11 +194,16 @@ impl Data {
 
     /// A file of this directory, if the step has got it.
     pub fn file(&self, inner: &Layer) -> Option<Data> {
-        let layer =
-            Layer { path: self.layer.path.join(&inner.path), content: inner.content.clone() };
+        let layer = Layer {
+            path: self.layer.path.join(&inner.path),
+            content: inner.content.clone(),
+        };
         let selects = |patterns: &[PathPattern]| patterns.iter().any(|it| it.matches(&layer.path));
         let is_selected = self.patterns.as_deref().is_none_or(selects);
-        is_selected.then(|| Data { provider: self.provider, ..Data::new(self.kind, layer) })
+        is_selected.then(|| Data {
+            provider: self.provider,
+            ..Data::new(self.kind, layer)
+        })
     }
 
     /// Whether two paths can name one file. Those of artifacts are relative to their step.
@@ -192,7 +219,10 @@ impl Data {
             return item(Kind::CredentialFile, name, String::new());
         }
         let artifact = Some(describe_layer(&self.layer));
-        v1::LineageItem { artifact, ..item(self.kind, name, String::new()) }
+        v1::LineageItem {
+            artifact,
+            ..item(self.kind, name, String::new())
+        }
     }
 }
 
@@ -210,11 +240,18 @@ pub(super) fn is_empty(hash: Digest) -> bool {
 }
 
 pub(super) fn item(kind: Kind, name: String, value: String) -> v1::LineageItem {
-    v1::LineageItem { kind: kind.into(), name, value, ..Default::default() }
+    v1::LineageItem {
+        kind: kind.into(),
+        name,
+        value,
+        ..Default::default()
+    }
 }
 
 pub(super) fn value_item(kind: Kind, name: &str, value: Option<&Value>) -> v1::LineageItem {
-    let text = value.map(|it| describe_references(it).raw_json().to_owned()).unwrap_or_default();
+    let text = value
+        .map(|it| describe_references(it).raw_json().to_owned())
+        .unwrap_or_default();
     item(kind, name.to_owned(), shorten(text, VALUE_CHARS_MAX))
 }
 
@@ -231,9 +268,24 @@ pub(super) fn returned_items(step: &NodeRecord) -> impl Iterator<Item = v1::Line
 }
 
 fn traced_file(path: &Path, state: &FileState) -> Option<Layer> {
-    let FileState::File { hash, size, is_executable } = *state else { return None };
-    let content = FileContent { hash, size, is_executable, location: FileLocation::Unstored };
-    Some(Layer { path: path.to_owned(), content: LayerContent::File(content) })
+    let FileState::File {
+        hash,
+        size,
+        is_executable,
+    } = *state
+    else {
+        return None;
+    };
+    let content = FileContent {
+        hash,
+        size,
+        is_executable,
+        location: FileLocation::Unstored,
+    };
+    Some(Layer {
+        path: path.to_owned(),
+        content: LayerContent::File(content),
+    })
 }
 
 fn read_file(Input { path, observed }: &Input) -> Option<Layer> {
@@ -241,7 +293,11 @@ fn read_file(Input { path, observed }: &Input) -> Option<Layer> {
         Observation::State(state) => traced_file(path.as_path(), state),
         Observation::Module(hash) => traced_file(
             path.as_path(),
-            &FileState::File { hash: *hash, size: 0, is_executable: false },
+            &FileState::File {
+                hash: *hash,
+                size: 0,
+                is_executable: false,
+            },
         ),
         Observation::AbsentOrEmpty | Observation::AbsentOrOwn(_) | Observation::Listing(_) => None,
     }
@@ -249,15 +305,31 @@ fn read_file(Input { path, observed }: &Input) -> Option<Layer> {
 
 /// Adds the files of a trace, unless the record has them already.
 fn add_traced(data: &mut Vec<Data>, files: impl Iterator<Item = Layer>) {
-    let key = |layer: &Layer| (hash_of(layer), layer.path.file_name().map(ToOwned::to_owned));
+    let key = |layer: &Layer| {
+        (
+            hash_of(layer),
+            layer.path.file_name().map(ToOwned::to_owned),
+        )
+    };
     let declared: HashSet<_> = data.iter().map(|it| key(&it.layer)).collect();
-    data.extend(files.filter(|file| !declared.contains(&key(file))).map(Data::traced));
+    data.extend(
+        files
+            .filter(|file| !declared.contains(&key(file)))
+            .map(Data::traced),
+    );
 }
 
 impl<'a> Reader<'a> {
     pub fn new(source: &'a dyn BlobSource) -> Self {
         let (finder, files, values) = (DataFinder::new(source), HashMap::new(), HashMap::new());
-        Reader { source, finder, work: 0, files, cached_files: 0, values }
+        Reader {
+            source,
+            finder,
+            work: 0,
+            files,
+            cached_files: 0,
+            values,
+        }
     }
 
     pub fn charge(&mut self, work: usize) {
@@ -289,18 +361,33 @@ impl<'a> Reader<'a> {
         steps.sort_by_cached_key(|step| (graph.causal_position(&step.path), step.end_index));
         let mut writers = HashMap::<_, Vec<usize>>::new();
         for (index, step) in steps.iter().enumerate() {
-            for (key, _) in step.outputs.iter().filter(|it| OutputKind::Parameter.matches(&it.0)) {
+            for (key, _) in step
+                .outputs
+                .iter()
+                .filter(|it| OutputKind::Parameter.matches(&it.0))
+            {
                 writers.entry(key.clone()).or_default().push(index);
             }
         }
         let credentials = CredentialPaths::of([&graph]);
-        Ok(Some(RunSteps { record: run_log.record, graph, steps, credentials, labels, writers }))
+        Ok(Some(RunSteps {
+            record: run_log.record,
+            graph,
+            steps,
+            credentials,
+            labels,
+            writers,
+        }))
     }
 
     pub fn trace(&mut self, step: &NodeRecord) -> Result<Option<Trace>, Error> {
-        let Some(blob) = Trace::named_in(&step.outputs) else { return Ok(None) };
+        let Some(blob) = Trace::named_in(&step.outputs) else {
+            return Ok(None);
+        };
         let trace = if_available(Trace::load(self.source, blob))?;
-        let entries = trace.as_ref().map_or(0, |it| it.inputs.len() + it.writes.len());
+        let entries = trace
+            .as_ref()
+            .map_or(0, |it| it.inputs.len() + it.writes.len());
         self.charge(WORK_PER_BLOB + entries * WORK_PER_ENTRY);
         Ok(trace)
     }
@@ -319,7 +406,11 @@ impl<'a> Reader<'a> {
 
     pub fn shared_inputs(&mut self, blob: Digest) -> Result<Rc<[Layer]>, Error> {
         self.cached(blob, |source| {
-            Ok(SharedInputs::load(source, blob)?.0.iter().filter_map(read_file).collect())
+            Ok(SharedInputs::load(source, blob)?
+                .0
+                .iter()
+                .filter_map(read_file)
+                .collect())
         })
     }
 
@@ -355,18 +446,35 @@ impl<'a> Reader<'a> {
         let is_used = |name: &str| {
             trace
                 .filter(|trace| trace.is_complete())
-                .is_none_or(|trace| trace.key.parts.contains_key(&KeyPart::Value(name.to_owned())))
+                .is_none_or(|trace| {
+                    trace
+                        .key
+                        .parts
+                        .contains_key(&KeyPart::Value(name.to_owned()))
+                })
         };
         let used = given.iter().filter(|(name, _)| is_used(name));
-        let mut values: BTreeMap<Arc<str>, Option<&Value>> =
-            used.map(|(_, it)| (it.source.clone(), Some(&it.value))).collect();
+        let mut values: BTreeMap<Arc<str>, Option<&Value>> = used
+            .map(|(_, it)| (it.source.clone(), Some(&it.value)))
+            .collect();
 
         // An item of a map gets only its own part of the collection.
         let mut frames = HashMap::new();
-        let ends =
-            step.path.match_indices('.').skip(1).step_by(2).map(|(end, _)| &step.path[..end]);
-        for (composite, frame) in run.graph.composites_around(&step.path).into_iter().zip(ends) {
-            let Some(items) = composite.items() else { continue };
+        let ends = step
+            .path
+            .match_indices('.')
+            .skip(1)
+            .step_by(2)
+            .map(|(end, _)| &step.path[..end]);
+        for (composite, frame) in run
+            .graph
+            .composites_around(&step.path)
+            .into_iter()
+            .zip(ends)
+        {
+            let Some(items) = composite.items() else {
+                continue;
+            };
             for name in items.source_names() {
                 let value = given.get(name).map(|it| &it.value);
                 let is_returned = run.provider(index, name, None).is_some();
@@ -379,19 +487,31 @@ impl<'a> Reader<'a> {
         }
         for (name, value) in values {
             let provider = run.provider(index, &name, value);
-            let frame = frames.get(&*name).map(|it| (*it, run.labels.get(*it).map_or("", |it| it)));
+            let frame = frames
+                .get(&*name)
+                .map(|it| (*it, run.labels.get(*it).map_or("", |it| it)));
             let layers = match value {
                 Some(value) => self.layers(&name, value, frame)?,
                 None => Vec::new(),
             };
             if layers.is_empty() || provider.is_some() && frame.is_none() {
-                inputs.parameters.push(Parameter { name, value: value.cloned(), provider });
+                inputs.parameters.push(Parameter {
+                    name,
+                    value: value.cloned(),
+                    provider,
+                });
             }
-            let data = layers.into_iter().map(|it| Data { provider, ..Data::new(Kind::Data, it) });
+            let data = layers.into_iter().map(|it| Data {
+                provider,
+                ..Data::new(Kind::Data, it)
+            });
             inputs.data.extend(data);
         }
         inputs.data.extend(artifacts_got(&run.graph, step));
-        add_traced(&mut inputs.data, trace.iter().flat_map(|it| &it.inputs).filter_map(read_file));
+        add_traced(
+            &mut inputs.data,
+            trace.iter().flat_map(|it| &it.inputs).filter_map(read_file),
+        );
         Ok(inputs)
     }
 
@@ -400,7 +520,10 @@ impl<'a> Reader<'a> {
         &mut self,
         run: &RunSteps,
         index: usize,
-        Inputs { mut data, parameters }: Inputs,
+        Inputs {
+            mut data,
+            parameters,
+        }: Inputs,
         trace: Option<&Trace>,
     ) -> Result<Vec<(v1::LineageItem, Origin)>, Error> {
         if let Some(blob) = trace.and_then(|trace| trace.shared_inputs) {
@@ -429,19 +552,32 @@ impl<'a> Reader<'a> {
         let mut add = |kind, name, value| items.push((item(kind, name, value), Origin::Outside));
         for input in &trace.inputs {
             if matches!(input.observed, Observation::State(FileState::Credential(_))) {
-                add(Kind::CredentialFile, display_path(input.path.as_path()), String::new());
+                add(
+                    Kind::CredentialFile,
+                    display_path(input.path.as_path()),
+                    String::new(),
+                );
             }
         }
-        trace.connections.iter().for_each(|it| add(Kind::Network, it.clone(), String::new()));
+        trace
+            .connections
+            .iter()
+            .for_each(|it| add(Kind::Network, it.clone(), String::new()));
         let environment = environments::of_step(self.source, &run.record, &run.steps[index]);
         let environment = if_available(environment)?.flatten().unwrap_or_default();
         for name in packages {
-            let version =
-                environment.python.as_ref().and_then(|it| it.packages.get(&name).cloned());
+            let version = environment
+                .python
+                .as_ref()
+                .and_then(|it| it.packages.get(&name).cloned());
             add(Kind::Package, name, version.unwrap_or_default());
         }
         if system_files > 0 {
-            add(Kind::System, environment.os, format_count(system_files, "file"));
+            add(
+                Kind::System,
+                environment.os,
+                format_count(system_files, "file"),
+            );
         }
         Ok(items)
     }
@@ -453,13 +589,26 @@ impl<'a> Reader<'a> {
         trace: Option<&Trace>,
     ) -> Result<Vec<Data>, Error> {
         let artifacts = artifacts_in(values);
-        let mut data =
-            Vec::from_iter(artifacts.iter().map(|it| Data::new(Kind::Artifact, it.into())));
-        for (name, value) in values.iter().filter(|(key, value)| may_hold_data(key, value)) {
-            data.extend(self.find(name, value)?.into_iter().map(|it| Data::new(Kind::Data, it)));
+        let mut data = Vec::from_iter(
+            artifacts
+                .iter()
+                .map(|it| Data::new(Kind::Artifact, it.into())),
+        );
+        for (name, value) in values
+            .iter()
+            .filter(|(key, value)| may_hold_data(key, value))
+        {
+            data.extend(
+                self.find(name, value)?
+                    .into_iter()
+                    .map(|it| Data::new(Kind::Data, it)),
+            );
         }
         let writes = trace.iter().flat_map(|trace| &trace.writes);
-        add_traced(&mut data, writes.filter_map(|it| traced_file(it.path.as_path(), &it.state)));
+        add_traced(
+            &mut data,
+            writes.filter_map(|it| traced_file(it.path.as_path(), &it.state)),
+        );
         Ok(data)
     }
 
@@ -484,7 +633,10 @@ impl<'a> Reader<'a> {
         let key = (name.clone(), value.clone());
         let mut data = match self.values.remove(&key) {
             Some(data) => data,
-            None => ValueData { layers: self.find(name, value)?, items: None },
+            None => ValueData {
+                layers: self.find(name, value)?,
+                items: None,
+            },
         };
         let layers = match frame {
             None => data.layers.clone(),
@@ -509,12 +661,19 @@ impl<'a> Reader<'a> {
             match (names.nth(1), &layer.content) {
                 (Some(index), _) => {
                     let (index, name) = (index.to_string_lossy(), display_path(names.as_path()));
-                    items.by_index.entry(index.into_owned()).or_default().push(layer.clone());
+                    items
+                        .by_index
+                        .entry(index.into_owned())
+                        .or_default()
+                        .push(layer.clone());
                     items.by_name.entry(name).or_default().push(layer.clone());
                 }
                 (None, LayerContent::Tree(tree)) => {
                     for Layer { path, content } in self.tree(tree.root)?.iter() {
-                        let file = Layer { path: layer.path.join(path), content: content.clone() };
+                        let file = Layer {
+                            path: layer.path.join(path),
+                            content: content.clone(),
+                        };
                         items.by_name.insert(display_path(path), vec![file]);
                     }
                 }
@@ -529,10 +688,17 @@ impl Items {
     /// A label has the name of the item's file, or a list of names for a batch.
     fn select(&self, frame: &str, label: &str) -> Vec<Layer> {
         let found: Vec<&Vec<Layer>> = match serde_json::from_str::<Vec<String>>(label) {
-            Ok(batch) => batch.iter().filter_map(|name| self.by_name.get(name)).collect(),
+            Ok(batch) => batch
+                .iter()
+                .filter_map(|name| self.by_name.get(name))
+                .collect(),
             Err(_) => {
                 let index = frame.rsplit('.').next().unwrap_or_default();
-                self.by_index.get(index).or(self.by_name.get(label)).into_iter().collect()
+                self.by_index
+                    .get(index)
+                    .or(self.by_name.get(label))
+                    .into_iter()
+                    .collect()
             }
         };
         found.into_iter().flatten().cloned().collect()
@@ -540,15 +706,28 @@ impl Items {
 }
 
 fn artifacts_got(graph: &Graph, step: &NodeRecord) -> Vec<Data> {
-    let artifacts = step.attempts.last().map(|attempt| artifacts_in(&attempt.parameters));
+    let artifacts = step
+        .attempts
+        .last()
+        .map(|attempt| artifacts_in(&attempt.parameters));
     let Some(artifacts) = artifacts.filter(|artifacts| !artifacts.is_empty()) else {
         return Vec::new();
     };
     let recorded = |name: &str| step.attempts.last()?.parameter(name).cloned();
-    let texts = graph.task_at(&step.path).map(|task| task.recorded_input_patterns(&recorded));
-    let patterns: Rc<[PathPattern]> =
-        texts.iter().flatten().filter_map(|text| PathPattern::new(text).ok()).collect();
-    let got = artifacts.iter().filter(|it| patterns.iter().any(|pattern| it.may_match(pattern)));
-    got.map(|it| Data { patterns: Some(patterns.clone()), ..Data::new(Kind::Artifact, it.into()) })
-        .collect()
+    let texts = graph
+        .task_at(&step.path)
+        .map(|task| task.recorded_input_patterns(&recorded));
+    let patterns: Rc<[PathPattern]> = texts
+        .iter()
+        .flatten()
+        .filter_map(|text| PathPattern::new(text).ok())
+        .collect();
+    let got = artifacts
+        .iter()
+        .filter(|it| patterns.iter().any(|pattern| it.may_match(pattern)));
+    got.map(|it| Data {
+        patterns: Some(patterns.clone()),
+        ..Data::new(Kind::Artifact, it.into())
+    })
+    .collect()
 }

@@ -25,7 +25,9 @@ fn reader(bytes: &[u8]) -> Box<ReadRange<'static>> {
 }
 
 fn read_first_archive(bytes: &[u8]) -> Result<Vec<RunLogEntry>, Error> {
-    let body = read_contents("segment", bytes.len() as u64, &*reader(bytes))?.remove(0).body;
+    let body = read_contents("segment", bytes.len() as u64, &*reader(bytes))?
+        .remove(0)
+        .body;
     let read = reader(&bytes[body.start as usize..body.end as usize]);
     let archive = Archive::packed(PackedArchive::open("run".into(), body.end, read)?)?;
     assert_eq!(archive.graph()?, testing::GRAPH);
@@ -41,7 +43,11 @@ fn every_flipped_bit_and_truncation_is_detected() {
     for bit in 0..intact.len() * 8 {
         let mut damaged = intact.clone();
         damaged[bit / 8] ^= 1 << (bit % 8);
-        assert_eq!(read_first_archive(&damaged).unwrap_err().code, Code::Damaged, "bit {bit}");
+        assert_eq!(
+            read_first_archive(&damaged).unwrap_err().code,
+            Code::Damaged,
+            "bit {bit}"
+        );
     }
     for length in 0..intact.len() {
         let error = read_first_archive(&intact[..length]).unwrap_err();
@@ -69,10 +75,15 @@ fn a_corrupt_entry_is_not_copied() {
     let (mut writer, mut copy) = (new_writer(), new_writer());
     add_archive(&mut writer);
     let mut bytes = bytes_of(writer);
-    let entry = read_contents("segment", bytes.len() as u64, &*reader(&bytes)).unwrap().remove(0);
+    let entry = read_contents("segment", bytes.len() as u64, &*reader(&bytes))
+        .unwrap()
+        .remove(0);
     copy.copy(entry.clone(), &*reader(&bytes)).unwrap();
     bytes[20] ^= 1;
-    assert_eq!(copy.copy(entry, &*reader(&bytes)).unwrap_err().code, Code::Damaged);
+    assert_eq!(
+        copy.copy(entry, &*reader(&bytes)).unwrap_err().code,
+        Code::Damaged
+    );
     bytes[20] ^= 1;
     assert_eq!(bytes_of(copy), bytes);
 }
@@ -85,11 +96,21 @@ fn a_segment_matches_the_golden_file() {
         let mut record = testing::record();
         record.initial_parameters = record.final_parameters.clone();
         let (pipeline, segments, logs, binary_version) = Default::default();
-        Ok(ArchiveManifest { record, pipeline, segments, logs, binary_version })
+        Ok(ArchiveManifest {
+            record,
+            pipeline,
+            segments,
+            logs,
+            binary_version,
+        })
     };
     writer.add_archive(true, write).unwrap();
     let output = EntryKind::Output(Fence(3)..=Fence(5));
-    for kind in [output, EntryKind::OutputComplete, EntryKind::Removal(WallTime(9))] {
+    for kind in [
+        output,
+        EntryKind::OutputComplete,
+        EntryKind::Removal(WallTime(9)),
+    ] {
         writer.add(&RunId::new("run"), 2, kind, b"body").unwrap();
     }
     let kinds = Vec::from_iter(writer.entries.iter().map(|entry| entry.kind.clone()));

@@ -86,13 +86,21 @@ impl<'a> InputAudit<'a> {
         for step in &old.steps {
             let writes = step.trace.iter().flat_map(|trace| &trace.writes);
             let writes = writes.filter_map(|it| Some((it.state.hash()?, it.path.as_path())));
-            let artifacts = step.artifacts.iter().filter(|_| step.complete_trace().is_none());
+            let artifacts = step
+                .artifacts
+                .iter()
+                .filter(|_| step.complete_trace().is_none());
             let artifacts = artifacts.filter_map(|it| Some((it.content()?.hash, &*it.path)));
             for (hash, path) in writes.chain(artifacts) {
                 original_writes.entry(hash).or_default().push(path);
             }
         }
-        let results = old.steps.iter().chain(&new.steps).flat_map(RecordedTask::written).collect();
+        let results = old
+            .steps
+            .iter()
+            .chain(&new.steps)
+            .flat_map(RecordedTask::written)
+            .collect();
         let is_in_place = new.record().context.code_snapshot.is_none();
         let (written, snapshots, shared, checked) = Default::default();
         Ok(InputAudit {
@@ -125,25 +133,47 @@ impl<'a> InputAudit<'a> {
         let mut caveats = Vec::new();
         if let Some(trace) = step.complete_trace() {
             let baseline = self.baseline(original, trace)?;
-            let pair = [baseline.trace.and_then(|it| it.shared_inputs), trace.shared_inputs];
-            let shared =
-                if self.checked.insert(pair) { self.shared(Some(trace))? } else { Rc::default() };
+            let pair = [
+                baseline.trace.and_then(|it| it.shared_inputs),
+                trace.shared_inputs,
+            ];
+            let shared = if self.checked.insert(pair) {
+                self.shared(Some(trace))?
+            } else {
+                Rc::default()
+            };
             let has_new_failure = step.node.status == NodeStatus::Failed
                 && original.is_some_and(|it| it.node.status == NodeStatus::Succeeded);
             let mut findings = BTreeMap::<_, BTreeSet<_>>::new();
             for input in trace.inputs.iter().chain(&shared.0) {
                 if let Some(finding) = self.examine(input, &baseline) {
-                    findings.entry(finding).or_default().insert(input.path.clone());
+                    findings
+                        .entry(finding)
+                        .or_default()
+                        .insert(input.path.clone());
                 } else if let Some(path) = self.unlinked(input).filter(|_| baseline.trace.is_none())
                 {
-                    findings.entry(Finding::NotRecorded).or_default().insert(path);
+                    findings
+                        .entry(Finding::NotRecorded)
+                        .or_default()
+                        .insert(path);
                 }
             }
-            for write in trace.writes.iter().filter(|it| self.in_working_tree(&it.path).is_some()) {
-                findings.entry(Finding::UsedWorkingTree).or_default().insert(write.path.clone());
+            for write in trace
+                .writes
+                .iter()
+                .filter(|it| self.in_working_tree(&it.path).is_some())
+            {
+                findings
+                    .entry(Finding::UsedWorkingTree)
+                    .or_default()
+                    .insert(write.path.clone());
             }
-            caveats
-                .extend(findings.into_iter().map(|(finding, paths)| finding.caveat(list(paths))));
+            caveats.extend(
+                findings
+                    .into_iter()
+                    .map(|(finding, paths)| finding.caveat(list(paths))),
+            );
             if has_new_failure && baseline.trace.is_none() && self.is_in_place {
                 caveats.push(Caveat::UnknownInputs);
             }
@@ -158,7 +188,10 @@ impl<'a> InputAudit<'a> {
             return None;
         }
         if let Observation::State(FileState::Credential(_)) = observed {
-            return match baseline.has_observed(input).filter(|_| baseline.has_same_salt) {
+            return match baseline
+                .has_observed(input)
+                .filter(|_| baseline.has_same_salt)
+            {
                 Some(is_same) => (!is_same).then_some(Finding::ChangedCredentials),
                 None => Some(Finding::UncomparedCredentials),
             };
@@ -166,11 +199,16 @@ impl<'a> InputAudit<'a> {
         let is_absent = *observed == Observation::State(FileState::Absent);
         if is_absent
             && is_data(&self.old.record().context, path)
-            && baseline.observations(path).any(|it| content_hash(it).is_some())
+            && baseline
+                .observations(path)
+                .any(|it| content_hash(it).is_some())
         {
             return Some(Finding::Missing);
         }
-        let is_possible = |hash| self.possible_writes.contains(&(path.as_path().to_owned(), hash));
+        let is_possible = |hash| {
+            self.possible_writes
+                .contains(&(path.as_path().to_owned(), hash))
+        };
         if !self.with_changes && content_hash(observed).is_some_and(is_possible) {
             return Some(Finding::Contaminated);
         }
@@ -189,7 +227,10 @@ impl<'a> InputAudit<'a> {
         if *observed != Observation::State(FileState::Absent) {
             return None;
         }
-        let root = path.as_path().ancestors().find(|it| it.ends_with(&self.fresh_root))?;
+        let root = path
+            .as_path()
+            .ancestors()
+            .find(|it| it.ends_with(&self.fresh_root))?;
         let meant = TracedPath::new(Path::new("/").join(path.as_path().strip_prefix(root).ok()?));
         (is_data(&self.old.record().context, &meant) && meant.as_path().exists()).then_some(meant)
     }
@@ -207,13 +248,18 @@ impl<'a> InputAudit<'a> {
             return None;
         }
         let path = path.as_path();
-        let recorded = baseline.snapshot.get(path).and_then(|entry| entry.content());
+        let recorded = baseline
+            .snapshot
+            .get(path)
+            .and_then(|entry| entry.content());
         match (observed, recorded) {
             (Observation::State(FileState::Absent), Some(_)) => {
                 (!self.results.contains(path)).then_some(Finding::NotRestored)
             }
             (Observation::State(FileState::Absent), None) => {
-                let exists = self.working_tree.is_some_and(|root| root.join(path).exists());
+                let exists = self
+                    .working_tree
+                    .is_some_and(|root| root.join(path).exists());
                 let is_input = baseline.trace.is_none() && !self.results.contains(path);
                 (exists && is_input && baseline.snapshot.below(path).is_empty())
                     .then_some(Finding::NotRecorded)
@@ -242,9 +288,14 @@ impl<'a> InputAudit<'a> {
         if self.results.contains(relative) {
             return Some(Finding::UsedWorkingTree);
         }
-        let in_snapshot = baseline.snapshot.get(relative).and_then(|entry| entry.content());
+        let in_snapshot = baseline
+            .snapshot
+            .get(relative)
+            .and_then(|entry| entry.content());
         let has_hash = |path: &Path| {
-            baseline.observations(&TracedPath::new(path)).any(|it| content_hash(it) == Some(hash))
+            baseline
+                .observations(&TracedPath::new(path))
+                .any(|it| content_hash(it) == Some(hash))
         };
         let is_harmless = in_snapshot.is_some_and(|file| file.hash == hash)
             || has_hash(relative)
@@ -264,14 +315,24 @@ impl<'a> InputAudit<'a> {
             return Some(Finding::Contaminated);
         }
         // What untraced steps have written shows only in its time.
-        let has_untraced = || self.old.steps.iter().any(|step| step.complete_trace().is_none());
+        let has_untraced = || {
+            self.old
+                .steps
+                .iter()
+                .any(|step| step.complete_trace().is_none())
+        };
         let (record, root) = (self.old.record(), self.working_tree?);
         // What is left of the working tree here is the state directory.
         if path.starts_with(root) {
             return None;
         }
-        let modified = fs::symlink_metadata(path).and_then(|it| it.modified()).ok()?;
-        let first = record.context.first_submit_time.filter(|_| record.generation > 0);
+        let modified = fs::symlink_metadata(path)
+            .and_then(|it| it.modified())
+            .ok()?;
+        let first = record
+            .context
+            .first_submit_time
+            .filter(|_| record.generation > 0);
         if modified < clock::system(first.unwrap_or(record.submitted_at)) {
             None
         } else if modified <= clock::system(record.ended_at?) {
@@ -285,7 +346,10 @@ impl<'a> InputAudit<'a> {
     fn in_working_tree<'p>(&self, path: &'p TracedPath) -> Option<(&'a Path, &'p Path)> {
         let root = self.working_tree?;
         let relative = path.as_path().strip_prefix(root).ok()?;
-        let is_own = relative.as_os_str().as_encoded_bytes().starts_with(STATE_DIR_PREFIX);
+        let is_own = relative
+            .as_os_str()
+            .as_encoded_bytes()
+            .starts_with(STATE_DIR_PREFIX);
         (!is_own).then_some((root, relative))
     }
 
@@ -297,8 +361,11 @@ impl<'a> InputAudit<'a> {
         let trace = original.and_then(RecordedTask::complete_trace);
         let root = original.map_or(self.old.last_snapshot(), |step| self.old.snapshot_of(step));
         if !self.snapshots.contains_key(&root) {
-            let loaded = root.map(|root| Tree::load_root(self.blobs, root)).transpose();
-            self.snapshots.insert(root, Rc::new(if_available(loaded)?.unwrap_or_default()));
+            let loaded = root
+                .map(|root| Tree::load_root(self.blobs, root))
+                .transpose();
+            self.snapshots
+                .insert(root, Rc::new(if_available(loaded)?.unwrap_or_default()));
         }
         Ok(Baseline {
             trace,
@@ -310,7 +377,9 @@ impl<'a> InputAudit<'a> {
     }
 
     fn shared(&mut self, trace: Option<&Trace>) -> Result<Rc<SharedInputs>, Error> {
-        let Some(trace) = trace else { return Ok(Rc::default()) };
+        let Some(trace) = trace else {
+            return Ok(Rc::default());
+        };
         if !self.shared.contains_key(&trace.shared_inputs) {
             let loaded = if_available(trace.load_shared_inputs(self.blobs))?;
             self.shared.insert(trace.shared_inputs, Rc::new(loaded));
@@ -334,8 +403,14 @@ impl Baseline<'_> {
             (Observation::Listing(old), Observation::Listing(new)) => {
                 // A snapshot lacks `.git` and the like.
                 let names = |listing: &Listing| {
-                    let names = listing.names.iter().filter(|it| !it.as_bytes().starts_with(b"."));
-                    names.filter(|it| old.counts(it) && new.counts(it)).cloned().collect::<Vec<_>>()
+                    let names = listing
+                        .names
+                        .iter()
+                        .filter(|it| !it.as_bytes().starts_with(b"."));
+                    names
+                        .filter(|it| old.counts(it) && new.counts(it))
+                        .cloned()
+                        .collect::<Vec<_>>()
                 };
                 Some(names(old) == names(new))
             }
@@ -370,12 +445,16 @@ pub(super) fn observations<'i>(
     path: &TracedPath,
 ) -> impl Iterator<Item = &'i Observation> + use<'i> {
     let rest = &inputs[inputs.partition_point(|input| input.path < *path)..];
-    rest[..rest.partition_point(|input| input.path == *path)].iter().map(|input| &input.observed)
+    rest[..rest.partition_point(|input| input.path == *path)]
+        .iter()
+        .map(|input| &input.observed)
 }
 
 /// Such an environment is compared by its packages. The original run may have built it.
 fn is_in_virtual_environment(path: &Path) -> bool {
-    path.ancestors().skip(1).any(|parent| parent.join(VIRTUAL_ENVIRONMENT_MARKER).exists())
+    path.ancestors()
+        .skip(1)
+        .any(|parent| parent.join(VIRTUAL_ENVIRONMENT_MARKER).exists())
 }
 
 fn content_hash(observed: &Observation) -> Option<Digest> {
