@@ -75,7 +75,8 @@ fn is_candidate(name: &str, typed: &str) -> bool {
 /// The session for the cluster that the line names, or else for the directory.
 fn session() -> Result<Session, Error> {
     let on = flag_value("--on").or_else(|| std::env::var("DAGMAR_ADDR").ok());
-    let (on, token_file) = (on.filter(|on| !on.is_empty()), flag_value("--token-file"));
+    let on = on.filter(|on| !on.is_empty());
+    let token_file = flag_value("--token-file");
     let namespace = flag_value("--namespace")
         .map(|name| name.parse())
         .transpose()?;

@@ -125,7 +125,8 @@ pub fn export(
     }
     let output = output.unwrap_or(Path::new(engine.output_file()));
     files::replace(&session.project.root().join(output), workflow.as_bytes())?;
-    let (name, steps) = (output.display().to_string(), compiled.step_count as u64);
+    let name = output.display().to_string();
+    let steps = compiled.step_count as u64;
     let line = format!(
         "{}: {}",
         escaped(&name),

@@ -54,10 +54,9 @@ impl Failure {
     /// Adapts the commands in the help to the session.
     pub fn suggesting(mut self, session: &BaseSession) -> Failure {
         if let Failure::Error(error) = &mut self {
-            error
-                .help
-                .iter_mut()
-                .for_each(|help| *help = session.suggesting(help));
+            for help in error.help.iter_mut() {
+                *help = session.suggesting(help);
+            }
         }
         self
     }

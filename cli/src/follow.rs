@@ -160,23 +160,21 @@ pub fn on_stderr(session: &Session, started: StartedRun) -> Result<RunStatus, Fa
         None,
     )?;
     if let Some(foreground) = foreground {
-        foreground
-            .finish()?
-            .warnings
-            .iter()
-            .for_each(|warning| session.notices().warn(warning));
+        for warning in foreground.finish()?.warnings.iter() {
+            session.notices().warn(warning);
+        }
     }
-    let (summary, mut failures) = (session.service.summary(&run)?, Failures::default());
+    let summary = session.service.summary(&run)?;
+    let mut failures = Failures::default();
     session.hint(&progress::end_line(&summary, &session.err));
     if summary.counts.failed > 0 {
         for entry in session.service.run_log(&run)?.entries {
             failures.push(&entry?);
         }
     }
-    failures
-        .lines(run.as_str(), &session.err)
-        .iter()
-        .for_each(|line| session.hint(line));
+    for line in failures.lines(run.as_str(), &session.err).iter() {
+        session.hint(line);
+    }
     Ok(summary.status)
 }
 
@@ -207,10 +205,9 @@ pub fn report_start(session: &Session, started: &StartedRun) {
     for line in started.plan.iter().flat_map(render::plan::lines) {
         notices.info(format!("  {line}"));
     }
-    started
-        .warnings
-        .iter()
-        .for_each(|warning| notices.info(warning));
+    for warning in started.warnings.iter() {
+        notices.info(warning);
+    }
 }
 
 /// Prints the result of a dry run.
@@ -247,7 +244,8 @@ fn show(
     foreground: Option<&dyn ForegroundRun>,
     deadline: Option<Instant>,
 ) -> Result<(), Failure> {
-    let (session, run) = (display.session, display.run);
+    let session = display.session;
+    let run = display.run;
     let service = &*session.service;
     let (interrupts, changes, mut notices) = match foreground {
         Some(run) => (run.interrupts(), run.changes(), run.notices()),
@@ -398,7 +396,8 @@ fn report_end(
         may_use_cache,
         warnings,
     } = completion;
-    let (run, is_quiet) = (&summary.run_id, options.verbosity == Verbosity::Quiet);
+    let run = &summary.run_id;
+    let is_quiet = options.verbosity == Verbosity::Quiet;
     // The run has ended whether or not anyone reads stdout.
     let printed = match options.format {
         _ if !options.has_result => Ok(()),
@@ -414,7 +413,8 @@ fn report_end(
         }
     };
     if !is_quiet {
-        let (mut failures, mut unstored) = (Failures::default(), UnstoredFiles::default());
+        let mut failures = Failures::default();
+        let mut unstored = UnstoredFiles::default();
         let mut cache = CacheReport::of(&summary);
         if summary.counts.failed > 0 || !ran_in_place || may_use_cache {
             for entry in session.service.run_log(run)?.entries {
@@ -448,9 +448,9 @@ fn report_end(
     if exit == Exit::Success && has_output && options == FollowOptions::new(options.verbosity) {
         session.hint(&format!("  logs   dagmar logs {run}"));
     }
-    warnings
-        .iter()
-        .for_each(|warning| session.notices().warn(warning));
+    for warning in warnings.iter() {
+        session.notices().warn(warning);
+    }
     if options.format == OutputFormat::Json {
         session.print_run_log(&RunTarget::run(run.clone()))?;
     }
@@ -541,10 +541,8 @@ impl StepOutput {
             is_terminal,
             ..OutputStyle::default()
         };
-        let (printer, out) = (
-            OutputPrinter::new(Vec::new(), style),
-            LiveWriter::new(terminal::data_stdout(), mode),
-        );
+        let printer = OutputPrinter::new(Vec::new(), style);
+        let out = LiveWriter::new(terminal::data_stdout(), mode);
         let earlier = earlier.cloned().unwrap_or_default();
         Ok(StepOutput {
             fragments,
@@ -569,7 +567,8 @@ impl StepOutput {
     ) {
         let is_end = fragment.is_none();
         if self.write(fragment, display).is_err() || is_end {
-            (self.fragments, self.is_open) = (never(), false);
+            self.fragments = never();
+            self.is_open = false;
             display.bars.clear();
         }
     }

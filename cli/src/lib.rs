@@ -57,15 +57,13 @@ pub fn main() -> ExitCode {
         .as_ref()
         .is_some_and(Command::prints_run_log);
     panics::install_panic_hook(as_json);
-    let (color, response) = (
-        arguments.color,
-        Response::new(arguments.response_file.clone()),
-    );
+    let color = arguments.color;
+    let response = Response::new(arguments.response_file.clone());
     let result = BaseSession::new(color, arguments.namespace.clone())
         .map(|session| session.with_response(response.clone()))
         .map_err(Failure::from)
         .and_then(|session| {
-            commands::execute(&session, arguments).map_err(|it| it.suggesting(&session))
+            commands::execute(&session, arguments).map_err(|error| error.suggesting(&session))
         });
     match result {
         Ok(exit) => exit.into(),

@@ -58,7 +58,8 @@ impl Reference {
         match &reference.path {
             None => Ok(reference),
             Some(path) => {
-                let (run, path) = (&reference.run, format_step_path(path));
+                let run = &reference.run;
+                let path = format_step_path(path);
                 Err(Error::new(
                     Code::Usage,
                     format!("expected a run, found the step {path}"),

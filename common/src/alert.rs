@@ -105,7 +105,8 @@ impl StepFailures {
                 .collect(),
             _ => Vec::new(),
         });
-        let (mut steps, mut composite) = (Vec::new(), None);
+        let mut steps = Vec::new();
+        let mut composite = None;
         for node in nodes.filter(|node| node.status == NodeStatus::Failed) {
             if node.frame_count == 0 {
                 steps.push(node);

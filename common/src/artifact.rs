@@ -137,7 +137,8 @@ pub fn pattern_of_name(name: &Path) -> String {
 
 /// Splits a pattern at its first wildcard, and removes the escapes before it.
 fn split_at_wildcard(pattern: &str) -> (String, &str) {
-    let (mut literal, mut characters) = (String::new(), pattern.char_indices());
+    let mut literal = String::new();
+    let mut characters = pattern.char_indices();
     while let Some((position, character)) = characters.next() {
         let escaped = if character == '\\' {
             characters.next()
@@ -181,10 +182,8 @@ impl ArtifactFile {
             .filter(|path| is_artifact_path(path))?;
         let text = value.as_text()?;
         let mut words = text.split(' ');
-        let (blob, size) = (
-            Digest::from_hex(words.next()?)?,
-            words.next()?.parse().ok()?,
-        );
+        let blob = Digest::from_hex(words.next()?)?;
+        let size = words.next()?.parse().ok()?;
         let mut file = ArtifactFile {
             path: path.into(),
             blob,
@@ -247,11 +246,10 @@ impl ArtifactTree {
         }
         let text = value.as_text()?;
         let mut words = text.split(' ');
-        let (root, hash) = (
-            Digest::from_hex(words.next()?)?,
-            Digest::from_hex(words.next()?)?,
-        );
-        let (files, size) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let root = Digest::from_hex(words.next()?)?;
+        let hash = Digest::from_hex(words.next()?)?;
+        let files = words.next()?.parse().ok()?;
+        let size = words.next()?.parse().ok()?;
         let is_stored = !words.any(|word| word == NOT_STORED_FLAG);
         Some(ArtifactTree {
             base: base.into(),
@@ -412,7 +410,8 @@ impl PathPattern {
     }
 
     pub fn matches(&self, path: impl AsRef<Path>) -> bool {
-        let (path, base) = (path.as_ref(), Path::new(self.base()));
+        let path = path.as_ref();
+        let base = Path::new(self.base());
         match &self.matcher {
             Matcher::Glob(glob) => glob.is_match(path),
             Matcher::Directory => path.starts_with(base) && path != base,

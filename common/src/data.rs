@@ -141,7 +141,8 @@ impl DataRef {
     }
 
     pub fn to_value(&self) -> Value {
-        let (sha256, size) = (self.hash().to_string(), self.size());
+        let sha256 = self.hash().to_string();
+        let size = self.size();
         let json = match self {
             DataRef::File { name, content } => {
                 let name = name_to_json(name);
@@ -182,10 +183,12 @@ impl DataRef {
     /// Validates a reference, which may come from anybody who can submit a run.
     pub fn from_json(json: &Json) -> Option<DataRef> {
         let digest = |json: &Json| Digest::from_hex(json.as_str()?);
-        let (hash, size) = (digest(&json["sha256"])?, json["size"].as_u64()?);
+        let hash = digest(&json["sha256"])?;
+        let size = json["size"].as_u64()?;
         Some(match json["dagmar_data"].as_str()? {
             "file" => {
-                let (is_executable, location) = (json["executable"] == true, location_of(json)?);
+                let is_executable = json["executable"] == true;
+                let location = location_of(json)?;
                 let content = FileContent {
                     hash,
                     size,
@@ -198,7 +201,8 @@ impl DataRef {
                 }
             }
             "dir" => {
-                let (root, files) = (digest(&json["tree"])?, json["files"].as_u64()?);
+                let root = digest(&json["tree"])?;
+                let files = json["files"].as_u64()?;
                 let tree = TreeRef {
                     root,
                     hash,
@@ -224,13 +228,16 @@ fn location_of(file: &Json) -> Option<FileLocation> {
     let number = |json: &Json| u32::try_from(json.as_u64()?).ok();
     let text = |json: &Json| json.as_str().map(str::to_owned);
     Some(if let Some(pack) = file.get("pack") {
-        let (blob, size) = (Digest::from_hex(pack[0].as_str()?)?, number(&pack[1])?);
+        let blob = Digest::from_hex(pack[0].as_str()?)?;
+        let size = number(&pack[1])?;
         FileLocation::Packed {
             pack: Arc::new(Pack { blob, size }),
             offset: number(&pack[2])?,
         }
     } else if let Some(object) = file.get("bucket") {
-        let (url, e_tag, version) = (text(&object[0])?, text(&object[1]), text(&object[2]));
+        let url = text(&object[0])?;
+        let e_tag = text(&object[1]);
+        let version = text(&object[2]);
         FileLocation::Bucket(Arc::new(BucketObject {
             url,
             e_tag,
@@ -310,10 +317,8 @@ pub fn identity(value: &Value) -> Value {
     replace_references(value, |reference| {
         let is_executable =
             matches!(reference, DataRef::File { content, .. } if content.is_executable);
-        let (name, hash) = (
-            reference.name().map(display_path),
-            reference.hash().to_string(),
-        );
+        let name = reference.name().map(display_path);
+        let hash = reference.hash().to_string();
         Some(Value::from_json(
             &json!({ "dagmar_content": [name, hash, is_executable] }),
         ))

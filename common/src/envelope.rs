@@ -157,7 +157,8 @@ pub fn open_first(
             bytes[offset + 3],
         ])
     };
-    let (found_kind, version) = (read_u32(4) as u16, (read_u32(4) >> 16) as u16);
+    let found_kind = read_u32(4) as u16;
+    let version = (read_u32(4) >> 16) as u16;
     let expected_len = HEADER_BYTES.saturating_add(read_u32(8) as usize);
     let expected = read_u32(12);
     let Some(body) = bytes.get(HEADER_BYTES..expected_len) else {
@@ -192,8 +193,10 @@ pub fn open_first(
 /// Looks for a length at which the checksum of a seemingly truncated envelope matches. If there is
 /// one, the length field is corrupt and the body is complete; returns the checksum as found.
 fn checksum_at_other_length(bytes: &[u8], expected: u32) -> Option<u32> {
-    let (header, rest) = (&bytes[..8], &bytes[HEADER_BYTES..]);
-    let (mut body_sum, mut summed) = (0, 0);
+    let header = &bytes[..8];
+    let rest = &bytes[HEADER_BYTES..];
+    let mut body_sum = 0;
+    let mut summed = 0;
     for end in (0..=rest.len()).filter(|end| is_at_boundary(&rest[*end..])) {
         body_sum = crc32c::crc32c_append(body_sum, &rest[summed..end]);
         summed = end;
@@ -249,9 +252,9 @@ mod tests {
     fn a_corrupt_length_is_not_mistaken_for_a_torn_write() {
         let mut stream = Vec::new();
         let bodies: [&[u8]; 4] = [b"one", b"", b"a third, with DAGM in it", b"four"];
-        bodies
-            .iter()
-            .for_each(|body| seal_into(EnvelopeKind::LogChunk, 1, body, &mut stream));
+        for body in bodies.iter() {
+            seal_into(EnvelopeKind::LogChunk, 1, body, &mut stream);
+        }
         let read = |mut bytes: &[u8]| -> Result<usize, EnvelopeError> {
             let mut count = 0;
             while !bytes.is_empty() {

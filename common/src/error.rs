@@ -256,12 +256,12 @@ impl Error {
         if !self.location.is_empty() {
             text += &format!("\n  --> {}", self.location);
         }
-        self.details
-            .iter()
-            .for_each(|detail| text += &format!("\n  {detail}"));
-        self.help
-            .iter()
-            .for_each(|help| text += &format!("\n  try: {help}"));
+        for detail in self.details.iter() {
+            text += &format!("\n  {detail}");
+        }
+        for help in self.help.iter() {
+            text += &format!("\n  try: {help}");
+        }
         text
     }
 

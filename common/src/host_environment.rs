@@ -35,10 +35,8 @@ pub struct PythonInstallation {
 impl HostEnvironment {
     /// The output with which an attempt names its environment.
     pub fn output(blob: Digest) -> OutputValue {
-        let (key, value) = (
-            OutputKind::Environment.key(""),
-            Value::text(&blob.to_string()),
-        );
+        let key = OutputKind::Environment.key("");
+        let value = Value::text(&blob.to_string());
         OutputValue {
             key,
             value,
@@ -92,7 +90,8 @@ impl HostEnvironment {
                 })
             }
         };
-        let (os, architecture) = (text(&json["os"])?, text(&json["architecture"])?);
+        let os = text(&json["os"])?;
+        let architecture = text(&json["architecture"])?;
         Some(HostEnvironment {
             os,
             architecture,

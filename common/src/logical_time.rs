@@ -104,9 +104,11 @@ fn select(
     if let Some(key) = key {
         return calendar.parse_exact(&key.unquoted());
     }
-    let (number, partitioning) = (calendar.last_complete(time), calendar.partitioning());
+    let number = calendar.last_complete(time);
+    let partitioning = calendar.partitioning();
     if number < partitioning.first {
-        let (name, first) = (&partitioning.name, calendar.key(partitioning.first));
+        let name = &partitioning.name;
+        let first = calendar.key(partitioning.first);
         return Err(Error::new(
             Code::Usage,
             format!("no partition has ended yet; the first is {first}"),
@@ -185,7 +187,8 @@ mod tests {
     #[test]
     fn a_late_run_is_for_the_day_before_its_scheduled_time() {
         let time = "2026-10-26T01:00:00Z";
-        let (start, end) = ("2026-10-25T00:00:00+02:00", "2026-10-26T00:00:00+01:00");
+        let start = "2026-10-25T00:00:00+02:00";
+        let end = "2026-10-26T00:00:00+01:00";
         let values = bound(None, Some(time), "2026-12-01T00:00:00Z").unwrap();
         assert_eq!(values, ["2026-10-25", end, start, time]);
     }

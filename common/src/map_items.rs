@@ -182,7 +182,9 @@ impl ItemsRequest {
         dimensions: &[Dimension],
         catalog: &dyn ItemCatalog,
     ) -> Result<String, ItemsError> {
-        let (mut lists, mut bytes, mut combinations) = (Vec::new(), 0, 1_u64);
+        let mut lists = Vec::new();
+        let mut bytes = 0;
+        let mut combinations = 1_u64;
         for dimension in dimensions {
             let (name, value) = self.collection(dimension);
             let list = self.elements(name, value, catalog)?;
@@ -205,7 +207,8 @@ impl ItemsRequest {
                 json_list::items(list).collect::<Vec<_>>(),
             )
         });
-        let (columns, mut object): (Vec<_>, _) = (columns.collect(), String::new());
+        let columns: Vec<_> = columns.collect();
+        let mut object = String::new();
         for number in 0..combinations as usize {
             let mut stride = combinations as usize;
             object.clear();
@@ -223,7 +226,8 @@ impl ItemsRequest {
 }
 
 fn batches(list: &str, size: u32) -> Result<String, ItemsError> {
-    let (mut items, mut batches) = (json_list::items(list).peekable(), ListWriter::default());
+    let mut items = json_list::items(list).peekable();
+    let mut batches = ListWriter::default();
     while items.peek().is_some() {
         let mut batch = ListWriter::default();
         items

@@ -194,7 +194,9 @@ pub const NAME_BYTES_MAX: usize = 64;
 impl MemberName {
     pub fn parse(uri: &str) -> Option<MemberName> {
         let mut parts = uri.strip_prefix(SCHEME)?.split('/');
-        let (cluster, role, name) = (parts.next()?, parts.next()?, parts.next()?);
+        let cluster = parts.next()?;
+        let role = parts.next()?;
+        let name = parts.next()?;
         let id = match parts.next() {
             Some(id) => Some(MemberId::parse(id)?),
             None => None,

@@ -96,7 +96,8 @@ impl<'a> Calendar<'a> {
 
     /// The key, the start and the end of a partition; None if it is beyond the calendar.
     pub fn partition(&self, number: PartitionNo) -> Option<Partition> {
-        let (start, end) = (self.start(number)?, self.start(number.next())?);
+        let start = self.start(number)?;
+        let end = self.start(number.next())?;
         Some(Partition {
             key: self.key(number),
             number: number.0,
@@ -141,7 +142,8 @@ impl<'a> Calendar<'a> {
         let (start, _) = self.parse_interval(text)?;
         let number = self.containing_timestamp(start);
         if self.start(number).is_none_or(|it| it.timestamp() != start) {
-            let (name, period) = (&self.partitioning.name, self.partitioning.period.as_str());
+            let name = &self.partitioning.name;
+            let period = self.partitioning.period.as_str();
             let message = format!("{} is not the start of its {period}", sanitize(text));
             return Err(Error::new(Code::Usage, message)
                 .with_help(format!("-p {name}={}", self.key(number))));
@@ -157,7 +159,8 @@ impl<'a> Calendar<'a> {
             && text.parse::<Timestamp>().is_err();
         let local = text.parse::<DateTime>().ok().filter(|_| is_local_hour);
         if local.is_some_and(|time| self.zone.to_ambiguous_timestamp(time).is_ambiguous()) {
-            let (name, zone) = (&self.partitioning.name, &self.partitioning.time_zone);
+            let name = &self.partitioning.name;
+            let zone = &self.partitioning.time_zone;
             let message = format!(
                 "daylight saving skips or repeats {} in {zone}",
                 sanitize(text)
@@ -186,7 +189,8 @@ impl<'a> Calendar<'a> {
     }
 
     fn check_exists(&self, number: PartitionNo) -> Result<PartitionNo, Error> {
-        let (key, first) = (self.key(number), self.partitioning.first);
+        let key = self.key(number);
+        let first = self.partitioning.first;
         if number < first {
             let message = format!("{key} is before the first partition, {}", self.key(first));
             return Err(Error::new(Code::Usage, message)
@@ -245,7 +249,8 @@ impl<'a> Calendar<'a> {
     }
 
     fn first_day(&self, number: PartitionNo) -> Option<Date> {
-        let (number, span) = (i64::from(number.0), jiff::Span::new());
+        let number = i64::from(number.0);
+        let span = jiff::Span::new();
         let since_epoch = match self.partitioning.period {
             Period::Hour => return None,
             Period::Day => span.try_days(number),
@@ -290,7 +295,8 @@ mod tests {
         let calendar = Calendar::new(&partitioning).unwrap();
         let range = calendar.parse_range(range).unwrap();
         let key = |number| {
-            let (key, partition) = (calendar.key(number), calendar.partition(number).unwrap());
+            let key = calendar.key(number);
+            let partition = calendar.partition(number).unwrap();
             assert_eq!(calendar.parse(&key).unwrap(), number);
             assert_eq!(calendar.containing(partition.start_time.unwrap()), number);
             assert_eq!(calendar.last_complete(partition.end_time.unwrap()), number);
@@ -305,10 +311,8 @@ mod tests {
     #[test]
     fn daylight_saving_neither_skips_nor_doubles_a_partition() {
         let oslo = |period, range| keys(period, "Europe/Oslo", range);
-        let (spring, autumn) = (
-            oslo(Period::Hour, "2026-03-29"),
-            oslo(Period::Hour, "2026-10-25"),
-        );
+        let spring = oslo(Period::Hour, "2026-03-29");
+        let autumn = oslo(Period::Hour, "2026-10-25");
         assert_eq!((spring.len(), autumn.len()), (23, 25));
         assert_eq!(
             spring[1..3],

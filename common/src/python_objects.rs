@@ -38,7 +38,9 @@ pub fn with_views(value: &Value) -> Value {
 
 /// Replaces each object that has a view. `replacement` gets the JSON of the view and of the object.
 pub fn replace_objects(value: &Value, mut replacement: impl FnMut(&str, &str) -> Value) -> Value {
-    let (json, mut replaced, mut copied) = (value.raw_json(), String::new(), 0);
+    let json = value.raw_json();
+    let mut replaced = String::new();
+    let mut copied = 0;
     while let Some((view, object)) = find_object(json, copied) {
         let replacement = replacement(&json[view], &json[object.clone()]);
         replaced.extend([&json[copied..object.start], replacement.raw_json()]);
@@ -58,7 +60,8 @@ fn find_object(json: &str, from: usize) -> Option<(Range<usize>, Range<usize>)> 
     let mut end = view_end as usize;
     while json.as_bytes()[end] == b',' {
         let (_, field_end, next_cursor) = json_list::next(json, cursor)?;
-        (end, cursor) = (field_end as usize, next_cursor);
+        end = field_end as usize;
+        cursor = next_cursor;
     }
     Some((view_start as usize..view_end as usize, start..end + 1))
 }

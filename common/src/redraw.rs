@@ -67,7 +67,8 @@ impl RedrawFilter {
         }
         self.release(self.rows.len(), out);
         self.sequence.clear();
-        (self.is_at_start, self.is_drawn) = (false, false);
+        self.is_at_start = false;
+        self.is_drawn = false;
     }
 
     /// Makes finished bars final, because the program has gone on to other output.
@@ -107,7 +108,8 @@ impl RedrawFilter {
     }
 
     fn line_feed(&mut self, out: &mut Vec<u8>) {
-        (self.is_at_start, self.is_drawn) = (false, false);
+        self.is_at_start = false;
+        self.is_drawn = false;
         self.sequence.clear();
         if let [
             Row {
@@ -179,7 +181,8 @@ impl RedrawFilter {
             text: Vec::new(),
             is_redrawn: true,
         };
-        (self.is_at_start, self.is_drawn) = (false, true);
+        self.is_at_start = false;
+        self.is_drawn = true;
     }
 
     /// Makes the first rows final. A bar that has erased itself leaves no line.
@@ -204,11 +207,11 @@ mod tests {
     #[track_caller]
     fn check(written: &str, expected: &str) {
         for size in 1..=written.len() {
-            let (mut filter, mut out) = (RedrawFilter::default(), Vec::new());
-            written
-                .as_bytes()
-                .chunks(size)
-                .for_each(|chunk| filter.push(chunk, &mut out));
+            let mut filter = RedrawFilter::default();
+            let mut out = Vec::new();
+            for chunk in written.as_bytes().chunks(size) {
+                filter.push(chunk, &mut out);
+            }
             filter.finish(&mut out);
             assert_eq!(
                 String::from_utf8(out).unwrap(),
@@ -268,7 +271,8 @@ mod tests {
 
     #[test]
     fn a_finished_bar_is_final_once_the_next_one_moves() {
-        let (mut filter, mut out) = (RedrawFilter::default(), Vec::new());
+        let mut filter = RedrawFilter::default();
+        let mut out = Vec::new();
         filter.push(b"\ra 100%\n\rb 0%", &mut out);
         assert_eq!(
             Vec::from_iter(filter.live_rows()),

@@ -26,7 +26,7 @@ impl Schedule {
     pub fn new(cron: &str, zone: Option<String>) -> Result<Self, Error> {
         let cron = cron
             .parse()
-            .map_err(|it: CronError| Error::new(Code::Usage, it.to_string()))?;
+            .map_err(|error: CronError| Error::new(Code::Usage, error.to_string()))?;
         zone.as_deref().map(time_zone).transpose()?;
         Ok(Schedule {
             cron,
@@ -68,7 +68,8 @@ impl Schedule {
 
     /// A time in the form for a run id: `20261224-0600`. A repeated local time ends in `b`.
     pub fn format_time(&self, time: WallTime) -> String {
-        let (zone, time) = (self.zone(), time.to_timestamp());
+        let zone = self.zone();
+        let time = time.to_timestamp();
         let local = zone.to_datetime(time);
         let is_repeated = zone.to_timestamp(local).is_ok_and(|first| first != time);
         format!(
@@ -311,10 +312,8 @@ impl CronExpression {
             days_of_week,
             ..
         } = &*self.0;
-        let (time, months) = (
-            format!("{}:{}:00", numbers(hours), numbers(minutes)),
-            numbers(months),
-        );
+        let time = format!("{}:{}:00", numbers(hours), numbers(minutes));
+        let months = numbers(months);
         let weekdays = systemd_list(&days_of_week.values(), 7, |day| {
             WEEKDAYS[usize::from(day)].to_owned()
         });

@@ -153,7 +153,8 @@ impl ValueView {
         visit: &mut dyn FnMut(&str, &Value) -> bool,
     ) -> bool {
         let Some(node) = &self.0 else { return true };
-        let (name, has_prefix) = (&*node.name, node.name.starts_with(prefix));
+        let name = &*node.name;
+        let has_prefix = node.name.starts_with(prefix);
         (name < prefix || node.left.for_each_with_prefix(prefix, visit))
             && (!has_prefix || visit(name, &node.value))
             && (name > prefix && !has_prefix || node.right.for_each_with_prefix(prefix, visit))
@@ -339,7 +340,8 @@ impl Scope {
     /// Calls `visit` with the artifacts whose paths start with `prefix`, the innermost first, until it
     /// returns false.
     pub fn artifacts_with_prefix(&self, prefix: &str, visit: &mut dyn FnMut(Artifact) -> bool) {
-        let (prefix, mut current) = (OutputKind::File.key(prefix), Some(self));
+        let prefix = OutputKind::File.key(prefix);
+        let mut current = Some(self);
         let mut read =
             |name: &str, value: &Value| Artifact::from_output(name, value).is_none_or(&mut *visit);
         while let Some(scope) =
@@ -355,7 +357,9 @@ impl Scope {
             .overlay
             .for_each_with_prefix("", &mut |_, value| visit(value))
         {
-            self.base.iter().for_each(|base| base.for_each_while(visit));
+            for base in self.base.iter() {
+                base.for_each_while(visit);
+            }
         }
     }
 
@@ -470,7 +474,8 @@ mod tests {
             let mut plain: BTreeMap<String, (Rank, String)> = BTreeMap::new();
             let mut sides = [ValueView::default(), ValueView::default()];
             for _ in 0..random.below(60) {
-                let (name, rank) = (format!("n{}", random.below(25)), random.below(50));
+                let name = format!("n{}", random.below(25));
+                let rank = random.below(50);
                 let value = format!("{name}@{rank}");
                 let side = random.below(2) as usize;
                 sides[side] = sides[side].with(&name.as_str().into(), rank, Value::text(&value));

@@ -189,8 +189,11 @@ impl MetricSummary {
             value,
             source: OutputSource::Variable,
         };
-        let (mut outputs, mut counts, mut tracked) = (Vec::new(), Map::new(), Vec::new());
-        let (mut budget, mut is_partial) = (METRIC_SUMMARY_BYTES_MAX, self.is_partial);
+        let mut outputs = Vec::new();
+        let mut counts = Map::new();
+        let mut tracked = Vec::new();
+        let mut budget = METRIC_SUMMARY_BYTES_MAX;
+        let mut is_partial = self.is_partial;
         for (name, last) in &self.metrics {
             let is_small = |value: &Value| value.raw_json().len() <= SUMMARY_VALUE_BYTES_MAX;
             let fitted = Value::parse(&last.json)
@@ -233,13 +236,11 @@ impl MetricSummary {
         let is_partial = series
             .as_ref()
             .is_some_and(|series| series["is_partial"] != false);
-        let (series, mut summary) = (
-            series.unwrap_or_default(),
-            MetricSummary {
-                is_partial,
-                ..MetricSummary::default()
-            },
-        );
+        let series = series.unwrap_or_default();
+        let mut summary = MetricSummary {
+            is_partial,
+            ..MetricSummary::default()
+        };
         for (key, value) in outputs {
             let Some(name) = OutputKind::Metric.name_in(key) else {
                 continue;
@@ -339,7 +340,8 @@ impl<'a> MetricSource<'a> {
         if self.summary.as_ref().is_some_and(MetricSummary::is_empty) {
             return Ok(());
         }
-        let (mut counts, mut pending) = (BTreeMap::<String, u64>::new(), Vec::new());
+        let mut counts = BTreeMap::<String, u64>::new();
+        let mut pending = Vec::new();
         let mut visit_text = |text: LogText<&[u8]>| {
             if text.stream != LogStream::Metrics {
                 return;
@@ -444,9 +446,9 @@ mod tests {
 
     fn outputs_of(lines: &[impl AsRef<str>]) -> Vec<(Arc<str>, Value)> {
         let mut summary = MetricSummary::default();
-        lines
-            .iter()
-            .for_each(|line| summary.add(&MetricRecord::parse(line.as_ref()).unwrap()));
+        for line in lines.iter() {
+            summary.add(&MetricRecord::parse(line.as_ref()).unwrap());
+        }
         summary
             .to_outputs()
             .into_iter()
@@ -473,7 +475,8 @@ mod tests {
 
     /// Visits the values in a log that arrives in pieces of three bytes, between other output.
     fn read(log: &str, outputs: &[(Arc<str>, Value)], visit: &mut dyn FnMut(MetricValue<'_>)) {
-        let (attempt, summary) = (attempt(), Some(MetricSummary::from_outputs(outputs)));
+        let attempt = attempt();
+        let summary = Some(MetricSummary::from_outputs(outputs));
         let read_log = |_: &AttemptRecord, visit: &mut dyn FnMut(LogText<&[u8]>)| {
             for bytes in log.as_bytes().chunks(3) {
                 let text = LogText {

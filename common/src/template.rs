@@ -201,10 +201,8 @@ impl<'t> Template<'t> {
         values: ValueLookup<'_>,
         delivered: ValueLookup<'_>,
     ) -> Result<String, TemplateError> {
-        let (values, delivered) = (
-            &TemplateValues::new(values),
-            &TemplateValues::new(delivered),
-        );
+        let values = &TemplateValues::new(values);
+        let delivered = &TemplateValues::new(delivered);
         self.substitute(|placeholder| match placeholder.variable_text(values)? {
             Some(text) => Ok(text),
             None => placeholder.text_without_nul(&placeholder.select(delivered)?),
@@ -305,7 +303,8 @@ impl<'t> Placeholder<'t> {
         if name == self.0 || found.is_reference {
             return values.counted(found.value.clone());
         }
-        let (mut json, mut parent) = (found.json.get_or_init(|| found.value.to_json()), name);
+        let mut json = found.json.get_or_init(|| found.value.to_json());
+        let mut parent = name;
         for field in self.fields() {
             let data = (field == "name")
                 .then(|| DataRef::from_json(json))
@@ -370,7 +369,8 @@ mod tests {
     use crate::ids::Digest;
 
     fn file(name: &[u8]) -> Value {
-        let (hash, location) = (Digest::of(b"x"), FileLocation::Blob);
+        let hash = Digest::of(b"x");
+        let location = FileLocation::Blob;
         let content = FileContent {
             hash,
             size: 1,
@@ -450,7 +450,8 @@ mod tests {
             PathPattern::new(&text).unwrap()
         };
         for value in ["*", "?", "[b]", "{b,c}", "\\b", "**"] {
-            let (literal, glob) = (pattern("out/${x}", value), pattern("{z,out/${x}}*", value));
+            let literal = pattern("out/${x}", value);
+            let glob = pattern("{z,out/${x}}*", value);
             let own = format!("out/{value}");
             assert!(literal.matches(&own) && glob.matches(&own), "{value}");
             assert!(
@@ -509,7 +510,8 @@ mod tests {
             "[0], ".repeat(15_000) + "1",
             file(b"f").raw_json()
         );
-        let (list, lookups) = (Value::from_raw_json(list), Cell::new(0));
+        let list = Value::from_raw_json(list);
+        let lookups = Cell::new(0);
         let lookup = |_: &str| {
             lookups.set(lookups.get() + 1);
             Some(list.clone())

@@ -120,8 +120,10 @@ impl WallTime {
     /// Counts days in eras of 400 years that start on a first of March, where leap days end them.
     pub fn civil(self) -> (i64, u8, u8, u8, u8, u8, u32) {
         const DAY: i64 = 86_400_000_000;
-        let (days, rest) = (self.0.div_euclid(DAY) + 719_468, self.0.rem_euclid(DAY));
-        let (era, day) = (days.div_euclid(146_097), days.rem_euclid(146_097));
+        let days = self.0.div_euclid(DAY) + 719_468;
+        let rest = self.0.rem_euclid(DAY);
+        let era = days.div_euclid(146_097);
+        let day = days.rem_euclid(146_097);
         let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
         let day = day - (365 * year + year / 4 - year / 100);
         let month = (5 * day + 2) / 153;

@@ -144,7 +144,9 @@ impl<'de> Visitor<'de> for ValidJson {
 /// escaped. Everything else is copied, so that no number is rounded.
 fn canonicalize(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
-    let (bytes, mut copied, mut position) = (json.as_bytes(), 0, 0);
+    let bytes = json.as_bytes();
+    let mut copied = 0;
+    let mut position = 0;
     while let Some(byte) = bytes.get(position) {
         let start = position;
         position += 1;

@@ -27,7 +27,8 @@ fn main() -> anyhow::Result<()> {
         .next()
         .zip(arguments.next())
         .context("usage: STORE_URL RUNS")?;
-    let (count, runtime): (u64, _) = (count.parse()?, tokio::runtime::Runtime::new()?);
+    let count: u64 = count.parse()?;
+    let runtime = tokio::runtime::Runtime::new()?;
     let store = SegmentStore::new(SharedStore::open(&url)?, runtime.handle().clone());
 
     let is_complete = |it: &&HistoryEntry| {
@@ -50,10 +51,8 @@ fn main() -> anyhow::Result<()> {
     let found = store.list()?.into_iter().find_map(find);
     let (segment, entry, contents) = found.context("the store has no finished run")?;
     let template = store.open(&segment, &entry)?;
-    let (graph, entries) = (
-        template.graph()?,
-        template.entries().collect::<Result<Vec<_>, _>>()?,
-    );
+    let graph = template.graph()?;
+    let entries = template.entries().collect::<Result<Vec<_>, _>>()?;
     let output = contents
         .iter()
         .find(|it| it.run == entry.run && matches!(it.kind, EntryKind::Output(_)));

@@ -54,7 +54,8 @@ fn main() -> anyhow::Result<()> {
 
 fn measure(directory: &Path) -> anyhow::Result<()> {
     for _ in 0..RESTARTS {
-        let (started_at, cpu_at_start) = (Instant::now(), cpu_time());
+        let started_at = Instant::now();
+        let cpu_at_start = cpu_time();
         let opened = LocalLogStore::open(directory)?;
         let opening = started_at.elapsed();
         let RecoveredLog {
@@ -62,7 +63,8 @@ fn measure(directory: &Path) -> anyhow::Result<()> {
         } = opened.recovered;
         let mut state = replay::restore(&opened.snapshots, &base)?;
         let restored = started_at.elapsed();
-        let (mut applied, mut bytes) = (ApplyOutput::default(), 0);
+        let mut applied = ApplyOutput::default();
+        let mut bytes = 0;
         entries.retain(|entry| entry.index > state.last_applied());
         entries.retain(|entry| {
             bytes < LOG_BYTES && {
@@ -104,7 +106,8 @@ fn write(directory: &Path) -> anyhow::Result<()> {
     let (mut log, mut snapshots) = Log::create(directory)?;
     log.submit(1)?;
     log.flush()?;
-    let (index, term) = (log.state.last_applied(), log.base.term);
+    let index = log.state.last_applied();
+    let term = log.base.term;
     let meta = SnapshotMeta {
         index,
         term,
@@ -118,10 +121,8 @@ fn write(directory: &Path) -> anyhow::Result<()> {
         chunks.push(chunk.to_vec());
         Ok(())
     })?;
-    let (packed, size) = (
-        started_at.elapsed(),
-        chunks.iter().map(Vec::len).sum::<usize>(),
-    );
+    let packed = started_at.elapsed();
+    let size = chunks.iter().map(Vec::len).sum::<usize>();
     snapshots.save(&meta, &mut chunks.into_iter())?;
     println!(
         "snapshot of {NODES} live nodes: {} MiB, frozen in {frozen_in:.2?}, packed in {packed:.2?}, \
@@ -161,7 +162,8 @@ impl Log {
         let RecoveredLog {
             base, hard_state, ..
         } = RecoveredLog::bootstrap(&[OWNER.replica]);
-        let (mut state, mut applied) = (State::new(), ApplyOutput::default());
+        let mut state = State::new();
+        let mut applied = ApplyOutput::default();
         let commands = vec![Command::leader_up(), Command::Hello(hello())];
         let entry = apply(&mut state, &base, commands, &mut applied);
         let entries = vec![entry];
@@ -217,7 +219,9 @@ impl Log {
     /// Stages and starts a run of [`NODES`] no-ops in layers.
     fn submit(&mut self, number: u32) -> anyhow::Result<()> {
         let bytes = graph::encode(&layered_graph(number));
-        let (part, digest, total) = (StagedPart::Graph, Digest::of(&bytes), bytes.len() as u64);
+        let part = StagedPart::Graph;
+        let digest = Digest::of(&bytes);
+        let total = bytes.len() as u64;
         for (index, chunk) in (0..).zip(bytes.chunks(STAGE_CHUNK_BYTES)) {
             let offset = index * STAGE_CHUNK_BYTES as u64;
             let bytes = chunk.to_vec();
@@ -277,7 +281,8 @@ fn apply(
     applied: &mut ApplyOutput,
 ) -> LogEntry {
     let index = LogIndex(state.last_applied().max(base.index).0 + 1);
-    let (term, at) = (base.term, LogTime(index.0 * 100));
+    let term = base.term;
+    let at = LogTime(index.0 * 100);
     let batch = CommandBatch {
         term,
         at,

@@ -40,7 +40,8 @@ fn measure(directory: &Path, commits: usize) -> anyhow::Result<()> {
     let (mut replica, mut store, created) = create_store(&directory.join("log"))?;
     for bytes in [512, 64 << 10] {
         let data = vec![7; bytes];
-        let (mut store_times, mut baseline_times) = (Vec::new(), Vec::new());
+        let mut store_times = Vec::new();
+        let mut baseline_times = Vec::new();
         // Alternate, so that other load on the machine affects both equally.
         for _ in 0..commits {
             let persist = propose(&mut replica, &data)?;
@@ -61,7 +62,8 @@ fn measure(directory: &Path, commits: usize) -> anyhow::Result<()> {
     drop(store);
     let started_at = Instant::now();
     let opened = LocalLogStore::open(&directory.join("log"))?;
-    let (opening, entries) = (started_at.elapsed(), opened.recovered.entries.len());
+    let opening = started_at.elapsed();
+    let entries = opened.recovered.entries.len();
     println!("created with its first transaction in {created:.2?}");
     println!("opened, {entries} entries verified, in {opening:.2?}");
     Ok(())

@@ -71,7 +71,8 @@ impl Coordinator {
         transport: L,
     ) -> io::Result<Coordinator> {
         let exit: Arc<DriverExit> = Arc::default();
-        let (exit_slot, driver) = (exit.clone(), handle.clone());
+        let exit_slot = exit.clone();
+        let driver = handle.clone();
         let work = move || {
             let failure = drive(config, driver, inputs, transport).err();
             // This thread alone sets the reason, so it cannot be set already.

@@ -47,7 +47,8 @@ pub fn check(directory: &Path) -> Result<(), Error> {
 }
 
 fn disk_full_error(directory: &Path, space: DiskSpace) -> Error {
-    let (free, total) = (format_bytes(space.free), format_bytes(space.total));
+    let free = format_bytes(space.free);
+    let total = format_bytes(space.total);
     let message = "the coordinator is not accepting new runs: its disk is nearly full";
     Error::new(Code::Busy, message)
         .with_detail(format!(

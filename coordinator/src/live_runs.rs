@@ -123,7 +123,8 @@ impl LiveRuns {
         run: &RunId,
         read: impl FnOnce(&RunView<'_>) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let (namespace, id) = (self.namespace.clone(), run.clone());
+        let namespace = self.namespace.clone();
+        let id = run.clone();
         let result = self
             .handle
             .read_with_running_trials(move |state, running_trials| {

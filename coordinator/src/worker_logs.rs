@@ -65,7 +65,8 @@ struct AttemptChunks {
 impl WorkerLogs {
     pub fn open(root: &Path) -> Result<Self, Error> {
         files::create_dir_all(root)?;
-        let (inner, appended) = (Mutex::default(), Condvar::new());
+        let inner = Mutex::default();
+        let appended = Condvar::new();
         let tombstones = Tombstones::open(&root.with_file_name("notices"))?;
         Ok(WorkerLogs {
             root: root.to_owned(),
@@ -392,7 +393,8 @@ impl LogIndexState {
     /// The location of an attempt's chunks, even if no outcome has reported one.
     fn find(&self, location: &LogRange) -> Option<LogRange> {
         let chunks = self.attempts.get(&(location.fence, location.worker))?;
-        let (offset, end) = (chunks.ranges.first()?.start, chunks.ranges.last()?.end);
+        let offset = chunks.ranges.first()?.start;
+        let end = chunks.ranges.last()?.end;
         if location.is_truncated() {
             let length = end.checked_sub(offset)?;
             return Some(LogRange {
@@ -456,8 +458,10 @@ mod tests {
     const WORKER: WorkerId = WorkerId(7);
 
     fn chunk(fence: u64, text: &str) -> Vec<u8> {
-        let (mut body, mut bytes) = (ChunkBuilder::new(Fence(fence)), Vec::new());
-        let (stream, payload) = (LogStream::Stdout, text.as_bytes());
+        let mut body = ChunkBuilder::new(Fence(fence));
+        let mut bytes = Vec::new();
+        let stream = LogStream::Stdout;
+        let payload = text.as_bytes();
         body.push(LogText {
             stream,
             at: None,
@@ -495,7 +499,8 @@ mod tests {
     #[test]
     fn a_chunk_torn_by_a_crash_is_stored_again_and_followers_miss_nothing() {
         let dir = TempDir::new().unwrap();
-        let (first, second) = (chunk(1, "one "), chunk(1, "two"));
+        let first = chunk(1, "one ");
+        let second = chunk(1, "two");
         let length = first.len() as u64;
         let logs = WorkerLogs::open(dir.path()).unwrap();
         assert_eq!(logs.segment_lengths(WORKER), Ok(Vec::new()));

@@ -70,10 +70,8 @@ fn coordinator(
     data_dir: &Path,
     runtime: &Runtime,
 ) -> anyhow::Result<(Coordinator, ClusterHistory)> {
-    let (log, (handle, inputs)) = (
-        OpenLog::open_or_create(&data_dir.join("log"))?,
-        DriverHandle::new(),
-    );
+    let log = OpenLog::open_or_create(&data_dir.join("log"))?;
+    let (handle, inputs) = DriverHandle::new();
     let history = ClusterHistory::start(HistoryConfig {
         data_dir,
         store: SegmentStore::local(data_dir, runtime.handle().clone())?,
@@ -161,10 +159,8 @@ fn the_cost_of_a_run_does_not_depend_on_other_runs() -> anyhow::Result<()> {
     // The threads of a history may outlive their coordinator by a moment.
     let runtime = Box::leak(Box::new(Runtime::new()?));
     let baseline = allocated_per_run(runtime, 0, 0)?;
-    let (after_many, with_many) = (
-        allocated_per_run(runtime, 3_000, 0)?,
-        allocated_per_run(runtime, 0, 3_000)?,
-    );
+    let after_many = allocated_per_run(runtime, 3_000, 0)?;
+    let with_many = allocated_per_run(runtime, 0, 3_000)?;
     println!("{baseline} bytes alone, {after_many} after many runs, {with_many} beside many");
     assert!(after_many.max(with_many) < baseline * 3 / 2);
     Ok(())

@@ -40,7 +40,8 @@ fn a_snapshot_is_durable_before_its_rename_and_before_log_truncation() {
     );
     child.wait().unwrap();
     let snapshots = temp.path().join("snapshots").display().to_string();
-    let (mut disk, mut renames) = (DiskModel::default(), 0);
+    let mut disk = DiskModel::default();
+    let mut renames = 0;
     for call in parse_trace(&std::fs::read_to_string(&file).unwrap()) {
         match &call {
             Syscall::Rename { from, to } if to.ends_with(".snapshot") => {

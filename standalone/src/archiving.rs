@@ -28,7 +28,8 @@ pub fn archive(
     run_log.entries = logs::with_locations(run_log.entries, live.logs(), lost.clone());
     let context = run_log.record.context.clone();
     let pipeline = context.pipeline().to_owned();
-    let (history, segments) = (project.history(), live.logs());
+    let history = project.history();
+    let segments = live.logs();
     let extras = ArchiveExtras {
         pipeline: &pipeline,
         logs: Some(&segments),

@@ -38,7 +38,8 @@ pub(crate) fn check_live_retry(
     if run_log.record.context.code_snapshot.is_some() {
         return Ok(());
     }
-    let (graph, run) = (run_log.decode_graph()?, &run_log.record.run_id);
+    let graph = run_log.decode_graph()?;
+    let run = &run_log.record.run_id;
     for_each_step(run_log.entries, |step| {
         if step.status == NodeStatus::Failed
             && selection.covers(&step.path)
@@ -93,10 +94,8 @@ fn overwritten_by(
         return Ok(Vec::new());
     }
     let store = BlobStore::open(&project.catalog())?;
-    let (stored, directory) = (
-        StoredContents::new(&store),
-        task_directory(task, project.root()),
-    );
+    let stored = StoredContents::new(&store);
+    let directory = task_directory(task, project.root());
     let entries = tree::select_all(&store, &available, &task.catalog.get)?;
     Ok(entries
         .iter()

@@ -130,7 +130,8 @@ fn write(
         let from = run_directory.join(&generation);
         let to = Path::new(RUNS).join(run.as_str()).join(&generation);
         for name in file_names(&from)? {
-            let (from, to) = (from.join(&name), to.join(&name));
+            let from = from.join(&name);
+            let to = to.join(&name);
             let appended = if from.is_dir() {
                 tar.append_dir_all(to, from)
             } else {
@@ -209,7 +210,8 @@ fn append_inputs(
     if origin.own().is_none() {
         inputs.ignore_working_tree();
     }
-    let (mut roots, mut exclusions) = (BTreeSet::new(), Vec::new());
+    let mut roots = BTreeSet::new();
+    let mut exclusions = Vec::new();
     for archive in generations {
         let run_log = archive.run_log()?;
         let context = &run_log.record.context;
@@ -220,7 +222,8 @@ fn append_inputs(
         })?;
     }
     // Steps that run in copies get the credential files that git tracks.
-    let (mut credentials, mut public) = (HashSet::new(), HashSet::new());
+    let mut credentials = HashSet::new();
+    let mut public = HashSet::new();
     let mut listed = HashSet::new();
     for root in roots {
         let snapshot = match code_snapshot::load(store, root) {
@@ -286,7 +289,8 @@ fn files_with_keys(store: &BlobStore, generations: &[&Archive]) -> BTreeSet<Path
     let roots = generations
         .iter()
         .filter_map(|it| it.manifest.record.context.code_snapshot);
-    let (mut reader, mut paths) = (ContentReader::new(store), BTreeSet::new());
+    let mut reader = ContentReader::new(store);
+    let mut paths = BTreeSet::new();
     for root in BTreeSet::from_iter(roots) {
         for (path, content) in code_snapshot::load(store, root).unwrap_or_default().files() {
             if content.size <= SEARCHED_BYTES_MAX
@@ -544,7 +548,8 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
     }
     let mut has_new = false;
     for generation in file_names(unpacked)? {
-        let (from, to) = (unpacked.join(&generation), run_directory.join(&generation));
+        let from = unpacked.join(&generation);
+        let to = run_directory.join(&generation);
         let record = Archive::open_verified(&from)?.manifest.record;
         if record.run_id != *run {
             return Err(not_a_bundle(

@@ -45,7 +45,8 @@ pub(crate) fn forecast(
         forecast: CacheForecast::new(),
     };
     let scope = Arc::new(initial_scope(submission));
-    let (indices, maps) = (Vec::new(), Arc::default());
+    let indices = Vec::new();
+    let maps = Arc::default();
     walk.frame(&Frame {
         section: SectionNo(0),
         scope,
@@ -168,7 +169,8 @@ impl Walk<'_> {
                 .filter(|it| it.0 != EdgeKind::OnFailure)
             {
                 let (edges, joined) = &mut incoming[next.0 as usize];
-                (*edges, *joined) = (*edges + 1, join(joined, &view));
+                *edges = *edges + 1;
+                *joined = join(joined, &view);
                 ready.extend((*edges == section.incoming(next)).then_some(next));
             }
         }
@@ -395,7 +397,8 @@ impl Walk<'_> {
 
     /// The names in `returns` of all tasks inside a composite.
     fn declared_returns(&self, composite: &Composite) -> BTreeSet<&str> {
-        let (mut names, mut sections) = (BTreeSet::new(), composite.sections());
+        let mut names = BTreeSet::new();
+        let mut sections = composite.sections();
         while let Some(section) = sections.pop().map(|number| self.graph.section(number)) {
             for node in section.nodes() {
                 match section.kind(node) {

@@ -82,7 +82,8 @@ pub fn store_directory_error(directory: &Path, detail: impl Into<String>) -> Err
 
 /// Error for corrupt worker records. The run can continue from the log alone.
 pub fn records_error(live_dir: &Path, error: &std::io::Error) -> Error {
-    let (run, path) = (run_name(live_dir), live_dir.join(FILE));
+    let run = run_name(live_dir);
+    let path = live_dir.join(FILE);
     if error.kind() != ErrorKind::InvalidData {
         return Error::storage("read", &path, error);
     }
@@ -110,7 +111,8 @@ pub fn records_error(live_dir: &Path, error: &std::io::Error) -> Error {
 
 /// Error for a corrupt length file next to the records; the records themselves are intact.
 fn watermark_error(live_dir: &Path) -> Error {
-    let (run, watermark) = (run_name(live_dir), watermark_path(&live_dir.join(FILE)));
+    let run = run_name(live_dir);
+    let watermark = watermark_path(&live_dir.join(FILE));
     Error::new(
         Code::Damaged,
         format!("the length file for the worker's records of {run} is corrupt"),

@@ -173,9 +173,9 @@ impl DevCluster {
             .coordinators
             .iter_mut()
             .chain(&mut manifest.workers);
-        processes
-            .filter(|it| it.name == name)
-            .for_each(|it| *it = restarted.clone());
+        for it in processes.filter(|it| it.name == name) {
+            *it = restarted.clone();
+        }
         self.write_manifest(&manifest)?;
         Ok(restarted)
     }
@@ -222,7 +222,8 @@ impl DevCluster {
             let other = self.0.join(other);
             files::create_private_dir(&other)?;
             for name in authority::FILES.into_iter().chain([TOKEN]) {
-                let (from, to) = (first.join(name), other.join(name));
+                let from = first.join(name);
+                let to = other.join(name);
                 let copied = fs::copy(&from, &to);
                 copied.map_err(|error| Error::storage("copy", &from, &error))?;
             }
@@ -266,7 +267,8 @@ impl DevCluster {
             let text = fs::read_to_string(&address_file).unwrap_or_default();
             let address = text.trim().to_owned();
             if !address.is_empty() && TcpStream::connect(&address).is_ok() {
-                let (name, pid) = (name.to_owned(), child.id());
+                let name = name.to_owned();
+                let pid = child.id();
                 return Ok((
                     DevProcess {
                         name,
@@ -369,9 +371,9 @@ impl DevCluster {
             (&manifest.workers, Signal::INT),
             (&manifest.coordinators, Signal::TERM),
         ] {
-            processes
-                .iter()
-                .for_each(|process| self.signal(process, signal));
+            for process in processes.iter() {
+                self.signal(process, signal);
+            }
             if let Some(DevProcess { name, .. }) = self.wait_for_exit(processes) {
                 return Err(Error::new(Code::Busy, format!("{name} did not stop"))
                     .with_help(format!("dagmar dev kill {name}")));
@@ -390,7 +392,8 @@ impl DevCluster {
         if manifest.coordinators.len() == 1 {
             return Ok(());
         }
-        let (client, start) = (manifest.connect()?, Instant::now());
+        let client = manifest.connect()?;
+        let start = Instant::now();
         let leader = loop {
             if let Some(leader) = client.members()?.into_iter().find(|it| it.is_leader) {
                 break leader.address;
@@ -403,10 +406,9 @@ impl DevCluster {
             }
             std::thread::sleep(LEADER_POLL_INTERVAL);
         };
-        manifest
-            .coordinators
-            .iter_mut()
-            .for_each(|it| it.leads = it.address == leader);
+        for it in manifest.coordinators.iter_mut() {
+            it.leads = it.address == leader;
+        }
         self.write_manifest(manifest)
     }
 

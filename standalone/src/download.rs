@@ -67,7 +67,8 @@ pub(crate) fn ended_run(
         );
     }
     project.prepare()?;
-    let (history, lost) = (project.history(), Arc::<AtomicU64>::default());
+    let history = project.history();
+    let lost = Arc::<AtomicU64>::default();
     let archive_dir = history
         .run_directory(run)?
         .join(record.generation.to_string());
@@ -126,7 +127,7 @@ pub(crate) fn ended_run(
         let is_missing =
             |it: &Error| matches!(it.code, Code::NotFound | Code::Damaged | Code::FilesMissing);
         let is_lost =
-            |blob| !store.contains(blob) && fetch(&[blob]).is_err_and(|it| is_missing(&it));
+            |blob| !store.contains(blob) && fetch(&[blob]).is_err_and(|error| is_missing(&error));
         let lost = if is_missing(&error) {
             lost_results(&archive, store, &is_lost)
         } else {
@@ -170,11 +171,11 @@ pub fn step_inputs(
 pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>, Error> {
     let project = &directory.project;
     project.prepare()?;
-    let (history, store) = (
-        project.history(),
-        ExportStore::open(url, &project.catalog())?,
-    );
-    let (segments, mut archives, mut removals) = (store.segments(), Vec::new(), BTreeMap::new());
+    let history = project.history();
+    let store = ExportStore::open(url, &project.catalog())?;
+    let segments = store.segments();
+    let mut archives = Vec::new();
+    let mut removals = BTreeMap::new();
     for segment in segments.list()? {
         for entry in segments.contents(&segment)? {
             match entry.kind {
@@ -274,7 +275,8 @@ impl OutputCopier {
                 .as_ref()
                 .is_ok_and(|fragment| (&*fragment.path, fragment.attempt) == (path, attempt))
         };
-        let (mut omitted, mut end) = (0, None);
+        let mut omitted = 0;
+        let mut end = None;
         while let (None, Some(Ok(fragment))) = (&end, self.fragments.next_if(is_next)) {
             omitted += fragment.omitted_bytes;
             let LogFragment {
@@ -311,7 +313,8 @@ impl OutputCopier {
 
     /// Copies the output of an attempt that ran in this directory, and returns its location.
     fn copy_local(&mut self, attempt: &(Arc<str>, WallTime)) -> Option<LogRange> {
-        let (location, fence) = (*self.local.locations.get(attempt)?, self.start_attempt());
+        let location = *self.local.locations.get(attempt)?;
+        let fence = self.start_attempt();
         let read = logs::read(&self.local.directory, &location, &mut |text| {
             self.segments.append(fence, text);
             true

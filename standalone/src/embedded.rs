@@ -141,10 +141,8 @@ impl EmbeddedCluster {
         share: Option<ProcessShare>,
         snapshot: Option<InPlaceSnapshot>,
     ) -> Result<EmbeddedCluster, Error> {
-        let (directory, project) = (
-            live.dir().to_owned(),
-            crate::fresh_directory::steps_directory(live),
-        );
+        let directory = live.dir().to_owned();
+        let project = crate::fresh_directory::steps_directory(live);
         let working_tree = (project != live.project()).then(|| live.project().to_owned());
         let settings = EmbeddedConfig {
             directory,
@@ -170,7 +168,8 @@ impl EmbeddedCluster {
             log.map_err(|error| corruption::open_log_error(&settings.directory, &error))?;
         log.starts_with_command |= mode == OpenMode::Cancel;
         let identity = identity(&log, live_directory::jobs(&settings.directory));
-        let (cpus, incarnation) = (identity.cpu_millis / 1_000, identity.incarnation.number);
+        let cpus = identity.cpu_millis / 1_000;
+        let incarnation = identity.incarnation.number;
         tracing::debug!(?mode, cpus, incarnation, "starting the embedded cluster");
         // The supervisor re-executes this binary, so it does not inherit this process's memory.
         let mut config =
@@ -207,7 +206,8 @@ impl EmbeddedCluster {
             None => stages_in_place(settings, state, blockers.clone()),
             Some(ProcessShare { store, secrets, .. }) => {
                 config.hide(&secrets.hidden);
-                let (remote, storage) = (Box::new(store.clone()), StorageSettings::single_user());
+                let remote = Box::new(store.clone());
+                let storage = StorageSettings::single_user();
                 Stages::isolated(&settings.directory, remote, storage)?
             }
         };
@@ -309,8 +309,10 @@ impl EmbeddedCluster {
     }
 
     pub fn runs(&self) -> LiveRuns {
-        let (segments, mutexes) = (self.segments.clone(), self.mutexes.clone());
-        let (blockers, fault) = (self.blockers.clone(), self.fault.clone());
+        let segments = self.segments.clone();
+        let mutexes = self.mutexes.clone();
+        let blockers = self.blockers.clone();
+        let fault = self.fault.clone();
         self.coordinator.live_runs(Arc::new(WorkerLogs {
             segments,
             mutexes,
@@ -322,7 +324,8 @@ impl EmbeddedCluster {
 
 /// The stages of a run that shares its project and its `state` directory with other runs.
 fn stages_in_place(settings: &EmbeddedConfig, state: &Path, blockers: Blockers) -> Stages {
-    let (workspaces, blobs) = (settings.directory.join(WORKSPACES), state.join(CATALOG));
+    let workspaces = settings.directory.join(WORKSPACES);
+    let blobs = state.join(CATALOG);
     let mut stages = Stages::in_place(&settings.project, &workspaces, &blobs);
     let directories = lock_directories(&settings.project, state);
     stages.locks = Some(PathLocks::new(

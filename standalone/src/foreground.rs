@@ -42,7 +42,8 @@ pub(crate) fn launch(
     detail: WatchDetail,
     terminal: Option<&Path>,
 ) -> Result<StartedRun, Error> {
-    let (project, submission) = (&directory.project, &mut launch.submission);
+    let project = &directory.project;
+    let submission = &mut launch.submission;
     let live = match launch.import {
         Some(ImportedSteps {
             generation: generation @ 1..,
@@ -50,7 +51,8 @@ pub(crate) fn launch(
         }) => claim_generation(project, &submission.run, generation)?,
         _ => claim(project, &submission.run, submission.is_id_generated)?,
     };
-    (submission.run, submission.is_id_generated) = (live.run().clone(), false);
+    submission.run = live.run().clone();
+    submission.is_id_generated = false;
     if !live.is_retry() && has_own_pipeline(project, &submission.context) {
         Stamp::Own.put_on(live.dir())?;
     }
@@ -110,7 +112,8 @@ pub fn start(
 ) -> Result<StartedRun, Error> {
     let interrupts = signals::listen();
     let code = RecordedCode::at_start(directory, &live, &command)?;
-    let (run, mode) = (live.run().clone(), command.open_mode());
+    let run = live.run().clone();
+    let mode = command.open_mode();
     let snapshot = code.as_ref().and_then(RecordedCode::snapshot);
     let opened = EmbeddedCluster::for_live_run(&live, mode, None, snapshot).and_then(|engine| {
         // Subscribe first, so that no change is missed.
@@ -132,10 +135,9 @@ pub fn start(
     if let Err(error) = record_start(directory, &live, &runs, mode) {
         tracing::warn!(%error, "cannot record the pipeline of the run");
     }
-    engine
-        .notifier_warnings()
-        .iter()
-        .for_each(|warning| directory.notices.warn(warning));
+    for warning in engine.notifier_warnings().iter() {
+        directory.notices.warn(warning);
+    }
     let service = Registration::open(directory, &live, runs);
     let code = code.and_then(|code| code.watch(directory, &live));
     let foreground = LocalRun {

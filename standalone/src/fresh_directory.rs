@@ -83,10 +83,11 @@ fn fill(
     Unpacker::new(blobs, Existing::ReplaceAll).unpack(&Tree::new(stored)?, directory)?;
     let directory = directory
         .canonicalize()
-        .map_err(|it| Error::storage("find", directory, &it))?;
+        .map_err(|error| Error::storage("find", directory, &error))?;
 
     for (path, content) in Tree::new(hashed)?.files() {
-        let (from, to) = (working_tree.join(path), new_path(&directory, path)?);
+        let from = working_tree.join(path);
+        let to = new_path(&directory, path)?;
         let copied = copy(
             &from,
             &to,

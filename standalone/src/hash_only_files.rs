@@ -124,7 +124,9 @@ impl<'a> HashOnlyFiles<'a> {
             .files()
             .filter(|(_, content)| !content.is_available())
         {
-            let (size, path, hash) = (content.size, path.to_owned(), content.hash);
+            let size = content.size;
+            let path = path.to_owned();
+            let hash = content.hash;
             self.files.insert(HashOnlyFile { size, path, hash });
         }
     }
@@ -137,16 +139,16 @@ impl<'a> HashOnlyFiles<'a> {
         let added = Trace::load(self.store, blob).and_then(|trace| {
             self.produced
                 .extend(trace.writes.iter().filter_map(|write| write.state.hash()));
-            trace.inputs.iter().for_each(|input| self.add_input(input));
+            for input in trace.inputs.iter() {
+                self.add_input(input);
+            }
             if trace
                 .shared_inputs
                 .is_some_and(|shared| self.visited.insert(shared))
             {
-                trace
-                    .load_shared_inputs(self.store)?
-                    .0
-                    .iter()
-                    .for_each(|it| self.add_input(it));
+                for it in trace.load_shared_inputs(self.store)?.0.iter() {
+                    self.add_input(it);
+                }
             }
             Ok(())
         });
@@ -206,7 +208,8 @@ impl<'a> HashOnlyFiles<'a> {
             .into_iter()
             .partition(|file| file.path.is_relative() && stored.contains(&file.hash));
         self.files = others;
-        let (mut selection, mut taken) = (StoredInputs::default(), HashSet::new());
+        let mut selection = StoredInputs::default();
+        let mut taken = HashSet::new();
         for HashOnlyFile { size, path, hash } in files {
             let size = if taken.contains(&hash) { 0 } else { size };
             let is_private = self.is_private(&path) || is_secret(&self.root.join(&path));
@@ -238,7 +241,8 @@ impl<'a> HashOnlyFiles<'a> {
         is_secret: impl Fn(&Path) -> bool,
         mut take: impl FnMut(&HashOnlyFile, File) -> Result<(), Error>,
     ) -> Result<Omissions, Error> {
-        let (mut taken, mut remaining) = (HashSet::new(), bytes_max);
+        let mut taken = HashSet::new();
+        let mut remaining = bytes_max;
         for mut file in std::mem::take(&mut self.files) {
             let HashOnlyFile { path, hash, .. } = &file;
             let is_requested = self.external.iter().any(|above| path.starts_with(above));
@@ -259,7 +263,8 @@ impl<'a> HashOnlyFiles<'a> {
             };
             match opened {
                 Ok((opened, size)) => {
-                    (file.size, remaining) = (size, remaining - size);
+                    file.size = size;
+                    remaining = remaining - size;
                     taken.insert(file.hash);
                     take(&file, opened)?;
                 }
@@ -330,10 +335,12 @@ mod tests {
     #[test]
     fn only_unchanged_public_inputs_within_the_limit_are_taken() {
         let dir = TempDir::new().unwrap();
-        let (root, external) = (dir.path().join("project"), [dir.path().join("asked")]);
+        let root = dir.path().join("project");
+        let external = [dir.path().join("asked")];
         let store = BlobStore::open(&root.join(".dagmar/catalog")).unwrap();
         let mut files = HashOnlyFiles::new(&root, &store, &external);
-        let (asked, other) = (external[0].clone(), dir.path().join("other"));
+        let asked = external[0].clone();
+        let other = dir.path().join("other");
         let inside = [
             "a.csv",
             "edited",
@@ -349,7 +356,8 @@ mod tests {
         {
             let text = path.file_name().unwrap().to_str().unwrap();
             fs::write(root.join(&path), text).unwrap();
-            let (hash, size) = (Digest::of(text.as_bytes()), text.len() as u64);
+            let hash = Digest::of(text.as_bytes());
+            let size = text.len() as u64;
             let observed = Observation::State(FileState::File {
                 hash,
                 size,

@@ -92,7 +92,8 @@ impl LiveRun {
             .join(run.as_str())
             .join(generation.to_string());
         let is_archived = archive.try_exists();
-        let is_archived = is_archived.map_err(|it| Error::storage("access", &archive, &it))?;
+        let is_archived =
+            is_archived.map_err(|error| Error::storage("access", &archive, &error))?;
         if is_archived || !create_live_dir(&dir)? {
             return Ok(None);
         }
@@ -437,7 +438,8 @@ fn lock_run(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
         Err(TryLockError::Error(error)) => return Err(Error::storage("lock", &path, &error)),
     }
     discard_foreign_spares(project)?;
-    let (run, project) = (run.clone(), project.root().to_owned());
+    let run = run.clone();
+    let project = project.root().to_owned();
     let live = LiveRun {
         run,
         project,

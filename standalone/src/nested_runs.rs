@@ -87,7 +87,8 @@ pub fn check_pools(project: &Project, graph: &graph::Graph) -> Result<(), Error>
     let Some(pool) = required.into_iter().find(is_held_by_enclosing) else {
         return Ok(());
     };
-    let (key, step) = (pool.key(), enclosing.display_name());
+    let key = pool.key();
+    let step = enclosing.display_name();
     let message = format!(
         "this run would deadlock on the {key} {}",
         sanitize(&pool.name)

@@ -105,7 +105,8 @@ mod tests {
     #[test]
     fn only_the_owner_has_access() {
         let temp = TempDir::new().unwrap();
-        let (dir, file) = (temp.path().join("d"), temp.path().join("d/f"));
+        let dir = temp.path().join("d");
+        let file = temp.path().join("d/f");
         assert_eq!(check_owner(&dir), Ok(()));
         make_directory(&dir).unwrap();
         drop(open(&file).unwrap());

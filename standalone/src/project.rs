@@ -182,7 +182,8 @@ impl Project {
 }
 
 pub(crate) fn lock_directories(project: &Path, state: &Path) -> LockDirectories {
-    let (claims, mutexes) = (state.join(PATH_LOCKS), state.join(MUTEXES));
+    let claims = state.join(PATH_LOCKS);
+    let mutexes = state.join(MUTEXES);
     LockDirectories {
         project: project.to_owned(),
         claims,

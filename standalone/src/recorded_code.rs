@@ -53,7 +53,8 @@ impl RecordedCode {
     ) -> Result<Option<RecordedCode>, Error> {
         if let FirstCommand::Launch(launch) = command {
             let submission = &launch.submission;
-            let (context, graph) = (submission.context.clone(), submission.graph.clone());
+            let context = submission.context.clone();
+            let graph = submission.graph.clone();
             return Ok(Some(RecordedCode { context, graph }));
         }
         let run_log = interrupted::open(live.dir()).and_then(|runs| runs.run_log(live.run()));
@@ -92,12 +93,14 @@ impl RecordedCode {
     pub fn watch(self, directory: &StandaloneBackend, live: &LiveRun) -> Option<CodeWatch> {
         let RecordedCode { context, graph } = self;
         let checker = Checker::new(directory, live.dir(), graph, context)?;
-        let (checker, (stop, stopped)) = (Arc::new(Mutex::new(Some(checker))), bounded::<()>(0));
+        let checker = Arc::new(Mutex::new(Some(checker)));
+        let (stop, stopped) = bounded::<()>(0);
         let shared = checker.clone();
         // A file's ctime shows that it has changed, but not when it first did. Only an earlier check
         // can vouch for the attempts that had ended by then.
         let poll = move || {
-            let (started, mut pause) = (Instant::now(), CHECK_INTERVAL_MIN);
+            let started = Instant::now();
+            let mut pause = CHECK_INTERVAL_MIN;
             while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
                 let mut checker = shared.lock().unwrap_or_else(PoisonError::into_inner);
                 let Some(checker) = checker.as_mut().filter(|it| !it.has_changed) else {
@@ -146,9 +149,11 @@ pub(crate) fn replace_snapshot(
     graph: &[u8],
     context: &mut RunContext,
 ) -> Result<(), Error> {
-    let (until, snapshot) = (clock::wall(), context.in_place_snapshot);
+    let until = clock::wall();
+    let snapshot = context.in_place_snapshot;
     let earlier = context.code_identities.clone();
-    let (service, project) = (directory.service(), directory.project.dir());
+    let service = directory.service();
+    let project = directory.project.dir();
     in_place_snapshot::record(&*service, project, graph, context, &directory.notices)?;
     if context.in_place_snapshot != snapshot && !earlier.is_empty() {
         // Nothing shows when an interrupted attempt ended, and so which of the changes it made.
@@ -223,10 +228,8 @@ impl Checker {
         context
             .in_place_snapshot
             .filter(|_| runs_in_working_tree(&context))?;
-        let (identity, taken_at) = (
-            context.code_identities.last()?.clone(),
-            context.snapshot_time?,
-        );
+        let identity = context.code_identities.last()?.clone();
+        let taken_at = context.snapshot_time?;
         let saved = std::fs::read_to_string(live.join(VERIFIED_FILE)).ok();
         let saved = saved.and_then(|text| text.parse().ok()).map(WallTime);
         Some(Checker {
@@ -246,7 +249,8 @@ impl Checker {
         let load = || {
             let snapshot = code_snapshot::load(&self.directory, self.context.in_place_snapshot?);
             let outputs = DeclaredOutputs::of(&graph::decode(&self.graph).ok()?, &self.context);
-            let (root, commit) = (self.directory.project.root(), &self.identity.identifier);
+            let root = self.directory.project.root();
+            let commit = &self.identity.identifier;
             Some(Baseline::new(
                 root,
                 snapshot.ok()?,
@@ -329,7 +333,9 @@ pub fn apply(live: &Path, context: &mut RunContext) -> Result<(), Error> {
         .filter(|(sum, body)| Digest::of(body).0 == **sum);
     let Some(saved) = intact.and_then(|(_, body)| RunContext::from_bytes(body).ok()) else {
         let identities = context.code_identities.iter_mut();
-        identities.for_each(|it| it.add_doubt("the record of later changes is corrupt"));
+        for it in identities {
+            it.add_doubt("the record of later changes is corrupt");
+        }
         return Ok(());
     };
     context.in_place_snapshot = saved.in_place_snapshot;

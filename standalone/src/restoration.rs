@@ -73,7 +73,9 @@ impl KeptFiles {
             project: project.root(),
             hashes,
         };
-        let (mut kept, mut traced, mut stored) = (KeptFiles::default(), Vec::new(), Vec::new());
+        let mut kept = KeptFiles::default();
+        let mut traced = Vec::new();
+        let mut stored = Vec::new();
         let mut overwriting = Overwriting {
             project,
             archive,
@@ -319,7 +321,8 @@ impl Overwriting<'_> {
 }
 
 fn overwritten_error(path: &TracedPath, step: &str, run: &RunId) -> Error {
-    let (path, step) = (sanitize(&path.to_string()), format_step_path(step));
+    let path = sanitize(&path.to_string());
+    let step = format_step_path(step);
     Error::new(
         Code::FilesMissing,
         format!("{path} has been overwritten since {run}/{step} wrote it"),

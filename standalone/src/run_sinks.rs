@@ -62,7 +62,8 @@ fn with_run(
         return Ok(());
     };
     // Opened on first use, because most runs have no sink.
-    let (catalog, store) = (project.catalog(), OnceLock::new());
+    let catalog = project.catalog();
+    let store = OnceLock::new();
     let locate_blob: &BlobLocator = &move |blob| {
         store
             .get_or_init(|| BlobStore::open(&catalog))

@@ -146,7 +146,8 @@ impl Transfer<'_> {
 
     /// Fails if the cluster has another run of this name, or a later generation of this one.
     fn check_name(&self, archive: &Archive) -> Result<(), Error> {
-        let (record, cluster) = (&archive.manifest.record, self.cluster_name);
+        let record = &archive.manifest.record;
+        let cluster = self.cluster_name;
         let run = &record.run_id;
         let remote = match self.cluster.run_log(run) {
             Err(error) if error.code == Code::NotFound => return Ok(()),
@@ -187,7 +188,8 @@ fn checkpoints(
     snapshot: Digest,
 ) -> Result<Vec<(Digest, Digest)>, Error> {
     let run_log = archive.run_log()?;
-    let (graph, run) = (run_log.decode_graph()?, &run_log.record.run_id);
+    let graph = run_log.decode_graph()?;
+    let run = &run_log.record.run_id;
     if run_log.record.context.code_snapshot.is_some() {
         let listings = live_directory::checkpoint_listings(project, run).into_iter();
         return Ok(listings
@@ -195,7 +197,8 @@ fn checkpoints(
             .collect());
     }
     // In place, all items of a map share their directories.
-    let (mut listings, mut checkpoints) = (BTreeMap::new(), Vec::new());
+    let mut listings = BTreeMap::new();
+    let mut checkpoints = Vec::new();
     for_each_step(run_log.entries, |step| {
         if step.status != NodeStatus::Succeeded
             && !step.attempts.is_empty()

@@ -57,7 +57,8 @@ impl StepShell {
         let run_log = runs.run_log(run)?;
         let record = run_log.record.clone();
         let mut inputs = StepInputs::recorded(run_log, path, attempt)?;
-        let (values, snapshot) = (std::mem::take(&mut inputs.values), inputs.snapshot);
+        let values = std::mem::take(&mut inputs.values);
+        let snapshot = inputs.snapshot;
         let mut step =
             SingleStep::extract(&pinned, Some(&format_step_path(path)), values, inputs, runs)?;
         step.make_interactive();
@@ -146,10 +147,8 @@ impl StepShell {
             "using a temporary copy of the code snapshot of {run}"
         ));
         let store = directory.catalog()?;
-        let (mut files, mut writer) = (
-            HashOnlyFiles::new(project.root(), store, &[]),
-            store.writer()?,
-        );
+        let mut files = HashOnlyFiles::new(project.root(), store, &[]);
+        let mut writer = store.writer()?;
         files.add_snapshot(&code_snapshot::load(store, root)?);
         let omissions = files.collect(
             SNAPSHOT_HASHED_BYTES_MAX,
@@ -195,7 +194,8 @@ fn spawn_shell(live: &LiveRun, notices: Notices) -> Result<PathBuf, Error> {
 
 fn run_shell(dir: &Path) -> io::Result<()> {
     let read = |name: &str| fs::read(dir.join(name));
-    let (argv, environment) = (read("words")?, read("environment")?);
+    let argv = read("words")?;
+    let environment = read("environment")?;
     let argv = argv
         .split(|byte| *byte == 0)
         .filter(|word| !word.is_empty());

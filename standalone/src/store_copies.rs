@@ -24,7 +24,8 @@ enum Destination {
 
 /// Writes the copies that the configuration of a run asks for.
 pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Result<(), Error> {
-    let (run, context) = (&ended.record.run_id, &ended.record.context);
+    let run = &ended.record.run_id;
+    let context = &ended.record.context;
     let destination = |store: &Option<StoreConfig>| {
         let destination = store.as_ref().and_then(|store| store.location.as_deref());
         // Dagmar's own directories need no copy.
@@ -75,7 +76,8 @@ fn copy_files(
     ended: &EndedRun<'_>,
     destination: &Destination,
 ) -> Result<(), Error> {
-    let (files, mut logs) = (ended.artifacts()?, Vec::new());
+    let files = ended.artifacts()?;
+    let mut logs = Vec::new();
     ended.for_each_node(|node| {
         let log = node.attempts.last().and_then(|last| last.log);
         // A step name can contain a slash.
@@ -108,7 +110,8 @@ fn copy_files(
                     bucket.put_files_blocking(&files.collect::<Vec<_>>())
                 })
             });
-            fs::remove_dir_all(&staging).map_err(|it| Error::storage("remove", &staging, &it))?;
+            fs::remove_dir_all(&staging)
+                .map_err(|error| Error::storage("remove", &staging, &error))?;
             copied
         }
     }

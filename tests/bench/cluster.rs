@@ -49,7 +49,8 @@ async fn main() -> Result<(), BoxError> {
     let [file, benchmark, count] = &arguments[..] else {
         return Err("usage: cluster FILE noop|chain|true|graph|idle COUNT".into());
     };
-    let (cluster, count) = (Cluster::read(Path::new(file))?, count.parse()?);
+    let cluster = Cluster::read(Path::new(file))?;
+    let count = count.parse()?;
     match &**benchmark {
         "noop" => noops(&cluster, count).await,
         "chain" => chain(&cluster, count).await,
@@ -107,7 +108,8 @@ impl Cluster {
             resources: Resources::default(),
             ..Task::default()
         };
-        let (tasks, sections) = (vec![task], vec![section.finish()]);
+        let tasks = vec![task];
+        let sections = vec![section.finish()];
         let graph = Graph {
             name: "figures".into(),
             tasks,
@@ -145,7 +147,9 @@ impl Cluster {
         }
         let started_at = Instant::now();
         let run = self.submit(function, section).await?;
-        let (submitted, mut last, mut hops) = (started_at.elapsed(), Instant::now(), Vec::new());
+        let submitted = started_at.elapsed();
+        let mut last = Instant::now();
+        let mut hops = Vec::new();
         let request = v1::WatchRunRequest {
             run_id: run,
             ..v1::WatchRunRequest::default()
@@ -202,10 +206,8 @@ async fn noops(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
             submitted, total, ..
         } = cluster.run(Function::Noop, count, false).await?;
         let cpu = (cluster.cpu_time() - before).as_secs_f64() * 1e6 / f64::from(count);
-        let (rate, submitted) = (
-            f64::from(count) / total.as_secs_f64(),
-            submitted.as_secs_f64(),
-        );
+        let rate = f64::from(count) / total.as_secs_f64();
+        let submitted = submitted.as_secs_f64();
         println!("{rate:.0} steps/s, {cpu:.1} µs of CPU time each; submitted in {submitted:.2} s");
     }
     Ok(())
@@ -225,8 +227,8 @@ async fn processes(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
             .args(["-c", &line])
             .stdin(Stdio::null())
             .status()?;
-        let (dagmar_seconds, xargs_seconds) =
-            (duration.as_secs_f64(), started_at.elapsed().as_secs_f64());
+        let dagmar_seconds = duration.as_secs_f64();
+        let xargs_seconds = started_at.elapsed().as_secs_f64();
         println!(
             "{dagmar_seconds:.2} s, xargs {xargs_seconds:.2} s: {:.2} × its rate",
             xargs_seconds / dagmar_seconds
@@ -245,7 +247,9 @@ async fn graph(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
             let previous_layer = number / LAYER_WIDTH - 1;
             previous_layer * LAYER_WIDTH + (number + offset) % LAYER_WIDTH
         });
-        parents.for_each(|parent| section.edge(NodeNo(parent), EdgeKind::Needs, node));
+        for parent in parents {
+            section.edge(NodeNo(parent), EdgeKind::Needs, node);
+        }
     }
     let before: Vec<u64> = cluster
         .coordinators
@@ -256,10 +260,8 @@ async fn graph(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
     let dir = tempfile::tempdir()?;
     let marker = dir.path().join("first-step");
     let script = format!("touch {}; sleep 3600", marker.display());
-    let (argv, started_at) = (
-        ["sh", "-c", &script].map(str::to_owned).to_vec(),
-        Instant::now(),
-    );
+    let argv = ["sh", "-c", &script].map(str::to_owned).to_vec();
+    let started_at = Instant::now();
     let run = cluster
         .submit(Function::Process(Line::Argv(argv)), section)
         .await?;
@@ -277,7 +279,8 @@ async fn graph(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
     }
     let mut service = RunServiceClient::new(cluster.connect().await?);
     let request_id = clock::boot_us().to_be_bytes().repeat(2);
-    let (run_id, reason) = (run, "measured".to_owned());
+    let run_id = run;
+    let reason = "measured".to_owned();
     let request = v1::CancelRunRequest {
         request_id,
         run_id,
@@ -298,10 +301,8 @@ async fn idle(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
             .into_inner())
     };
     let coordinator = cluster.coordinators[0];
-    let (before, expected) = (
-        resident_kb(coordinator),
-        status().await?.ready_worker_count + count,
-    );
+    let before = resident_kb(coordinator);
+    let expected = status().await?.ready_worker_count + count;
     for number in 0..count {
         let connection = cluster.connect().await?;
         tokio::spawn(async move {
@@ -314,7 +315,8 @@ async fn idle(cluster: &Cluster, count: u32) -> Result<(), BoxError> {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let kb_per_worker = resident_kb(coordinator).saturating_sub(before) / u64::from(count);
-    let (first, used) = (status().await?.log_index, cpu_time(coordinator));
+    let first = status().await?.log_index;
+    let used = cpu_time(coordinator);
     tokio::time::sleep(IDLE_WINDOW).await;
     let share = (cpu_time(coordinator) - used).as_secs_f64() / IDLE_WINDOW.as_secs_f64();
     let entries = status().await?.log_index - first;
@@ -344,12 +346,14 @@ async fn run_worker(connection: Connection, number: u32) -> Result<(), String> {
     tokio::spawn(hold_log_stream(service.clone(), identity.worker));
     let opened = service.lease(UnboundedReceiverStream::new(requests)).await;
     let mut responses = opened.map_err(|status| status.to_string())?.into_inner();
-    let (mut agent, stream) = (Agent::new(identity), StreamNo(1));
+    let mut agent = Agent::new(identity);
+    let stream = StreamNo(1);
     let mut inputs = vec![AgentInput::Connected {
         stream,
         local_session: None,
     }];
-    let (mut outputs, mut starts) = (Vec::new(), StartDecoder::default());
+    let mut outputs = Vec::new();
+    let mut starts = StartDecoder::default();
     loop {
         let now = Now {
             boot: BootTime(clock::boot_us()),

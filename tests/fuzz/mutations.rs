@@ -37,7 +37,8 @@ impl Mutations {
             3 => drop(input.drain(at..at + length)),
             4 => {
                 let other = self.pick_seed();
-                let (from, length) = (self.below(other.len()), self.below(64));
+                let from = self.below(other.len());
+                let length = self.below(64);
                 let to = (from + length).min(other.len());
                 input.splice(at..at, other[from..to].iter().copied());
             }

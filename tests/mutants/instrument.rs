@@ -113,7 +113,8 @@ fn insert_switches(text: &str, edits: &Edits) -> String {
         ));
     }
     insertions.sort();
-    let (mut out, mut copied) = (String::with_capacity(text.len()), 0);
+    let mut out = String::with_capacity(text.len());
+    let mut copied = 0;
     for ((at, ..), insertion) in insertions {
         out.push_str(&text[copied..at]);
         out.push_str(&insertion);

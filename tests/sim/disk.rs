@@ -152,7 +152,8 @@ impl Disk {
 
     fn enqueue(&mut self, operation: Operation, now: BootTime, random: &mut Random) {
         if self.queue.is_empty() {
-            (self.stage, self.due) = (WriteStage::Started, now + draw_latency(random));
+            self.stage = WriteStage::Started;
+            self.due = now + draw_latency(random);
         }
         self.queue.push_back(operation);
     }
@@ -236,12 +237,14 @@ impl Disk {
             WriteStage::Written => {
                 let operation = self.queue.front()?.clone();
                 self.apply(&operation);
-                (self.stage, self.due) = (WriteStage::Synced, now + draw_latency(random));
+                self.stage = WriteStage::Synced;
+                self.due = now + draw_latency(random);
                 Some(DiskEvent::Reached(DiskCrashPoint::Unacknowledged))
             }
             WriteStage::Synced => {
                 let operation = self.queue.pop_front()?;
-                (self.stage, self.due) = (WriteStage::Started, now + draw_latency(random));
+                self.stage = WriteStage::Started;
+                self.due = now + draw_latency(random);
                 match operation {
                     Operation::Persist(persist) => Some(DiskEvent::Persisted(persist.token)),
                     Operation::TruncateBefore(_) => self.step(now, random),
@@ -321,7 +324,8 @@ impl Disk {
         }
         self.queue.clear();
         self.stage = WriteStage::Started;
-        (self.saving, self.receiving) = (None, None);
+        self.saving = None;
+        self.receiving = None;
         if let Some(log) = self.log.as_mut().filter(|_| self.loses_entries) {
             log.entries.pop_back();
             let last = log.entries.back().map_or(log.base.index, |last| last.index);
@@ -405,7 +409,8 @@ impl SnapshotWrite {
 
 impl Log {
     fn new(initial: &RecoveredLog) -> Self {
-        let (hard_state, base) = (initial.hard_state, initial.base.clone());
+        let hard_state = initial.hard_state;
+        let base = initial.base.clone();
         Log {
             hard_state,
             base,
@@ -487,8 +492,8 @@ mod tests {
     fn an_unsynced_write_is_atomic() {
         let mut found = [0, 0];
         for seed in 0..100 {
-            let (mut disk, mut random) =
-                (Disk::new(RecoveredLog::bootstrap(&[ID])), Random::new(seed));
+            let mut disk = Disk::new(RecoveredLog::bootstrap(&[ID]));
+            let mut random = Random::new(seed);
             let mut replica = replica(&mut disk);
             replica
                 .propose(b"one".to_vec())
@@ -512,7 +517,8 @@ mod tests {
 
     #[test]
     fn synced_writes_survive_and_an_unfinished_snapshot_does_not() {
-        let (mut disk, mut random) = (Disk::new(RecoveredLog::bootstrap(&[ID])), Random::new(1));
+        let mut disk = Disk::new(RecoveredLog::bootstrap(&[ID]));
+        let mut random = Random::new(1);
         let mut replica = replica(&mut disk);
         write(&mut replica, &mut disk, &mut random);
         step_until(
@@ -534,7 +540,8 @@ mod tests {
     #[test]
     #[should_panic(expected = "the snapshot ends at 0")]
     fn entries_without_a_snapshot_cannot_be_truncated() {
-        let (mut disk, mut random) = (Disk::new(RecoveredLog::bootstrap(&[ID])), Random::new(1));
+        let mut disk = Disk::new(RecoveredLog::bootstrap(&[ID]));
+        let mut random = Random::new(1);
         disk.truncate_before(LogIndex(3), BootTime(0), &mut random);
     }
 }

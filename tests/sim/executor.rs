@@ -85,7 +85,8 @@ impl Default for ProcessProfile {
 
 impl Executor {
     pub fn run(&mut self, start: StartTrial, now: BootTime, random: &mut Random) {
-        let (run, path) = (start.name.run, start.name.path.clone());
+        let run = start.name.run;
+        let path = start.name.path.clone();
         let cpu_millis = start.task.resources.cpu_millis;
         let is_synced = start.task.guarantees != ExecutionGuarantees::default();
         let record = Record {
@@ -98,7 +99,8 @@ impl Executor {
         self.records.insert(start.fence, record);
         let duration = random.pick(self.profile.durations_millis) + random.below(50) as u64;
         let ends_at = now + Span::from_millis(duration);
-        let (attempt, guarantees) = (start.name.attempt, start.task.guarantees);
+        let attempt = start.name.attempt;
+        let guarantees = start.task.guarantees;
         let process = Process {
             run,
             path,
@@ -157,8 +159,9 @@ impl Executor {
     fn extend(&mut self, span: Span, filter: fn(&Process) -> bool) {
         let all = self.processes.values_mut().chain(&mut self.orphans);
         let is_running = |process: &&mut Process| filter(process) && process.stopped.is_none();
-        all.filter(is_running)
-            .for_each(|process| process.ends_at = process.ends_at + span);
+        for process in all.filter(is_running) {
+            process.ends_at = process.ends_at + span;
+        }
     }
 
     pub fn extend_deadline(&mut self, deadline: BootTime) {
@@ -205,10 +208,10 @@ impl Executor {
     }
 
     pub fn forget(&mut self, fences: &[Fence]) {
-        fences.iter().for_each(|fence| {
+        for fence in fences.iter() {
             self.unpublished.remove(fence);
             self.records.remove(fence);
-        });
+        }
     }
 
     /// Advances to `now`.
@@ -405,7 +408,9 @@ impl Executor {
                 }
                 (None, None) => RecoveredState::Gone { started: true },
             };
-            let (run, path, cpu_millis) = (record.run, record.path.clone(), record.cpu_millis);
+            let run = record.run;
+            let path = record.path.clone();
+            let cpu_millis = record.cpu_millis;
             RecoveredLease {
                 fence: *fence,
                 tenant: Default::default(),

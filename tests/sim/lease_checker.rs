@@ -311,7 +311,8 @@ mod tests {
     #[test]
     #[should_panic(expected = "is started twice")]
     fn detects_an_at_most_once_trial_that_runs_twice() {
-        let (mut lease_checker, attempt) = (LeaseChecker::default(), (RunNo(1), Arc::from("a"), 1));
+        let mut lease_checker = LeaseChecker::default();
+        let attempt = (RunNo(1), Arc::from("a"), 1);
         lease_checker.on_at_most_once_start(attempt.clone(), Fence(1));
         lease_checker.on_at_most_once_start(attempt, Fence(2));
     }
@@ -319,11 +320,11 @@ mod tests {
     #[test]
     #[should_panic(expected = "is granted endlessly")]
     fn detects_endless_grants_of_one_attempt() {
-        let (mut lease_checker, start) = (
-            LeaseChecker::default(),
-            start_message(ExecutionGuarantees::default()),
-        );
-        (0..GRANTS_MAX).for_each(|_| lease_checker.on_grant(&start));
+        let mut lease_checker = LeaseChecker::default();
+        let start = start_message(ExecutionGuarantees::default());
+        for _ in (0..GRANTS_MAX) {
+            lease_checker.on_grant(&start);
+        }
     }
 
     #[test]

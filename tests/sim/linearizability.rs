@@ -101,7 +101,8 @@ impl History {
 /// True if the submission could have created this run: a generated name that is taken gets a
 /// suffix.
 fn may_create(requested: &RunId, run: &RunId) -> bool {
-    let (requested, run) = (requested.as_str(), run.as_str());
+    let requested = requested.as_str();
+    let run = run.as_str();
     run == requested
         || run
             .strip_prefix(requested)
@@ -380,8 +381,10 @@ mod tests {
             ObservedResult::AlreadyExists,
         ];
         let operation = |_| {
-            let (first, second) = (moment(random), moment(random));
-            let (invoked_at, returned_at) = (first.min(second), first.max(second));
+            let first = moment(random);
+            let second = moment(random);
+            let invoked_at = first.min(second);
+            let returned_at = first.max(second);
             let result = random.pick(&results);
             let is_lost = result == ObservedResult::Created && random.chance(1, 3);
             Operation {

@@ -65,7 +65,8 @@ impl Stages {
             Stage::Aborted(_) => return true,
         };
         self.aborted += 1;
-        (*until, *stage) = (now, Stage::Aborted(input));
+        *until = now;
+        *stage = Stage::Aborted(input);
         true
     }
 

@@ -43,7 +43,8 @@ pub struct Streams {
 impl Streams {
     pub fn open(&mut self, node: usize, worker: usize) -> StreamNo {
         let number = self.next_number();
-        let (is_leader_open, is_worker_open) = (true, true);
+        let is_leader_open = true;
+        let is_worker_open = true;
         let stream = Stream {
             is_leader_open,
             is_worker_open,

@@ -147,7 +147,8 @@ impl Worker {
     /// Starts a copy of a worker's directory elsewhere, with the same name and number.
     pub fn clone_of(original: &Worker, salt: u64) -> Self {
         let mut clone = Worker::new(0, original.cpu_millis);
-        (clone.id, clone.salt) = (original.id, salt);
+        clone.id = original.id;
+        clone.salt = salt;
         clone.epoch = salt >> 33 | 1 << 31;
         let nonce = clone.nonce(original.incarnation.number);
         clone.incarnation = Incarnation {

@@ -110,7 +110,8 @@ fn the_documented_webhook_starts_one_run() {
         serde_json::from_str::<Json>(&stdout_of(&command.output().expect("sh starts")))
             .expect("JSON")
     };
-    let (first, second) = (call(), call());
+    let first = call();
+    let second = call();
     assert!(
         first["runId"].is_string() && first["runId"] == second["runId"],
         "{first} {second}"

@@ -83,7 +83,8 @@ fn a_step_runs_in_an_image_file() {
 
 #[test]
 fn a_cached_step_runs_again_in_a_rebuilt_image() {
-    let (images, project) = (TestProject::new(), TestProject::new());
+    let images = TestProject::new();
+    let project = TestProject::new();
     let image = images.path("tools.sif");
     let step = format!(
         "container: {}, cache: true, command: 'cat /image'",

@@ -41,7 +41,8 @@ fn a_large_artifact_travels_through_a_container() {
 
 #[test]
 fn a_rejected_key_names_the_variables_of_azure() {
-    let (azurite, project) = (Azurite::start(), TestProject::new());
+    let azurite = Azurite::start();
+    let project = TestProject::new();
     let mut command = project.command(&["coordinator", "--data", "c", "--listen", "127.0.0.1:0"]);
     command
         .args(["--store", "az://files/team"])

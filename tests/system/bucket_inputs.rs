@@ -54,14 +54,16 @@ fn worker(cluster: &Cluster, name: &str, allowed: &str) -> RunningCommand {
 
 #[test]
 fn a_local_run_reads_a_prefix_and_an_object_of_s3() {
-    let (bucket, project) = (filled_bucket(), TestProject::with(PIPELINE));
+    let bucket = filled_bucket();
+    let project = TestProject::with(PIPELINE);
     submit(&project, "s3://files", &bucket.variables(), &[]);
     assert_eq!(project.dagmar(&["logs", "r/a"]).out, OUTPUT);
 }
 
 #[test]
 fn a_local_run_reads_a_prefix_and_an_object_of_azure() {
-    let (azurite, project) = (Azurite::start(), TestProject::with(PIPELINE));
+    let azurite = Azurite::start();
+    let project = TestProject::with(PIPELINE);
     fill(|key, text| azurite.put(key, text), 10);
     submit(&project, "az://files", &azurite.settings().variables, &[]);
     assert_eq!(project.dagmar(&["logs", "r/a"]).out, OUTPUT);

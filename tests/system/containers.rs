@@ -249,9 +249,9 @@ fn a_container_ends_with_its_step() {
         ("its run and its supervisor are killed", &|run| {
             let supervisors = project.processes_of("__supervisor");
             run.signal(Signal::KILL);
-            supervisors
-                .into_iter()
-                .for_each(|pid| signal(pid, Signal::KILL));
+            for pid in supervisors {
+                signal(pid, Signal::KILL);
+            }
             run.wait();
         }),
     ];

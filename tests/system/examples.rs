@@ -43,7 +43,8 @@ fn the_inference_has_the_same_result_everywhere() {
 /// support.
 fn compare_results(name: &str, summary: &str) {
     require_python("ensurepip", "python3-venv");
-    let (terminal, python) = (Terminal::new(), std::env::var("DAGMAR_EXAMPLE_PYTHON").ok());
+    let terminal = Terminal::new();
+    let python = std::env::var("DAGMAR_EXAMPLE_PYTHON").ok();
     let project = &terminal.project;
     enter_copy(&terminal, name, "");
     let outside = TestProject::new();
@@ -53,7 +54,8 @@ fn compare_results(name: &str, summary: &str) {
     } else {
         ":"
     };
-    let (python, venv) = (python.unwrap_or("python3".to_owned()), path_of("venv"));
+    let python = python.unwrap_or("python3".to_owned());
+    let venv = path_of("venv");
     let store = path_of("store");
     let install = format!("{python} -m venv {venv}; {venv}/bin/pip install -qr requirements.txt");
     terminal.run_script(name, &format!("{unpin}; {install}; mkdir {store}"));
@@ -139,7 +141,8 @@ fn run_example(name: &str) {
 fn enter_copy(terminal: &Terminal, example: &str, copy: &str) {
     let source = repository::path(&format!("examples/{example}"));
     let target = terminal.project.path(copy);
-    let (source, target) = (source.display(), target.display());
+    let source = source.display();
+    let target = target.display();
     let script = format!(
         "mkdir -p '{target}'; cd '{source}'
         git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents -t '{target}'

@@ -89,9 +89,9 @@ fn leader_kills_miss_and_double_no_partition_and_exceed_no_limit() {
     ]);
 
     let release = |count: usize| {
-        days[..count]
-            .iter()
-            .for_each(|day| project.write(&format!("released/{day}"), ""));
+        for day in days[..count].iter() {
+            project.write(&format!("released/{day}"), "");
+        }
     };
     for kill in 1..=kills {
         release(day_count * kill / (kills + 1));
@@ -151,7 +151,9 @@ fn kill_and_restart_leader(cluster: &DevCluster) {
 /// Asserts that the steps never exceeded the pool. A step that has lost its lease is killed without
 /// an end mark and runs again, so only complete executions count.
 fn check_pool(marks: &str, steps: usize) {
-    let (mut starts, mut executions, mut ended) = (BTreeMap::new(), Vec::new(), BTreeSet::new());
+    let mut starts = BTreeMap::new();
+    let mut executions = Vec::new();
+    let mut ended = BTreeSet::new();
     for (position, line) in marks.lines().enumerate() {
         let (mark, execution) = line.split_once(' ').expect("a mark");
         if mark == "start" {
@@ -215,7 +217,8 @@ fn sortable(time: &str) -> String {
 
 /// All runs of a pipeline, by id.
 fn list_runs(cluster: &DevCluster, pipeline: &str) -> Option<BTreeMap<String, Json>> {
-    let (mut runs, mut token) = (BTreeMap::new(), String::new());
+    let mut runs = BTreeMap::new();
+    let mut token = String::new();
     loop {
         let request = json!({"pipeline": pipeline, "pageSize": 1_000, "pageToken": token});
         let page = post(cluster, "RunService/ListRuns", &request)?;
@@ -235,10 +238,8 @@ fn list_runs(cluster: &DevCluster, pipeline: &str) -> Option<BTreeMap<String, Js
 /// Calls a method as JSON over HTTP. None while the cluster is unavailable.
 fn post(cluster: &DevCluster, method: &str, request: &Json) -> Option<Json> {
     let (address, _) = cluster.coordinator(COORDINATORS[0]);
-    let (body, token) = (
-        request.to_string(),
-        cluster.project.read("d/coordinator-1/token"),
-    );
+    let body = request.to_string();
+    let token = cluster.project.read("d/coordinator-1/token");
     // HTTP/1.0, so that the response is not chunked.
     let head = format!(
         "POST /dagmar.v1.{method} HTTP/1.0\r\nhost: {address}\r\nauthorization: Bearer {}\r\n\
@@ -246,7 +247,8 @@ fn post(cluster: &DevCluster, method: &str, request: &Json) -> Option<Json> {
         token.trim(),
         body.len()
     );
-    let (mut stream, mut response) = (TcpStream::connect(&address).ok()?, String::new());
+    let mut stream = TcpStream::connect(&address).ok()?;
+    let mut response = String::new();
     stream.write_all((head + &body).as_bytes()).ok()?;
     stream.read_to_string(&mut response).ok()?;
     let (head, body) = response.split_once("\r\n\r\n")?;

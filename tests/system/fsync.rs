@@ -51,7 +51,8 @@ fn a_start_is_recorded_before_it_is_sent_to_the_supervisor() {
         "/live/r/log",
         "/live/r/log/log.redb",
     ];
-    let (mut recorded, mut requests) = (0, Vec::new());
+    let mut recorded = 0;
+    let mut requests = Vec::new();
     trace(
         &project,
         &["run", "--run-id", "r"],
@@ -86,8 +87,10 @@ fn a_start_is_recorded_before_it_is_sent_to_the_supervisor() {
 #[test]
 fn the_live_directory_is_removed_only_after_the_archive_is_durable() {
     let project = TestProject::with("steps:\n  one: {command: echo said}\n");
-    let (live, archive) = (project.path(".dagmar/live/r"), project.path(".dagmar/runs"));
-    let (live, archive) = (live.display().to_string(), archive.display().to_string());
+    let live = project.path(".dagmar/live/r");
+    let archive = project.path(".dagmar/runs");
+    let live = live.display().to_string();
+    let archive = archive.display().to_string();
     let mut is_log_renamed = false;
     trace(&project, &["run", "--run-id", "r"], |call, disk| {
         let Syscall::Rename { from, to } = call else {
@@ -199,7 +202,8 @@ fn daemon_files_are_synced_before_they_are_renamed() {
             }
             disk.apply(&call);
         }
-        let (token, worker) = (project.path("c/token"), project.path("w/worker"));
+        let token = project.path("c/token");
+        let worker = project.path("w/worker");
         for durable in [token, worker, project.path("c/blobs")] {
             assert_eq!(disk.unsynced(&durable.display().to_string()), [""; 0]);
         }
@@ -218,7 +222,8 @@ fn outputs_are_retained_while_their_record_cannot_be_written() {
     let project =
         TestProject::with("steps:\n  one: {command: 'sleep 0.3; echo v=1 >> $DAGMAR_OUTPUT'}\n");
     let live = project.path(".dagmar/live/r");
-    let (records, output) = (live.join("records"), live.join("tasks/1/outputs/1"));
+    let records = live.join("records");
+    let output = live.join("tasks/1/outputs/1");
     let run = project.command(&["run", "--run-id", "r"]);
     let plain = traced(&run, &project.path("unused"));
     let mut command = std::process::Command::new(plain.get_program());

@@ -235,10 +235,8 @@ fn untracked_code_counts_against_a_commit_but_declared_outputs_do_not() {
 
 #[test]
 fn a_tracked_credential_file_is_neither_recorded_in_place_nor_exported() {
-    let (project, other) = (
-        repository("steps: {a: {command: echo}}"),
-        TestProject::new(),
-    );
+    let project = repository("steps: {a: {command: echo}}");
+    let other = TestProject::new();
     project.write(".env", "TOKEN=canary");
     commit(&project);
     assert_success(project.dagmar(&["run"]));

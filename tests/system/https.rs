@@ -132,7 +132,8 @@ impl ProxiedCluster {
     fn start() -> ProxiedCluster {
         require_program("nginx", "nginx");
         require_program("curl", "curl");
-        let (cluster, authority) = (DevCluster::with(REPORT), PublicAuthority::new("public"));
+        let cluster = DevCluster::with(REPORT);
+        let authority = PublicAuthority::new("public");
         authority.issue(&cluster.project);
         let nginx = Server::start(|port| nginx(&cluster, port));
         let user = User::new(&authority, &nginx.address);
@@ -328,7 +329,8 @@ fn clients_behind_nginx_survive_the_loss_of_each_coordinator() {
 #[test]
 fn a_coordinator_serves_a_public_certificate_beside_its_own() {
     require_root();
-    let (project, authority) = (TestProject::new(), PublicAuthority::new("first"));
+    let project = TestProject::new();
+    let authority = PublicAuthority::new("first");
     authority.issue(&project);
     let line = block("https-coordinator")
         .replace("/var/lib/dagmar", "c")

@@ -70,10 +70,8 @@ impl Teams {
     /// Waits for a run to succeed, and returns its output.
     #[track_caller]
     fn finish(&self, name: &str) -> String {
-        let (ended, logs) = (
-            self.dagmar("wait", name),
-            self.dagmar("logs", &format!("{name}/a")),
-        );
+        let ended = self.dagmar("wait", name);
+        let logs = self.dagmar("logs", &format!("{name}/a"));
         assert_eq!(ended.code, Some(0), "{name}: {ended:?} {logs:?}");
         logs.out
     }
@@ -112,10 +110,8 @@ echo $$ >HOST/pid
 fn a_step_reaches_no_file_or_process_of_another_namespace() {
     let teams = Teams::start(&[], &[]);
     for (victim, other) in [("ml", "etl"), ("etl", "default"), ("default", "ml")] {
-        let (name, step) = (
-            format!("{victim}/r"),
-            json!({"command": format!("{VICTIM}{HOLD}")}),
-        );
+        let name = format!("{victim}/r");
+        let step = json!({"command": format!("{VICTIM}{HOLD}")});
         teams.submit_pipeline(
             &name,
             &json!({"parameters": {"p": "canary"}, "steps": {"a": step}}),
@@ -434,7 +430,8 @@ fn results_are_cached_within_a_namespace() {
 
 #[test]
 fn a_store_that_steps_could_read_is_closed_or_else_refused() {
-    let (mut teams, store) = (Teams::start(&[], &[]), TestProject::new());
+    let mut teams = Teams::start(&[], &[]);
+    let store = TestProject::new();
     set_mode(&store.path(""), 0o755);
     Cluster::kill(&mut teams.0.coordinator);
     teams.0.settings.store = Some(format!("file://{}", store.path("").display()));

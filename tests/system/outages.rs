@@ -57,7 +57,8 @@ fn coordinator_faults_lose_no_run_and_repeat_no_step() {
     });
     let cluster = DevCluster::with(PIPELINE);
     let addresses = COORDINATORS.map(|name| cluster.coordinator(name).0);
-    let (on, is_done) = (addresses.join(","), AtomicBool::new(false));
+    let on = addresses.join(",");
+    let is_done = AtomicBool::new(false);
     cluster.wait_for_voters(&on);
     let accepted = std::thread::scope(|scope| {
         let submitted = scope.spawn(|| submit(&cluster, &on, &is_done));
@@ -163,7 +164,8 @@ fn can_attach() -> bool {
     let Ok(mut other) = Command::new("sleep").arg("1").spawn() else {
         return false;
     };
-    let (pid, traced) = (other.id().to_string(), ["-qq", "-o", "/dev/null", "-p"]);
+    let pid = other.id().to_string();
+    let traced = ["-qq", "-o", "/dev/null", "-p"];
     let status = Command::new("strace").args(traced).arg(pid).status();
     let _ = other.wait();
     status.is_ok_and(|status| status.success())

@@ -151,7 +151,8 @@ fn a_store_that_denies_deletions_does_not_grow() {
     let output = cluster.dagmar(&["rm", "removed"]);
     assert!(output.err.contains("access denied"), "{output:?}");
     let denied = || bucket.proxy.denied_deletions.load(Ordering::Relaxed);
-    let (segments_before, denied_before) = (segments(), denied());
+    let segments_before = segments();
+    let denied_before = denied();
     wait_until("the deletion is retried", || {
         (denied() >= denied_before + 2).then_some(())
     });
@@ -196,7 +197,8 @@ fn an_unresponsive_store_is_reported_at_submission() {
 fn a_store_that_denies_access_is_reported_at_startup() {
     let bucket = Bucket::start();
     bucket.inject(&[Fault::Denied; 4]);
-    let (project, settings) = (TestProject::new(), bucket.settings());
+    let project = TestProject::new();
+    let settings = bucket.settings();
     let mut command = project.command(&["coordinator", "--data", "c", "--listen", "127.0.0.1:0"]);
     command
         .args(["--store", "s3://files/team"])
@@ -220,7 +222,8 @@ fn a_configuration_copies_runs_into_buckets() {
     };
     let endpoint = format!("http://{}", bucket.address);
     let config = |endpoint: &str| {
-        let (logs, files) = (service("logs", endpoint), service("data", endpoint));
+        let logs = service("logs", endpoint);
+        let files = service("data", endpoint);
         format!("run_log_store: {logs}\ncatalog: {files}\n")
     };
     let run = |name: &str, endpoint: &str| {

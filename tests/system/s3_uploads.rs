@@ -16,7 +16,9 @@ steps:
 fn a_removal_deletes_nothing_from_uploads_in_progress() {
     let bucket = Bucket::start();
     let cluster = Cluster::with_settings(TestProject::with(PIPELINE), bucket.settings());
-    let (project, on, other) = (&cluster.project, &*cluster.address, TestProject::new());
+    let project = &cluster.project;
+    let on = &*cluster.address;
+    let other = TestProject::new();
     let remove_during = |run, arguments: &[&str]| {
         let (upload, removed) = bucket
             .while_upload_is_held(|| project.start(arguments), || cluster.dagmar(&["rm", run]));

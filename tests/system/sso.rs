@@ -36,7 +36,8 @@ impl SsoCluster {
         });
         // The audience is the cluster's address, which is known only after the first start.
         let cluster = cluster_with_config(TestProject::new(), "", &[]);
-        let (issuer, terminal) = (format!("http://{}", provider.address), Terminal::new());
+        let issuer = format!("http://{}", provider.address);
+        let terminal = Terminal::new();
         terminal.save("authority.pem", &cluster.project.read("c/authority.pem"));
         terminal.save("pipeline.yaml", "steps: {ask: {type: approval}}");
         let mut sso = SsoCluster {

@@ -64,10 +64,8 @@ steps:
   tell: {command: 'true', when: failure()}
 ";
     let (project, last, pods) = run_on_aws(pipeline, &[]);
-    let (remote, local) = (
-        run_log_of_pod(&project, last, &pods),
-        project.run_log("here").expect("it ran"),
-    );
+    let remote = run_log_of_pod(&project, last, &pods);
+    let local = project.run_log("here").expect("it ran");
     // On a busy machine, the time is over before the first attempt.
     for field in [
         "/status",

@@ -77,7 +77,9 @@ fn a_schedule_installs_a_valid_systemd_timer() {
     let calendars = text
         .lines()
         .filter_map(|line| line.strip_prefix("OnCalendar="));
-    calendars.for_each(|calendar| analyze(&["calendar", calendar]));
+    for calendar in calendars {
+        analyze(&["calendar", calendar]);
+    }
     analyze(&["verify", &format!("./{timer}"), &format!("./{service}")]);
     assert_eq!(
         dagmar(&project, &["schedule", "remove", "pipeline.yaml"]).code,

@@ -312,7 +312,8 @@ fn uv_project() -> TestProject {
 
 #[test]
 fn with_a_uv_lock_each_step_imports_its_own_copy_of_the_project_from_one_environment() {
-    let (project, cache) = (uv_project(), TestProject::new());
+    let project = uv_project();
+    let cache = TestProject::new();
     for (run, is_isolated) in [("first", true), ("second", true), ("third", false)] {
         write_app(&project, run);
         let mut arguments = vec!["run", "--run-id", run];
@@ -347,7 +348,8 @@ fn with_a_uv_lock_each_step_imports_its_own_copy_of_the_project_from_one_environ
 
 #[test]
 fn a_uv_lock_needs_uv() {
-    let (project, cache) = (uv_project(), TestProject::new());
+    let project = uv_project();
+    let cache = TestProject::new();
     let mut command = project.command(&["run", "--run-id", "r"]);
     command
         .env("XDG_CACHE_HOME", cache.path(""))

@@ -52,7 +52,8 @@ fn measure() -> Result<()> {
     let mut numbers = std::env::args().skip(1).map(|text| text.parse::<usize>());
     let mut number = |default| numbers.next().unwrap_or(Ok(default)).context("a number");
     let threads = std::thread::available_parallelism()?.get();
-    let (tasks, rounds) = (number(10_000)?, number(3)?);
+    let tasks = number(10_000)?;
+    let rounds = number(3)?;
     let profiled = rounds == 0;
     let sizes = Sizes {
         tasks,
@@ -109,15 +110,18 @@ fn measure() -> Result<()> {
         ("bare", 2, 0),
         ("bare, both with sh", 4, 3),
     ] {
-        let (ours, other) = (medians[ours], medians[other]);
-        let (rate, cpu) = (other.wall_us / ours.wall_us, other.cpu_us / ours.cpu_us);
+        let ours = medians[ours];
+        let other = medians[other];
+        let rate = other.wall_us / ours.wall_us;
+        let cpu = other.cpu_us / ours.cpu_us;
         println!("dagmar / {name}: {rate:.2} in rate, {cpu:.2} by cpu");
     }
     Ok(())
 }
 
 fn time(tasks: usize, run: &dyn Fn() -> Result<()>) -> Result<Timing> {
-    let (started_at, cpu) = (Instant::now(), cpu_us()?);
+    let started_at = Instant::now();
+    let cpu = cpu_us()?;
     run()?;
     let per_task = |us: f64| us / tasks as f64;
     Ok(Timing {
@@ -212,7 +216,8 @@ fn supervised(sizes: &Sizes, function: &Function) -> Result<()> {
         mutex: None,
         ..Task::default()
     });
-    let (mut started, mut ended) = (0, 0);
+    let mut started = 0;
+    let mut ended = 0;
     let mut start = |count: usize| -> Result<()> {
         let last = sizes.tasks.min(started + count);
         let starts: Vec<StartTrial> = (started..last).map(|number| trial(number, &task)).collect();

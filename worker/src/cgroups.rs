@@ -56,7 +56,8 @@ impl Cgroups {
             own.find(None),
         ) {
             (Some(pids), Some(memory), _) => {
-                let (pids, memory) = (pids.join(&steps), memory.join(&steps));
+                let pids = pids.join(&steps);
+                let memory = memory.join(&steps);
                 [&pids, &memory]
                     .into_iter()
                     .try_for_each(|parent| delegate(parent, uid))?;
@@ -165,7 +166,8 @@ fn set_up_unified(own: &Path, steps: &str, uid: u32) -> io::Result<CgroupParents
     create(&root.join(DAEMON))?;
     write(&root.join(DAEMON), PROCESSES, std::process::id())?;
     write(root, SUBTREE_CONTROL, "+memory +pids")?;
-    let (memory, pids) = (root.join(steps), root.join(steps).join(UNBOUNDED));
+    let memory = root.join(steps);
+    let pids = root.join(steps).join(UNBOUNDED);
     delegate(&memory, uid)?;
     write(&memory, SUBTREE_CONTROL, "+memory +pids")?;
     create(&memory.join(SUPERVISOR))?;
@@ -276,17 +278,16 @@ impl OwnCgroups {
         })?;
         self.mounts.lines().find_map(|line| {
             let (mount, file_system) = line.split_once(" - ")?;
-            let (kind, options) = (
-                file_system.split(' ').next()?,
-                file_system.rsplit(' ').next()?,
-            );
+            let kind = file_system.split(' ').next()?;
+            let options = file_system.rsplit(' ').next()?;
             let is_hierarchy = match controller {
                 Some(controller) => kind == "cgroup" && lists(options, controller),
                 None => kind == "cgroup2",
             };
             // A container mounts only its own part of the hierarchy.
             let mut fields = mount.split(' ').skip(3);
-            let (mounted_part, mount_point) = (fields.next()?, fields.next()?);
+            let mounted_part = fields.next()?;
+            let mount_point = fields.next()?;
             let within = path
                 .strip_prefix(mounted_part)
                 .ok()

@@ -90,7 +90,8 @@ impl Confinement {
                 .inspect_err(|error| warn!("cannot set up Landlock: {error}"))
                 .ok()
         });
-        let (hides_processes, limits_writes) = (*CAN_HIDE_PROCESSES, self.writable.is_some());
+        let hides_processes = *CAN_HIDE_PROCESSES;
+        let limits_writes = self.writable.is_some();
         let overlays = self.overlays.clone();
         let confine = move || {
             rustix::process::umask(PRIVATE_UMASK);
@@ -150,7 +151,9 @@ fn hide_processes() -> io::Result<()> {
 
 /// `source` is a path, or the type of a virtual file system.
 fn mount(source: &CStr, target: &CStr, flags: libc::c_ulong, options: &CStr) -> io::Result<()> {
-    let (source, target, options) = (source.as_ptr(), target.as_ptr(), options.as_ptr().cast());
+    let source = source.as_ptr();
+    let target = target.as_ptr();
+    let options = options.as_ptr().cast();
     // SAFETY: all strings end with NUL, and outlive the call.
     match unsafe { libc::mount(source, target, source, flags, options) } {
         0 => Ok(()),

@@ -96,7 +96,8 @@ impl PathLocks {
     pub fn acquire(&mut self, start: StartTrial, callback: GrantCallback) -> io::Result<()> {
         if self.commands.is_none() {
             let (sender, commands) = unbounded();
-            let (directories, worker_dir) = (self.directories.clone(), self.worker_dir.clone());
+            let directories = self.directories.clone();
+            let worker_dir = self.worker_dir.clone();
             let blockers = self.blockers.clone();
             let work = move || serve(&directories, &worker_dir, &commands, &blockers);
             std::thread::Builder::new()
@@ -167,7 +168,8 @@ pub fn lock_files<'a>(
     let path_sets = files
         .flat_map(|(directory, name)| PathSet::from_pattern(directory, name))
         .collect();
-    let (run, lineage) = (run.to_string(), Lineage::current());
+    let run = run.to_string();
+    let lineage = Lineage::current();
     let claim = Claim {
         step: run.clone(),
         run,
@@ -176,13 +178,11 @@ pub fn lock_files<'a>(
         mutex: None,
         is_granted: false,
     };
-    let (mut request, mut reported) = (
-        Request {
-            claim,
-            published: None,
-        },
-        None,
-    );
+    let mut request = Request {
+        claim,
+        published: None,
+    };
+    let mut reported = None;
     loop {
         match request.try_acquire(directories, None)? {
             AcquireResult::Granted(lock) => return Ok(lock),

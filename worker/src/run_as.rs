@@ -113,7 +113,8 @@ pub fn raise_own_file_limit() {
 /// A command that runs with the rights of a step, without the daemon's environment and terminal.
 #[allow(clippy::disallowed_methods)]
 pub fn command(program: impl AsRef<OsStr>) -> Command {
-    let (mut command, rights) = (Command::new(program), StepRights::current());
+    let mut command = Command::new(program);
+    let rights = StepRights::current();
     // First, because it needs the privileges that the user lacks.
     if let Some(confinement) = &rights.confinement {
         confinement.apply_to(&mut command);
@@ -185,7 +186,8 @@ impl RunAs {
             let [name, _, uid, gid, ..] = fields[..] else {
                 return None;
             };
-            let (uid, gid) = (uid.parse().ok()?, gid.parse().ok()?);
+            let uid = uid.parse().ok()?;
+            let gid = gid.parse().ok()?;
             let is_match = name == requested || requested.parse() == Ok(uid);
             is_match.then(|| RunAs::new(uid, gid, name))
         });
@@ -234,7 +236,8 @@ impl RunAs {
         let Some(inaccessible) = run_as.inaccessible_ancestor(data_dir) else {
             return Ok(Some(run_as));
         };
-        let (name, inaccessible) = (&run_as.name, inaccessible.display());
+        let name = &run_as.name;
+        let inaccessible = inaccessible.display();
         let message = format!("steps run as user `{name}`, who cannot access {inaccessible}");
         let error = Error::new(Code::Usage, message);
         Err(error
@@ -314,7 +317,8 @@ impl RunAs {
 
     /// Gives this thread the privileges of the user, until the result is dropped.
     fn assume(&self) -> io::Result<RestoreRoot> {
-        let (group, groups) = (rustix::process::getegid(), rustix::process::getgroups()?);
+        let group = rustix::process::getegid();
+        let groups = rustix::process::getgroups()?;
         set_thread_groups(&self.groups)?;
         let restore = RestoreRoot { group, groups };
         set_thread_res_gid(None, Gid::from_raw(self.gid), None)?;
@@ -326,7 +330,8 @@ impl RunAs {
     fn drop_privileges(&self) -> io::Result<()> {
         // In the daemon's session the program could type into root's terminal.
         rustix::process::setsid()?;
-        let (user, group) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
+        let user = Uid::from_raw(self.uid);
+        let group = Gid::from_raw(self.gid);
         set_thread_groups(&self.groups)?;
         set_thread_res_gid(group, group, group)?;
         Ok(set_thread_res_uid(user, user, user)?)

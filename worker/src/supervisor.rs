@@ -153,7 +153,8 @@ impl SupervisorClient {
         debug!(pid = child.id(), "started a supervisor");
         let hello = on_disconnect.hello(&mark, cpu_millis);
         let outlives_daemon = matches!(on_disconnect, OnDisconnect::Keep { .. });
-        let (frames, pid) = (FrameReader::default(), child.id());
+        let frames = FrameReader::default();
+        let pid = child.id();
         let supervisor = Self::from_socket(
             socket_end,
             frames,
@@ -222,7 +223,8 @@ impl SupervisorClient {
         listen: impl FnMut(SupervisorMessage<'_>) + Send + 'static,
     ) -> io::Result<Self> {
         socket_end.set_write_timeout(Some(STALL_TIMEOUT))?;
-        let (closing, detaching) = (Arc::new(AtomicBool::new(false)), Arc::default());
+        let closing = Arc::new(AtomicBool::new(false));
+        let detaching = Arc::default();
         let start_ticks = procfs::stat(pid).map(|stat| stat.start_ticks);
         let reader = Reader {
             socket: socket_end.try_clone()?,

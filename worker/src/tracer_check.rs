@@ -20,7 +20,8 @@ pub fn check() -> Result<(), Error> {
         .path()
         .canonicalize()
         .map_err(|error| failed("resolve", error))?;
-    let (project, report) = (root.join("project"), root.join("report"));
+    let project = root.join("project");
+    let report = root.join("report");
     let created = fs::create_dir(&project).and_then(|()| fs::write(project.join(INPUT), "x"));
     created.map_err(|error| failed("write to", error))?;
     let output = crate::run_as::command(current_exe())

@@ -84,9 +84,9 @@ impl TrialRecords {
         mark: &SupervisorMark,
         mut leftovers: BTreeMap<Fence, OpenTrial>,
     ) -> io::Result<Self> {
-        leftovers
-            .values_mut()
-            .for_each(|trial| trial.process = None);
+        for trial in leftovers.values_mut() {
+            trial.process = None;
+        }
         TrialRecords::resume(path, mark, leftovers)
     }
 
@@ -249,12 +249,12 @@ fn seal_all(open: &BTreeMap<Fence, OpenTrial>, out: &mut Vec<u8>) {
             trial: trial.clone(),
         }
         .seal_into(out);
-        process
-            .iter()
-            .for_each(|process| Record::Started(*process).seal_into(out));
-        outcome
-            .iter()
-            .for_each(|outcome| Record::Finished(outcome.clone()).seal_into(out));
+        for process in process.iter() {
+            Record::Started(*process).seal_into(out);
+        }
+        for outcome in outcome.iter() {
+            Record::Finished(outcome.clone()).seal_into(out);
+        }
     }
 }
 

@@ -165,7 +165,8 @@ impl VirtualEnvironment {
         };
         // The environment of the original run is reused if it still has the same versions.
         if let Some(pin) = pin.as_ref().filter(|pin| !environment.satisfies(pin)) {
-            let (version, packages) = (pin.version.clone(), pin.packages.clone());
+            let version = pin.version.clone();
+            let packages = pin.packages.clone();
             environment.dir =
                 dir_for(&[text, version.clone(), pin.requirements().join("\n")].join("\0"));
             environment.pin = Some(Pin { version, packages });

@@ -22,8 +22,10 @@ pub const APPEND_BYTES: usize = 512;
 /// Times a bare loop of posix_spawn and wait, with one thread for each cpu.
 pub fn spawn_loop(argv: &[&str], tasks: u32, threads: usize) -> anyhow::Result<Timed> {
     let tasks = tasks.min(SPAWNS_MAX);
-    let (remaining, failed) = (AtomicU32::new(tasks), AtomicU32::new(0));
-    let (cpu, started_at) = (CpuTime::now(), Instant::now());
+    let remaining = AtomicU32::new(tasks);
+    let failed = AtomicU32::new(0);
+    let cpu = CpuTime::now();
+    let started_at = Instant::now();
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
@@ -57,7 +59,8 @@ fn take_one(remaining: &AtomicU32) -> bool {
 /// Times `seq TASKS | xargs -P THREADS -n1 /bin/true`; None without xargs.
 pub fn xargs(tasks: u32, threads: usize) -> anyhow::Result<Option<Timed>> {
     let tasks = tasks.min(SPAWNS_MAX);
-    let (cpu, started_at) = (CpuTime::now(), Instant::now());
+    let cpu = CpuTime::now();
+    let started_at = Instant::now();
     let child = Command::new("xargs")
         .args(["-P", &threads.to_string(), "-n1", "/bin/true"])
         .stdin(Stdio::piped())

@@ -145,17 +145,16 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Bench
         COMMITS,
         baseline::APPEND_BYTES,
     )?;
-    let (nodes, is_chain) = (work.nodes, arguments.shape == Shape::Chain);
+    let nodes = work.nodes;
+    let is_chain = arguments.shape == Shape::Chain;
     // Half of each baseline runs before the benchmark and half after it, to cancel out drift.
     let before = BaselineTimings::measure(arguments, threads)?;
     let measured = measure_embedded(directory, work, is_chain, arguments.concurrent)?;
     let baselines = before.add(BaselineTimings::measure(arguments, threads)?);
     let mut hops = measured.hops;
     let rate = nodes as f64 / measured.wall.as_secs_f64();
-    let (spawn_loop, xargs) = (
-        baselines.spawn_loop.map(Rate::from_timed),
-        baselines.xargs.map(Rate::from_timed),
-    );
+    let spawn_loop = baselines.spawn_loop.map(Rate::from_timed);
+    let xargs = baselines.xargs.map(Rate::from_timed);
     let compared = BaselineReport {
         append_p50_ms: quantile_ms(&mut appends, 0.5).context("no append was timed")?,
         spawn_loop,
@@ -255,7 +254,8 @@ fn measure_embedded(
     let submission = submission(1, "bench", work);
     let background = background_stubs.map(submission_of_stubs);
     let memory_before = cpu::resident_trimmed().saturating_sub(submission.graph.len() as u64);
-    let (cpu, started_at) = (CpuTime::now(), Instant::now());
+    let cpu = CpuTime::now();
+    let started_at = Instant::now();
     let run = embedded.runs().submit(submission)?;
     let id = run.clone();
     let number = handle.read(move |state| {
@@ -266,7 +266,8 @@ fn measure_embedded(
     })?;
     let number = number.context("benchmark run not found")?;
     wait_until_ready(&handle, number)?;
-    let (submitted, (memory_ready, _)) = (started_at.elapsed(), resident());
+    let submitted = started_at.elapsed();
+    let (memory_ready, _) = resident();
     let runs = embedded.runs();
     let background = background
         .map(|background| std::thread::spawn(move || (clock::wall(), runs.submit(background))));
@@ -412,7 +413,9 @@ fn concurrent_hops(
             )
         })
     };
-    let (p50, p99, max) = (hop(0.5)?, hop(0.99)?, hop(1.0)?);
+    let p50 = hop(0.5)?;
+    let p99 = hop(0.99)?;
+    let max = hop(1.0)?;
     Ok(ConcurrentHops {
         took_s: ended.0.abs_diff(started_at.0) as f64 / 1e6,
         hops: times.len(),

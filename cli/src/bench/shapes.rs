@@ -103,7 +103,8 @@ fn layers(kind: NodeKind, tasks: u32) -> Section {
     let mut section = SectionBuilder::default();
     for number in 0..tasks {
         let node = section.node(&format!("t{number}"), kind, true);
-        let (layer, column) = (number / LAYER_WIDTH, number % LAYER_WIDTH);
+        let layer = number / LAYER_WIDTH;
+        let column = number % LAYER_WIDTH;
         let parents = if layer == 0 { 0 } else { LAYER_PARENTS };
         for parent in 0..parents {
             // Parents at growing distances connect the whole layer instead of 1,000 chains.

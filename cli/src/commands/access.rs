@@ -170,7 +170,8 @@ fn list() -> CommandResult {
     } in contexts::list()?
     {
         let address = addresses.map_or_else(String::new, |it| it.to_comma_separated());
-        let (role, until) = (role.map_or("member", Role::as_str), expires_at.rfc3339());
+        let role = role.map_or("member", Role::as_str);
+        let until = expires_at.rfc3339();
         let namespace = Some(contexts::saved_namespace(&name)?).filter(|it| !it.is_default());
         let namespace = namespace.map_or_else(String::new, |it| format!("  namespace {it}"));
         print_line(format!(

@@ -81,7 +81,8 @@ pub struct BackfillId {
 }
 
 pub fn execute(session: &Session, arguments: &BackfillArguments) -> CommandResult {
-    let (service, output) = (session.pipelines("dagmar backfill")?, arguments.output);
+    let service = session.pipelines("dagmar backfill")?;
+    let output = arguments.output;
     let update = |id, state| -> CommandResult {
         print(&service.update_backfill(id, state)?, output)?;
         Ok(Exit::Success)
@@ -133,10 +134,11 @@ fn create(
         dry_run: arguments.dry_run,
         request_id: Vec::new(),
     })?;
-    warnings
-        .iter()
-        .for_each(|warning| session.notices().warn(warning));
-    let (is_text, mut exit) = (arguments.output == OutputFormat::Table, Exit::Success);
+    for warning in warnings.iter() {
+        session.notices().warn(warning);
+    }
+    let is_text = arguments.output == OutputFormat::Table;
+    let mut exit = Exit::Success;
     let count = format_count(partitions.len() as u64, "partition");
     let count = format!("{count}, at most {} at a time", arguments.max);
     match &mut backfill {
@@ -203,7 +205,8 @@ fn wait(
     service: &dyn PipelineService,
     mut backfill: v1::Backfill,
 ) -> Result<v1::Backfill, Error> {
-    let (mut shown, mut interval) = (String::new(), POLL_INTERVAL_MIN);
+    let mut shown = String::new();
+    let mut interval = POLL_INTERVAL_MIN;
     while backfill.running > 0
         || matches!(
             backfill.state(),
@@ -229,7 +232,8 @@ fn report_end(session: &Session, backfill: &v1::Backfill) -> Exit {
     if backfill.failed == 0 {
         return Exit::Success;
     }
-    let (name, range) = (escaped(&backfill.pipeline), render::range(backfill));
+    let name = escaped(&backfill.pipeline);
+    let range = render::range(backfill);
     session.hint(&format!(
         "  inspect    dagmar pipeline show {name} --partitions {range}"
     ));

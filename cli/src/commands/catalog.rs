@@ -175,10 +175,8 @@ fn parse_selector(
     let (Some(run), Some(path)) = (parts.next(), parts.next()) else {
         return Ok(None);
     };
-    let (run, path) = (
-        String::from_utf8_lossy(run),
-        Path::new(OsStr::from_bytes(path)),
-    );
+    let run = String::from_utf8_lossy(run);
+    let path = Path::new(OsStr::from_bytes(path));
     select(session, &run, Some(path)).map(Some)
 }
 
@@ -187,7 +185,9 @@ fn list(
     request: v1::ListArtifactsRequest,
     output: OutputFormat,
 ) -> Result<(), Failure> {
-    let (with_hashes, mut out, mut is_first) = (request.recursive, stdout(), true);
+    let with_hashes = request.recursive;
+    let mut out = stdout();
+    let mut is_first = true;
     for page in session.service.list_artifacts(request)? {
         for artifact in page?.artifacts {
             match output {
@@ -229,7 +229,8 @@ fn print_report(
         message, details, ..
     }) = skip_reason
     {
-        let (count, details) = (format_count(*skipped, "file"), details.join("; "));
+        let count = format_count(*skipped, "file");
+        let details = details.join("; ");
         session
             .notices()
             .warn(format!("skipped {count}; {message}: {details}"));
@@ -244,7 +245,8 @@ fn print_report(
     } else {
         String::new()
     };
-    let (files, bytes) = (format_count(*files, "file"), format_bytes(*bytes));
+    let files = format_count(*files, "file");
+    let bytes = format_bytes(*bytes);
     Ok(print_line(format!("downloaded {files}, {bytes}{rest}"))?)
 }
 
@@ -324,11 +326,12 @@ fn lineage_request(
     // Traces have paths without symbolic links.
     let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let root = resolve(session.project.root());
-    let (path, text) = (resolve(&root.join(argument)), display_path(argument));
+    let path = resolve(&root.join(argument));
+    let text = display_path(argument);
     let traced_path = display_path(path.strip_prefix(&root).unwrap_or(&path));
     if path.is_file() || path.is_dir() {
-        (request.sha256_prefix, request.path) =
-            (lineage::hash_local(&path)?.to_string(), traced_path);
+        request.sha256_prefix = lineage::hash_local(&path)?.to_string();
+        request.path = traced_path;
     } else if let Some(selector) = parse_selector(session, argument)? {
         request.run_id.clone_from(&selector.run_id);
         let artifact = session.service.artifact(selector)?;
@@ -337,7 +340,8 @@ fn lineage_request(
             return Err(Error::new(Code::Usage, message)
                 .with_help("name a file in it, or the directory that a step has put"));
         }
-        (request.sha256_prefix, request.path) = (artifact.sha256, artifact.path);
+        request.sha256_prefix = artifact.sha256;
+        request.path = artifact.path;
     } else if forward && !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         // The file has been deleted, and only its earlier versions can be found.
         request.path = traced_path;
@@ -349,7 +353,8 @@ fn lineage_request(
 
 /// Prints the paths of files in the local catalog, after downloading those that it lacks.
 fn paths(session: &Session, files: &[PathBuf], output: OutputFormat) -> Result<(), Failure> {
-    let (service, catalog) = (&*session.service, session.directory()?.catalog()?);
+    let service = &*session.service;
+    let catalog = session.directory()?.catalog()?;
     let digest = |file: &PathBuf| Digest::from_hex(file.to_str()?);
     // One request usually gets all hashes. If not, the loop below finds out which one is missing.
     match service.download_blobs(&Vec::from_iter(files.iter().filter_map(digest)), catalog) {

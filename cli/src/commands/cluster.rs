@@ -273,7 +273,8 @@ fn status_lines(client: &Client, members: &[Coordinator]) -> Result<Vec<String>,
         "{} ready{disconnected}",
         format_count(status.ready_worker_count.into(), "worker")
     ));
-    let (runs, steps) = (status.live_run_count, status.lease_count);
+    let runs = status.live_run_count;
+    let steps = status.lease_count;
     lines.push(format!(
         "{} live, {} assigned to workers",
         format_count(runs, "run"),

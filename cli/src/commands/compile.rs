@@ -67,7 +67,8 @@ pub fn execute(session: &BaseSession, arguments: &CompileArguments) -> CommandRe
         (CompileTarget::Argo | CompileTarget::StepFunctions, output) => {
             let is_argo = arguments.to == CompileTarget::Argo;
             let engine = if is_argo { "Argo" } else { "Step Functions" };
-            let (output, format) = (output.as_deref(), OutputFormat::Table);
+            let output = output.as_deref();
+            let format = OutputFormat::Table;
             return export(session, &source, &compiled, Some(engine), output, format);
         }
         (CompileTarget::Graph, Some(output)) => output,

@@ -58,10 +58,9 @@ pub fn execute(session: &Session, arguments: &DeployArguments) -> CommandResult 
         replace: arguments.replace,
         dry_run: arguments.dry_run,
     })?;
-    response
-        .warnings
-        .iter()
-        .for_each(|warning| session.notices().warn(warning));
+    for warning in response.warnings.iter() {
+        session.notices().warn(warning);
+    }
     match arguments.output {
         OutputFormat::Json => print_json(&render::deployment_json(&response))?,
         OutputFormat::Table => {

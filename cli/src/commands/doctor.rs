@@ -202,7 +202,8 @@ fn cluster_status(cluster: &Client) -> Check {
         );
         return Err(Error::new(Code::Newer, message).with_help("upgrade the older of the two"));
     }
-    let (ready, disconnected) = (status.ready_worker_count, status.disconnected_worker_count);
+    let ready = status.ready_worker_count;
+    let disconnected = status.disconnected_worker_count;
     let live_runs = status.live_run_count;
     if ready == 0 {
         return Err(Error::new(Code::Unreachable, "no worker is connected")

@@ -138,7 +138,8 @@ fn open(
 
 /// Prints how a step has ended, and returns the exit code for it.
 fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord) -> Exit {
-    let (path, reason) = (format_step_path(&node.path), &node.reason);
+    let path = format_step_path(&node.path);
+    let reason = &node.reason;
     let (outcome, exit) = match node.status {
         NodeStatus::Succeeded => ("succeeded", Exit::Success),
         NodeStatus::Skipped => ("was skipped", Exit::Success),

@@ -63,7 +63,8 @@ pub enum GraphFormat {
 }
 
 pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
-    let (target, mut out) = (arguments.target.as_deref(), stdout());
+    let target = arguments.target.as_deref();
+    let mut out = stdout();
     let default = if arguments.timeline {
         GraphFormat::Svg
     } else {
@@ -80,8 +81,8 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
     let is_pipeline = |target: &str| target == source::STDIN || source::is_file(Path::new(target));
     let is_run = |target: &&str| arguments.timeline || !is_pipeline(target);
     if let Some(reference) = target.filter(is_run) {
-        let (service, RunTarget { run, path, .. }) =
-            (&*session.service, session.resolve(reference)?);
+        let service = &*session.service;
+        let RunTarget { run, path, .. } = session.resolve(reference)?;
         if format == GraphFormat::Html {
             write_report(service, &run, &mut out)?;
         } else if arguments.timeline {
@@ -166,10 +167,8 @@ fn timeline(service: &dyn RunService, summary: &RunSummary, path: &str) -> Resul
     if rows.is_empty() && !path.is_empty() {
         return Err(no_such_step(run, path));
     }
-    let (mut start, mut end) = (
-        summary.submitted_at,
-        summary.ended_at.unwrap_or_else(dagmar_daemon::clock::wall),
-    );
+    let mut start = summary.submitted_at;
+    let mut end = summary.ended_at.unwrap_or_else(dagmar_daemon::clock::wall);
     if !path.is_empty() {
         // A part of a long run fills the whole diagram.
         start = rows
@@ -269,7 +268,8 @@ fn write_output(
         ..OutputStyle::default()
     };
     let mut printer = OutputPrinter::new(HtmlText(&mut *out), style);
-    let (mut tail, mut remaining) = (Tail::default(), html_report::OUTPUT_BYTES_MAX);
+    let mut tail = Tail::default();
+    let mut remaining = html_report::OUTPUT_BYTES_MAX;
     for chunk in service.logs(run, LogQuery::default())? {
         let mut chunk = chunk?;
         chunk.bytes = html_report::without_colors(&chunk.bytes);

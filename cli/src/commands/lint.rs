@@ -42,7 +42,7 @@ pub fn execute(session: &BaseSession, arguments: &LintArguments) -> CommandResul
         if arguments.file.is_none()
             && source
                 .as_ref()
-                .is_err_and(|it| it.code == Code::NoPipelineFile)
+                .is_err_and(|error| error.code == Code::NoPipelineFile)
         {
             return Ok(Exit::Success);
         }

@@ -119,7 +119,8 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
 
 /// The cache hits among the selected steps.
 fn replayed_output(session: &Session, target: &RunTarget) -> Result<ReplayedOutput, Error> {
-    let (run_log, mut replayed) = (session.service.run_log(&target.run)?, ReplayedOutput::new());
+    let run_log = session.service.run_log(&target.run)?;
+    let mut replayed = ReplayedOutput::new();
     if !run_log.decode_graph()?.has_cached_tasks() {
         return Ok(replayed);
     }

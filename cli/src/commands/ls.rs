@@ -87,7 +87,8 @@ pub fn execute(session: &Session, arguments: &LsArguments) -> CommandResult {
 
 /// Returns the runs to show, and whether older runs are left out.
 fn select(session: &Session, arguments: &LsArguments) -> Result<(Vec<RunSummary>, bool), Error> {
-    let (service, query) = (&*session.service, arguments.query());
+    let service = &*session.service;
+    let query = arguments.query();
     let limit = if arguments.all {
         usize::MAX
     } else {

@@ -218,8 +218,10 @@ fn sort(rows: &mut [MetricRow], name: &str, is_descending: bool) -> Result<(), E
         None => (3, 0.0),
     };
     rows.sort_by(|a, b| {
-        let (a, b) = (a.value(name), b.value(name));
-        let ((class_a, number_a), (class_b, number_b)) = (rank(a), rank(b));
+        let a = a.value(name);
+        let b = b.value(name);
+        let (class_a, number_a) = rank(a);
+        let (class_b, number_b) = rank(b);
         let text = if class_a == 1 {
             a.cmp(&b)
         } else {

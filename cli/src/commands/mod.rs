@@ -231,7 +231,8 @@ pub fn execute(session: &BaseSession, mut arguments: Arguments) -> CommandResult
         return Err(error.with_help("remove one of the two flags").into());
     }
     let address = address(&arguments);
-    let (on, token_file) = (address.as_deref(), arguments.token_file.as_deref());
+    let on = address.as_deref();
+    let token_file = arguments.token_file.as_deref();
     let Some(command) = &mut arguments.command else {
         return help::print_intro();
     };

@@ -149,9 +149,9 @@ pub fn execute(session: &Session, arguments: &PipelineArguments) -> CommandResul
         }
         PipelineAction::Rm { name } => {
             let warnings = service.remove_pipeline(name)?.warnings;
-            warnings
-                .iter()
-                .for_each(|warning| session.notices().warn(warning));
+            for warning in warnings.iter() {
+                session.notices().warn(warning);
+            }
             let line = format!("removed pipeline {}", escaped(name));
             (json!({ "name": name, "warnings": warnings }), vec![line])
         }

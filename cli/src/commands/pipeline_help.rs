@@ -55,15 +55,13 @@ fn print(session: &BaseSession, file: &Path, parameters: ParameterArguments) -> 
         source::locate(session, "run", Some(file))?,
         &parameters,
     );
-    (
-        source.parameters_file,
-        source.environment,
-        source.is_graph_only,
-    ) = (None, Vec::new(), true);
+    source.parameters_file = None;
+    source.environment = Vec::new();
+    source.is_graph_only = true;
     let signature = session.python.load(&mut source)?;
     let compiled = source.compile().map_err(Failure::Rejected)?;
-    let graph =
-        graph::decode(&compiled.graph).map_err(|it| Error::new(Code::Internal, it.to_string()))?;
+    let graph = graph::decode(&compiled.graph)
+        .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let file = shell_quote(&file.to_string_lossy());
     print_lines(pipeline_help::lines(&file, &graph, &signature, &options()))?;
     Ok(Exit::Success)

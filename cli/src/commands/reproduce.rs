@@ -104,9 +104,9 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
             Ok(Some(report)) => report,
             Ok(None) => return Ok(Exit::Cancelled),
             Err(Failure::Error(refusal)) if refusal.code == Code::FilesMissing => {
-                error::lines(&refusal, &session.err)
-                    .iter()
-                    .for_each(|line| session.hint(line));
+                for line in error::lines(&refusal, &session.err).iter() {
+                    session.hint(line);
+                }
                 reproduction::refused(&original, &refusal)
             }
             Err(failure) => return Err(failure),

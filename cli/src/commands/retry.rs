@@ -268,10 +268,8 @@ fn find_maps(graph: &Graph, section: SectionNo, prefix: &str, maps: &mut Vec<Str
         let NodeKind::Composite(composite) = steps.kind(node) else {
             continue;
         };
-        let (composite, path) = (
-            graph.composite(composite),
-            format!("{prefix}{}", steps.name(node)),
-        );
+        let composite = graph.composite(composite);
+        let path = format!("{prefix}{}", steps.name(node));
         if composite.is_map() {
             maps.push(path);
         } else if !composite.is_loop() {

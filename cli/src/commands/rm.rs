@@ -50,15 +50,12 @@ pub fn execute(session: &Session, arguments: &RemoveArguments) -> CommandResult 
         policy: arguments.runs.is_empty().then(|| policy(arguments)),
         dry_run: arguments.dry_run,
     })?;
-    removed
-        .warnings
-        .iter()
-        .for_each(|warning| session.notices().warn(warning));
+    for warning in removed.warnings.iter() {
+        session.notices().warn(warning);
+    }
     if let retained @ 1.. = removed.retained_blob_count {
-        let (files, verb) = (
-            format_count(retained, "file"),
-            if retained == 1 { "was" } else { "were" },
-        );
+        let files = format_count(retained, "file");
+        let verb = if retained == 1 { "was" } else { "were" };
         session.hint(&format!(
             "{files} {verb} kept because a live run may need the same content; to delete unused \
              files, run `dagmar catalog gc --older-than 0s` when no run is live"

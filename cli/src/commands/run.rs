@@ -118,7 +118,8 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
         }
         _ => {}
     }
-    let (step, debug) = (arguments.step.as_deref(), arguments.debug);
+    let step = arguments.step.as_deref();
+    let debug = arguments.debug;
     let builder = session.submission_builder().with_options(RunOptions {
         run_id: arguments.run_id.as_deref().map(check_run_id).transpose()?,
         tag: arguments.tag.clone(),

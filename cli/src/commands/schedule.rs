@@ -60,7 +60,8 @@ pub fn execute(session: &BaseSession, action: &ScheduleAction) -> CommandResult 
         }
         // This is the command that systemd and cron run.
         ScheduleAction::Start { name, if_due } => {
-            let (schedule, now) = (LocalSchedule::load(name)?, clock::wall());
+            let schedule = LocalSchedule::load(name)?;
+            let now = clock::wall();
             if !if_due || schedule.is_due(now)? {
                 schedule.exec(now)?;
             }
@@ -85,7 +86,8 @@ fn install(
     source.is_template = true;
     session.python.load(&mut source)?;
     let pipeline = source.compile().map_err(Failure::Rejected)?;
-    let (root, argument) = (session.project.root(), file.unwrap_or(&source.file));
+    let root = session.project.root();
+    let argument = file.unwrap_or(&source.file);
     let file = shell_quote(&argument.display().to_string());
     let Some(schedule) = schedules::schedule_of(&pipeline, &session.notices())? else {
         let example = match source.python {
@@ -98,16 +100,14 @@ fn install(
                 .into(),
         );
     };
-    let (name, arguments) = (
-        schedules::name_for(root, argument),
-        run_arguments(parameters),
-    );
+    let name = schedules::name_for(root, argument);
+    let arguments = run_arguments(parameters);
     let hints = schedules::install(&name, root, &pipeline.context, &schedule, arguments)?;
     let next = render::next_time(&schedule, clock::wall());
     print_line(format!("scheduled {file}, next run on {next}"))?;
-    hints
-        .iter()
-        .for_each(|hint| session.hint(&format!("  {hint}")));
+    for hint in hints.iter() {
+        session.hint(&format!("  {hint}"));
+    }
     Ok(())
 }
 

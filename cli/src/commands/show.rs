@@ -134,14 +134,20 @@ fn files_to_review(session: &Session, target: &RunTarget) -> Result<Vec<String>,
 }
 
 fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
-    let (run, screen) = (&target.run, &session.out);
+    let run = &target.run;
+    let screen = &session.out;
     let run_log = session.service.run_log(run)?;
     let summary = RunSummary::of(&run_log.record, run_log.record.context.pipeline());
     let state = summary.state();
     let mut steps = StepTable::new(state, target.path.is_some());
-    let (mut failures, mut metrics) = (Failures::default(), Metrics::default());
-    let (mut filter, mut attempts, mut usage) = (target.filter(), Vec::new(), Vec::new());
-    let (context, mut is_single_step, mut step_code) = (&run_log.record.context, false, None);
+    let mut failures = Failures::default();
+    let mut metrics = Metrics::default();
+    let mut filter = target.filter();
+    let mut attempts = Vec::new();
+    let mut usage = Vec::new();
+    let context = &run_log.record.context;
+    let mut is_single_step = false;
+    let mut step_code = None;
     for entry in run_log.entries {
         filter.apply(entry?, &mut |entry| {
             if let RunLogEntry::Node(node) = &entry
@@ -168,7 +174,8 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         .as_deref()
         .filter(|_| is_single_step)
         .map(|path| {
-            let (run_id, path) = (run.to_string(), format_step_path(path));
+            let run_id = run.to_string();
+            let path = format_step_path(path);
             session.service.step(v1::GetStepRequest { run_id, path })
         });
     let details = details.transpose()?.unwrap_or_default();

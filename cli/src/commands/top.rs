@@ -130,7 +130,8 @@ fn lines(session: &Session) -> Result<Vec<String>, Error> {
         dagmar_daemon::clock::wall(),
         &session.out,
     ));
-    let (workers, queue) = (session.workers.workers()?, session.workers.queue()?);
+    let workers = session.workers.workers()?;
+    let queue = session.workers.queue()?;
     if !workers.is_empty() {
         lines.push(String::new());
         lines.extend(workers::table(&workers, &session.out));
@@ -144,7 +145,8 @@ fn lines(session: &Session) -> Result<Vec<String>, Error> {
 
 fn json(session: &Session) -> Result<serde_json::Value, Error> {
     let runs = live_runs(session)?;
-    let (workers, queue) = (session.workers.workers()?, session.workers.queue()?);
+    let workers = session.workers.workers()?;
+    let queue = session.workers.queue()?;
     Ok(serde_json::json!({
         "live_runs": runs.iter().map(|run| run.run_id.as_str()).collect::<Vec<_>>(),
         "workers": workers.iter().map(workers::json).collect::<Vec<_>>(),

@@ -50,7 +50,8 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
     let mut out = stdout();
     if arguments.output == OutputFormat::Json {
         let reasons = reasons.iter().map(|reason| {
-            let (path, message) = (format_step_path(&reason.path), &reason.message);
+            let path = format_step_path(&reason.path);
+            let message = &reason.message;
             let mut json =
                 serde_json::json!({ "path": path, "sentence": message, "details": reason.details });
             if let Some(prompt) = &reason.approval {

@@ -31,10 +31,8 @@ impl Files {
         };
         // The step may have selected only some files of a directory.
         let inputs = list_files(&attempt.parameters, "from ");
-        let (put, unstored) = (
-            list_files(&node.outputs, ""),
-            unstored_files::unstored_files(node),
-        );
+        let put = list_files(&node.outputs, "");
+        let unstored = unstored_files::unstored_files(node);
         if inputs.is_empty() && put.is_empty() && unstored.is_empty() {
             return;
         }

@@ -19,7 +19,8 @@ pub fn table(records: &[v1::AuditRecord], screen: &Screen) -> Vec<String> {
         &[],
     );
     for record in records {
-        let (time, details) = (time(record).rfc3339_seconds(), details(record));
+        let time = time(record).rfc3339_seconds();
+        let details = details(record);
         let cells = [
             &time,
             &record.caller,

@@ -94,7 +94,8 @@ impl CacheReport {
             return;
         }
         if self.not_stored.len() < STEPS_MAX {
-            let (path, trace) = (path.to_owned(), Trace::named_in(&node.outputs));
+            let path = path.to_owned();
+            let trace = Trace::named_in(&node.outputs);
             self.not_stored.push(NotStored {
                 name,
                 path,

@@ -53,7 +53,8 @@ pub fn header(with_hashes: bool) -> String {
 }
 
 pub fn row(artifact: &v1::Artifact, with_hashes: bool) -> String {
-    let (kind, mut name) = (artifact.kind(), name_of(artifact));
+    let kind = artifact.kind();
+    let mut name = name_of(artifact);
     if kind == ArtifactKind::Link {
         name += &format!(" -> {}", link_target(artifact));
     } else if !artifact.url.is_empty() {

@@ -31,10 +31,8 @@ pub fn line(run: &RunId, change: &RunChange) -> Option<String> {
 }
 
 fn step_line(run: &RunId, step: &StepChange) -> Option<String> {
-    let (time, path) = (
-        step.at.rfc3339(),
-        field(&escaped(&format_step_path(&step.path))),
-    );
+    let time = step.at.rfc3339();
+    let path = field(&escaped(&format_step_path(&step.path)));
     if let Some(ended) = &step.ended {
         let mut line = format!(
             "{time} {run} {path}:{} {}",
@@ -121,7 +119,8 @@ mod tests {
     }
 
     fn step(path: &str, status: NodeStatus, attempt: u32, ended: Option<AttemptEnd>) -> StepChange {
-        let (path, index) = (path.into(), LogIndex(0));
+        let path = path.into();
+        let index = LogIndex(0);
         let (reason, item) = Default::default();
         StepChange {
             at: NOON,

@@ -136,7 +136,9 @@ mod tests {
 
     fn rendered(changes: impl IntoIterator<Item = StepChange>, screen: Screen) -> Vec<String> {
         let mut items = FailedItems::default();
-        changes.into_iter().for_each(|change| items.push(&change));
+        for change in changes {
+            items.push(&change);
+        }
         let lines = items.take_lines(&screen);
         assert_eq!(
             items.take_lines(&screen),

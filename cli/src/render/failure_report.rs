@@ -58,7 +58,9 @@ impl Failures {
         }
         let mut found = Vec::new();
         self.finder.push(entry, &mut |failure| found.push(failure));
-        found.into_iter().for_each(|failure| self.add(failure));
+        for failure in found {
+            self.add(failure);
+        }
     }
 
     fn add(&mut self, failure: FailedStep) {
@@ -67,11 +69,11 @@ impl Failures {
         let Some(slot) = free.or_else(|| self.slot_for(&failure.node.path)) else {
             return;
         };
-        let (is_allowed, mut items) = (failure.is_tolerated(), Items::default());
-        failure
-            .frames
-            .into_iter()
-            .for_each(|(frame, _)| items.push(&RunLogEntry::Frame(frame)));
+        let is_allowed = failure.is_tolerated();
+        let mut items = Items::default();
+        for (frame, _) in failure.frames {
+            items.push(&RunLogEntry::Frame(frame));
+        }
         let step = NamedStep {
             name: items.name(&failure.node.path),
             node: failure.node,

@@ -79,7 +79,8 @@ pub fn summary(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io
     );
     out.write_all(b"<table>\n")?;
     for (name, value) in rows.iter().filter(|(_, value)| !value.trim().is_empty()) {
-        let (name, value) = (escape_xml(name), escape_xml(value));
+        let name = escape_xml(name);
+        let value = escape_xml(value);
         writeln!(out, "<tr><th>{name}</th><td><code>{value}</code></td></tr>")?;
     }
     out.write_all(b"</table>\n")
@@ -118,7 +119,8 @@ pub fn more_output(out: &mut impl Write, run: &RunId) -> io::Result<()> {
 
 /// Removes ANSI escape sequences.
 pub fn without_colors(bytes: &[u8]) -> Vec<u8> {
-    let (mut plain, mut rest) = (Vec::with_capacity(bytes.len()), bytes);
+    let mut plain = Vec::with_capacity(bytes.len());
+    let mut rest = bytes;
     while let [first, others @ ..] = rest {
         let after_sequence = rest.strip_prefix(b"\x1b[").and_then(|sequence| {
             let last = sequence

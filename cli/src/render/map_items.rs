@@ -93,7 +93,8 @@ mod tests {
     fn a_step_is_named_with_the_items_around_it() {
         let mut items = Items::default();
         let enter = |items: &mut Items, path: &str, label: &str| {
-            let (path, label) = (path.into(), label.into());
+            let path = path.into();
+            let label = label.into();
             let status = NodeStatus::Failed;
             items.push(&RunLogEntry::Frame(FrameRecord {
                 path,

@@ -214,7 +214,8 @@ fn sparkline(metric: &v1::Metric) -> Option<String> {
     for point in &metric.points {
         let at = (u128::from(point.index) * length as u128 / total) as usize;
         if let (Some((sum, count)), Some(number)) = (parts.get_mut(at), finite(point)) {
-            (*sum, *count) = (*sum + number, *count + 1);
+            *sum = *sum + number;
+            *count = *count + 1;
         }
     }
     let mean = |(sum, count): (f64, u32)| (count > 0).then(|| sum / f64::from(count));
@@ -299,8 +300,9 @@ fn point_json(point: &v1::MetricPoint) -> String {
 /// A panel for each metric with numbers, and in it a curve for each row.
 pub fn panels(rows: &[MetricRow], layout: Layout) -> Vec<MetricPanel> {
     let mut rows_of_run = BTreeMap::<&str, usize>::new();
-    rows.iter()
-        .for_each(|row| *rows_of_run.entry(&row.run).or_default() += 1);
+    for row in rows.iter() {
+        *rows_of_run.entry(&row.run).or_default() += 1;
+    }
     let label = |row: &MetricRow| match (layout.has_runs, rows_of_run[row.run.as_str()]) {
         (true, 1) => row.run.clone(),
         (true, _) => format!("{}/{}", row.run, row.step_label(layout)),

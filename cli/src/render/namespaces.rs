@@ -24,10 +24,8 @@ pub fn table(namespaces: &[v1::NamespaceSummary], screen: &Screen) -> Vec<String
         &["DESCRIPTION"],
     );
     for namespace in namespaces {
-        let (usage, quota) = (
-            namespace.usage.unwrap_or_default(),
-            namespace.quota.unwrap_or_default(),
-        );
+        let usage = namespace.usage.unwrap_or_default();
+        let quota = namespace.quota.unwrap_or_default();
         let cells = [
             escaped(&namespace.name),
             escaped(&namespace.role),
@@ -73,10 +71,8 @@ fn cpus(millis: u64) -> f64 {
 }
 
 pub fn json(namespace: &v1::NamespaceSummary) -> Json {
-    let (usage, quota) = (
-        namespace.usage.unwrap_or_default(),
-        namespace.quota.unwrap_or_default(),
-    );
+    let usage = namespace.usage.unwrap_or_default();
+    let quota = namespace.quota.unwrap_or_default();
     json!({
         "name": namespace.name,
         "description": namespace.description,

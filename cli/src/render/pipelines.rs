@@ -52,10 +52,8 @@ pub fn table(pipelines: &[v1::PipelineSummary], screen: &Screen) -> Vec<String> 
 
 pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> {
     let pipeline = &found.pipeline.clone().unwrap_or_default();
-    let (name, version) = (
-        escaped(&pipeline.name),
-        pipeline.version.clone().unwrap_or_default(),
-    );
+    let name = escaped(&pipeline.name);
+    let version = pipeline.version.clone().unwrap_or_default();
     let mut lines = vec![format!(
         "{}  version {}",
         screen.bold(&name),
@@ -95,7 +93,8 @@ pub fn details(found: &v1::GetPipelineResponse, screen: &Screen) -> Vec<String> 
     field("waiting for", &[found.waiting_for.join(", ")]);
     field("downstream", &[found.downstream.join(", ")]);
     if !pipeline.partition_name.is_empty() {
-        let (name, period) = (&pipeline.partition_name, &pipeline.partition_period);
+        let name = &pipeline.partition_name;
+        let period = &pipeline.partition_period;
         field(
             "partition",
             &[format!(
@@ -177,7 +176,8 @@ pub fn partition_table(partitions: &[v1::PartitionStatus], screen: &Screen) -> V
         &[],
     );
     for partition in partitions {
-        let (state, run) = (partition.state(), partition.run.as_ref());
+        let state = partition.state();
+        let run = partition.run.as_ref();
         let marked = |status| Cell::marked(mark_of_run(status));
         table.row(vec![
             plain(&partition.key),
@@ -199,7 +199,8 @@ pub fn partition_table(partitions: &[v1::PartitionStatus], screen: &Screen) -> V
 /// The result of `dagmar deploy`.
 pub fn deployment(response: &v1::DeployPipelineResponse, is_dry_run: bool) -> Vec<String> {
     let pipeline = &response.pipeline.clone().unwrap_or_default();
-    let (name, version) = (escaped(&pipeline.name), version_number(pipeline));
+    let name = escaped(&pipeline.name);
+    let version = version_number(pipeline);
     let headline = match (response.is_changed, is_dry_run) {
         (false, _) => format!("nothing changed: {name} stays at version {version}"),
         (true, false) => format!("deployed {name} version {version}"),

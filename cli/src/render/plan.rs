@@ -112,10 +112,8 @@ fn action(step: &PlannedStep) -> String {
         }
         (_, 0) => "runs".to_owned(),
         (_, reused) => {
-            let (kept, rerun) = (
-                format_count(reused, "result"),
-                format_count(step.rerun_count, "item"),
-            );
+            let kept = format_count(reused, "result");
+            let rerun = format_count(step.rerun_count, "item");
             format!("keeps {kept}, runs for {rerun}")
         }
     };

@@ -470,7 +470,8 @@ pub fn end_line(summary: &RunSummary, screen: &Screen) -> String {
         same if same == mark.label => String::new(),
         reason => format!(": {}", escaped(reason)),
     };
-    let (symbol, label) = (screen.symbol(mark), mark.label);
+    let symbol = screen.symbol(mark);
+    let label = mark.label;
     format!("{symbol} {} {label}{duration}{reason}", summary.run_id)
 }
 

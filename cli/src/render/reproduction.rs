@@ -179,10 +179,8 @@ pub fn markdown(reports: &[Report]) -> Vec<String> {
         .map(str::to_owned),
     );
     for report in reports {
-        let (run, verdict) = (
-            code(&report.original_run_id),
-            verdict_label(report.verdict()),
-        );
+        let run = code(&report.original_run_id);
+        let verdict = verdict_label(report.verdict());
         lines.push(format!(
             "| {run} | {verdict} | {} | {} |",
             report.different_count,

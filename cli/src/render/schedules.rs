@@ -20,10 +20,8 @@ pub fn table(schedules: &[ScheduleSummary], now: WallTime, screen: &Screen) -> V
         last_run,
     } in schedules
     {
-        let (run, zone) = (
-            last_run.as_ref(),
-            schedule.time_zone.as_deref().unwrap_or_default(),
-        );
+        let run = last_run.as_ref();
+        let zone = schedule.time_zone.as_deref().unwrap_or_default();
         table.row(vec![
             Cell::plain(&escaped(name)),
             run.map_or_else(

@@ -313,7 +313,9 @@ mod tests {
         let mut printer = OutputPrinter::new(Vec::new(), style);
         for (path, attempt, stream, text) in fragments {
             let bytes = text.as_bytes().to_vec();
-            let (path, attempt, stream) = ((*path).into(), *attempt, *stream);
+            let path = (*path).into();
+            let attempt = *attempt;
+            let stream = *stream;
             let end = text.is_empty().then_some(LogEnd {
                 dropped_bytes: 32_949_999,
                 is_truncated: false,

@@ -35,7 +35,8 @@ fn escape(character: char, out: &mut String) {
 /// Escapes output of steps like [`escaped`], but keeps its lines and tabs. Returns an incomplete
 /// character at the end separately, to be put before the bytes that follow.
 pub fn escaped_for_terminal(bytes: &[u8]) -> (String, Vec<u8>) {
-    let (mut out, mut rest) = (String::with_capacity(bytes.len()), Vec::new());
+    let mut out = String::with_capacity(bytes.len());
+    let mut rest = Vec::new();
     for chunk in bytes.utf8_chunks() {
         let mut characters = chunk.valid().chars().peekable();
         while let Some(character) = characters.next() {
@@ -79,7 +80,8 @@ pub fn truncate(text: &str, max: usize) -> String {
 /// Wraps text at spaces into lines that start with `prefix` and have at most `max` columns. The
 /// third line is truncated.
 pub fn wrapped(text: &str, prefix: &str, max: usize) -> Vec<String> {
-    let (mut lines, mut rest) = (Vec::new(), text);
+    let mut lines = Vec::new();
+    let mut rest = text;
     let available = max.saturating_sub(width(prefix));
     while lines.len() < 2 && width(rest) > available {
         let mut used = 0;

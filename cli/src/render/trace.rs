@@ -101,10 +101,9 @@ pub fn lines(trace: &Trace, is_verbose: bool) -> Vec<String> {
             outside.push(format!("{} {}", others.len(), access.label()));
         }
         let limit = if is_verbose { listed.len() } else { PATHS_MAX };
-        listed
-            .iter()
-            .take(limit)
-            .for_each(|path| add(access.label(), &path.to_string()));
+        for path in listed.iter().take(limit) {
+            add(access.label(), &path.to_string());
+        }
         if listed.len() > limit {
             add(
                 access.label(),
@@ -118,17 +117,17 @@ pub fn lines(trace: &Trace, is_verbose: bool) -> Vec<String> {
             &format!("{} (use -v to see all)", outside.join(", ")),
         );
     }
-    trace
-        .connections
-        .iter()
-        .for_each(|address| add("network", address));
-    trace
-        .doubts
-        .iter()
-        .for_each(|doubt| add("doubt", &doubt.to_string()));
+    for address in trace.connections.iter() {
+        add("network", address);
+    }
+    for doubt in trace.doubts.iter() {
+        add("doubt", &doubt.to_string());
+    }
     let is_counted = |part: &&KeyPart| !is_verbose && matches!(part, KeyPart::Variable(_));
     let (counted, named): (Vec<_>, Vec<_>) = trace.key.parts.keys().partition(is_counted);
-    named.iter().for_each(|part| add("key", &part.to_string()));
+    for part in named.iter() {
+        add("key", &part.to_string());
+    }
     if !counted.is_empty() {
         add(
             "key",

@@ -43,7 +43,9 @@ mod tests {
 
     #[test]
     fn the_bar_shows_the_share_that_is_done_and_fits_the_screen() {
-        let (parameter, done_bytes, total_bytes) = ("data".to_owned(), 100, 400);
+        let parameter = "data".to_owned();
+        let done_bytes = 100;
+        let total_bytes = 400;
         let progress = DataProgress {
             parameter,
             done_bytes,

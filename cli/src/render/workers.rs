@@ -28,7 +28,8 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
     let mut table = Table::new(&headers, &["ID", "LIMITS", "LABELS"]);
     for worker in workers {
         let cpus = |millis: u64| format!("{}", millis as f64 / 1_000.0);
-        let (used, total) = (cpus(worker.cpu_millis_used), cpus(worker.cpu_millis.into()));
+        let used = cpus(worker.cpu_millis_used);
+        let total = cpus(worker.cpu_millis.into());
         // Secrets are advertised as labels, too. Labels from the operator come first.
         let (secrets, plain): (Vec<_>, Vec<_>) = worker
             .labels

@@ -29,7 +29,8 @@ pub fn selector(run: &RunId, step: Option<&str>, path: &Path) -> v1::ArtifactSel
 
 /// The text of a path, and its bytes if the text is not exact.
 pub fn path_to_wire(path: &Path) -> (String, Vec<u8>) {
-    let (text, bytes) = (display_path(path), path.as_os_str().as_bytes());
+    let text = display_path(path);
+    let bytes = path.as_os_str().as_bytes();
     let raw = if text.as_bytes() == bytes {
         Vec::new()
     } else {
@@ -84,7 +85,8 @@ pub(crate) fn describe_file(path: &Path, content: &FileContent) -> v1::Artifact 
     };
     match &content.location {
         FileLocation::Packed { pack, offset } => {
-            let (sha256, size) = (pack.blob.to_string(), pack.size);
+            let sha256 = pack.blob.to_string();
+            let size = pack.size;
             artifact.pack = Some(v1::PackLocation {
                 sha256,
                 size,
@@ -156,7 +158,8 @@ pub(crate) fn content_of(artifact: &v1::Artifact) -> Result<FileContent, Error> 
     } else {
         FileLocation::Blob
     };
-    let (size, is_executable) = (artifact.size, artifact.executable);
+    let size = artifact.size;
+    let is_executable = artifact.executable;
     let hash = match &location {
         FileLocation::Bucket(object) => object.identity(size),
         _ => digest(&artifact.sha256)?,

@@ -261,7 +261,8 @@ impl Client {
         &self,
         mut stream: tonic::Streaming<M>,
     ) -> impl Iterator<Item = Result<M, Error>> + use<M> {
-        let (runtime, target) = (self.runtime.clone(), self.target.clone());
+        let runtime = self.runtime.clone();
+        let target = self.target.clone();
         std::iter::from_fn(move || {
             let next = async { tokio::time::timeout(target.timeout, stream.message()).await };
             match runtime.block_on(next) {
@@ -861,7 +862,8 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let socket = dir.path().join("owner.sock");
         let _unresponsive = UnixListener::bind(&socket).unwrap();
-        let (run, pid) = (RunId::new("etl-7"), std::process::id());
+        let run = RunId::new("etl-7");
+        let pid = std::process::id();
         let mut client = Client::connect_to_owner(&run, pid, &socket).unwrap();
         client.target.timeout = Duration::from_millis(1);
         for error in [client.summary(&run).err(), client.run_log(&run).err()] {

@@ -188,7 +188,7 @@ pub fn selected_namespace(target: &str) -> Result<Namespace, Error> {
         .filter(|name| !name.is_empty())
     {
         Some(name) => {
-            Namespace::parse(&name).map_err(|it| it.with_detail("set by DAGMAR_NAMESPACE"))
+            Namespace::parse(&name).map_err(|error| error.with_detail("set by DAGMAR_NAMESPACE"))
         }
         None if is_name(target) => saved_namespace(target),
         None => Ok(Namespace::DEFAULT),
@@ -202,7 +202,8 @@ pub fn saved_namespace(name: &str) -> Result<Namespace, Error> {
         return Ok(Namespace::DEFAULT);
     }
     let text = std::fs::read_to_string(&path).map_err(|e| Error::storage("read", &path, &e))?;
-    Namespace::parse(text.trim()).map_err(|it| it.with_detail(format!("in {}", path.display())))
+    Namespace::parse(text.trim())
+        .map_err(|error| error.with_detail(format!("in {}", path.display())))
 }
 
 /// Makes a context select `requested`, or else the first namespace in which its user has a role.
@@ -292,7 +293,8 @@ fn parse_token_file(name: &str, text: &str) -> Option<SavedContext> {
     let mut lines = text.lines();
     let addresses = AddressList::parse_target(lines.next()?.strip_prefix(ADDRESS_PREFIX)?).ok()?;
     let token = ApiToken::parse(lines.next()?)?;
-    let (role, expires_at) = (Some(token.role), token.expires_at);
+    let role = Some(token.role);
+    let expires_at = token.expires_at;
     let credentials = match addresses.first().scheme {
         Scheme::Https => Credentials::ApiToken(token),
         Scheme::Direct => {

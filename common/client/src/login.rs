@@ -158,7 +158,8 @@ async fn device_flow(
         .ttl
         .zip(device.poll_interval)
         .ok_or_else(malformed_error)?;
-    let (ttl, mut interval) = (span(&ttl).as_std(), span(&interval).as_std());
+    let ttl = span(&ttl).as_std();
+    let mut interval = span(&interval).as_std();
     prompt(&device);
     let started_at = Instant::now();
     loop {

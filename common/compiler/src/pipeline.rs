@@ -120,13 +120,15 @@ impl PipelineSource {
             .as_deref()
             .and_then(|path| read_or_report(path, &mut diagnostics));
         let (configuration, found) = self.configuration.read();
-        let (configuration, diagnostics) = (Arc::new(configuration), diagnostics.merge(found));
+        let configuration = Arc::new(configuration);
+        let diagnostics = diagnostics.merge(found);
         let Some((name, text)) = text else {
             return Err(diagnostics);
         };
         let (digest, compiled) = match precompiled {
             Some(file) => {
-                let (digest, mut compiled) = (file.digest, file.into_compiled());
+                let digest = file.digest;
+                let mut compiled = file.into_compiled();
                 compiled
                     .graph
                     .iter_mut()
@@ -231,7 +233,8 @@ impl PipelineSource {
         };
         let mut defaulted = None;
         if let Some(partitioning) = &graph.settings.partition {
-            let (key, names) = (&partitioning.name, partitioning.parameter_names());
+            let key = &partitioning.name;
+            let names = partitioning.parameter_names();
             if let Some(name) = names
                 .iter()
                 .find(|name| self.is_template && has_value(name))
@@ -259,7 +262,8 @@ impl PipelineSource {
         Ok(defaulted
             .zip(context.partition.as_ref())
             .map(|(partitioning, partition)| {
-                let (name, period) = (&partitioning.name, partitioning.period.as_str());
+                let name = &partitioning.name;
+                let period = partitioning.period.as_str();
                 format!(
                     "running for {name}={}, the last complete {period}",
                     partition.key
@@ -369,7 +373,9 @@ fn with_imports(pipeline: &PythonPipeline, file: &Path, graph: &Graph) -> Python
 
 /// A compiled graph no longer shows which steps have opted out of tracing.
 fn trace_all_tasks(graph: &mut Graph) {
-    graph.tasks.iter_mut().for_each(|task| task.trace = true);
+    for task in graph.tasks.iter_mut() {
+        task.trace = true;
+    }
     for composite in &mut graph.composites {
         if let CompositeMode::Dynamic { cache_defaults, .. } = &mut composite.mode {
             cache_defaults.trace = true;

@@ -52,7 +52,8 @@ impl<'a> Source<'a> {
     /// Converts an offset to line and column, both from 1; columns count characters.
     pub fn line_and_column(&self, offset: u32) -> (usize, usize) {
         let line = self.line_of(offset);
-        let (start, offset) = (self.line_range(line).start, offset as usize);
+        let start = self.line_range(line).start;
+        let offset = offset as usize;
         let (last_offset, column) = self.last_lookup.get();
         let (from, column) = if (start..=offset).contains(&last_offset) {
             (last_offset, column)

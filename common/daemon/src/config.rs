@@ -78,13 +78,15 @@ impl Daemon {
             .try_get_matches_from(args)
             .ok()?;
         let root = P::command();
-        let (mut command, mut matches) = (&root, &root_matches);
+        let mut command = &root;
+        let mut matches = &root_matches;
         while !command
             .get_arguments()
             .any(|argument| argument.get_id() == ARGUMENT)
         {
             let (name, inner) = matches.subcommand()?;
-            (command, matches) = (command.find_subcommand(name)?, inner);
+            command = command.find_subcommand(name)?;
+            matches = inner;
         }
         Some(Daemon {
             command: command.clone(),

@@ -50,7 +50,8 @@ const COLORS: [(&str, &str); 6] = [
 ];
 
 fn render(graph: &Graph, states: &StepStates, language: Language, head: &str) -> String {
-    let (out, anchors) = (head.to_owned(), HashMap::new());
+    let out = head.to_owned();
+    let anchors = HashMap::new();
     let mut writer = Writer {
         graph,
         states,
@@ -78,7 +79,8 @@ impl Writer<'_> {
         let graph = self.graph;
         let section = graph.section(number);
         for node in steps(section) {
-            let (id, name) = (node_id(number, node), quote(section.name(node)));
+            let id = node_id(number, node);
+            let name = quote(section.name(node));
             let NodeKind::Composite(composite) = section.kind(node) else {
                 let state = self.states.label(&graph.path(number, node, &[]));
                 let color = COLORS.iter().find(|(class, _)| *class == state);
@@ -148,7 +150,8 @@ impl Writer<'_> {
         } else {
             ""
         };
-        let (from_id, to_id) = (node_id(section, from), node_id(section, to));
+        let from_id = node_id(section, from);
+        let to_id = node_id(section, to);
         if self.language == Language::Mermaid {
             let arrow = match kind {
                 _ if is_plain => "-->",
@@ -195,7 +198,8 @@ fn quote(text: &str) -> String {
 }
 
 pub fn json(graph: &Graph, states: &StepStates) -> Value {
-    let (mut nodes, mut edges) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut edges = Vec::new();
     for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
         for node in steps(section) {
             let dot_path = graph.path(number, node, &[]);

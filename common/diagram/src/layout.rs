@@ -47,10 +47,8 @@ const SVG_SIZES: Sizes = Sizes {
 /// A step has an icon and its name, above its note and its duration. A header has them in one line.
 const WEB_UI_SIZES: Sizes = Sizes {
     step_width: |step| {
-        let (name, note) = (
-            8.0 * length(&step.name) + 72.0,
-            7.0 * length(&step.note) + 112.0,
-        );
+        let name = 8.0 * length(&step.name) + 72.0;
+        let note = 7.0 * length(&step.note) + 112.0;
         name.max(note).max(168.0)
     },
     step_height: 56.0,
@@ -235,7 +233,8 @@ impl Layout<'_> {
             })
             .collect();
         // Invisible edges place the steps that run at the end of a section after all others.
-        let (visible_edges, layers) = (links.len(), assign_layers(nodes.len(), &links));
+        let visible_edges = links.len();
+        let layers = assign_layers(nodes.len(), &links);
         let condition = |index: &usize| graph.condition(number, nodes[*index]);
         let others = (0..nodes.len())
             .filter(|item| condition(item).is_none_or(|item| item.finalizer.is_none()));
@@ -304,8 +303,10 @@ impl Layout<'_> {
             let Some(name) = branch else {
                 return self.section(body);
             };
-            let (path, name) = (format!("{path}.{name}"), name.to_owned());
-            let (kind, step_kind) = (ShapeKind::Branch, StepKind::Frame);
+            let path = format!("{path}.{name}");
+            let name = name.to_owned();
+            let kind = ShapeKind::Branch;
+            let step_kind = StepKind::Frame;
             let branch = Shape {
                 path,
                 name,
@@ -347,7 +348,8 @@ impl Layout<'_> {
                 ..group
             });
         }
-        let (parts, padding) = (parts(), self.sizes.padding);
+        let parts = parts();
+        let padding = self.sizes.padding;
         if self.is_interactive && parts.iter().all(|part| part.shapes.is_empty()) {
             return self.leaf(Shape {
                 kind: ShapeKind::Step,
@@ -362,7 +364,8 @@ impl Layout<'_> {
             ..group
         });
         for part in parts {
-            let (top, height) = (layout.height, part.height);
+            let top = layout.height;
+            let height = part.height;
             layout.insert(part, padding, top);
             layout.height = top + height + padding;
         }
@@ -372,7 +375,8 @@ impl Layout<'_> {
 }
 
 fn shape(shape: Shape) -> Diagram {
-    let (width, height) = (shape.width, shape.height);
+    let width = shape.width;
+    let height = shape.height;
     Diagram {
         width,
         height,

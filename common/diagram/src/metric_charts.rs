@@ -56,11 +56,10 @@ pub fn metrics_svg(panels: &[MetricPanel]) -> String {
         );
     }
     for (run, index) in runs.iter().zip(0_u32..) {
-        let (x, y) = (
-            left + WIDTH + 16.0,
-            TITLE_HEIGHT + 20.0 * f64::from(index) + 6.0,
-        );
-        let (color, run) = (color(index as usize), escape_xml(run));
+        let x = left + WIDTH + 16.0;
+        let y = TITLE_HEIGHT + 20.0 * f64::from(index) + 6.0;
+        let color = color(index as usize);
+        let run = escape_xml(run);
         let _ = writeln!(
             out,
             "<circle cx=\"{x:.0}\" cy=\"{y:.0}\" r=\"4\" fill=\"{color}\"/>\
@@ -91,7 +90,8 @@ fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top):
     };
     let (first, last) = range(points().map(|(x, _)| x));
     let (low, high) = range(points().map(|(_, y)| y));
-    let (base, title) = (top + TITLE_HEIGHT + HEIGHT, escape_xml(&panel.title));
+    let base = top + TITLE_HEIGHT + HEIGHT;
+    let title = escape_xml(&panel.title);
     let x_of = |x: f64| left + WIDTH * (x - first) / (last - first);
     let y_of = |y: f64| base - HEIGHT * (y - low) / (high - low);
     let _ = writeln!(
@@ -102,7 +102,9 @@ fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top):
         top + TITLE_HEIGHT
     );
     for (value, y) in [(high, top + TITLE_HEIGHT), (low, base)] {
-        let (x, y, value) = (left - 6.0, y + 4.0, format_number(value));
+        let x = left - 6.0;
+        let y = y + 4.0;
+        let value = format_number(value);
         let _ = write!(
             out,
             "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"end\">{value}</text>"
@@ -131,11 +133,9 @@ fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top):
             line.join(" ")
         );
         for ((x, y), (position, value)) in coordinates.zip(points) {
-            let (run, value, position) = (
-                escape_xml(run),
-                format_number(*value),
-                format_number(*position),
-            );
+            let run = escape_xml(run);
+            let value = format_number(*value);
+            let position = format_number(*position);
             let tooltip = if is_single {
                 String::new()
             } else {

@@ -56,7 +56,8 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>], gaps: Gaps) -> Arrange
     for vertex in vertices {
         add(vertex.height, vertex.width);
     }
-    let (mut edges, mut routes) = (Vec::new(), Vec::with_capacity(links.len()));
+    let mut edges = Vec::new();
+    let mut routes = Vec::with_capacity(links.len());
     for link in links {
         let mut route = vec![link.from as u32];
         route.extend((layers[link.from] + 1..layers[link.to]).map(|_| add(EDGE_LANE_SIZE, 0.0)));
@@ -74,10 +75,12 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>], gaps: Gaps) -> Arrange
     };
     let positions: Vec<(f64, f64)> = vertices.iter().zip(&centers).map(top_left).collect();
     let line = |(link, route): (&Edge<K>, &Vec<u32>)| {
-        let (from, to) = (centers[link.from], centers[link.to]);
+        let from = centers[link.from];
+        let to = centers[link.to];
         let mut points = vec![(from.0 + vertices[link.from].width / 2.0, from.1)];
         for (layer, crossed) in (layers[link.from] + 1..).zip(&route[1..route.len() - 1]) {
-            let ((x, y), half) = (centers[*crossed as usize], columns[layer] / 2.0);
+            let (x, y) = centers[*crossed as usize];
+            let half = columns[layer] / 2.0;
             points.extend([(x - half, y), (x + half, y)]);
         }
         points.push((to.0 - vertices[link.to].width / 2.0, to.1));
@@ -91,10 +94,8 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>], gaps: Gaps) -> Arrange
             .map(|(vertex, position)| corner(position) + side(vertex))
             .fold(0.0, f64::max)
     };
-    let (width, height) = (
-        max_extent(|vertex| vertex.width, |position| position.0),
-        max_extent(|vertex| vertex.height, |position| position.1),
-    );
+    let width = max_extent(|vertex| vertex.width, |position| position.0);
+    let height = max_extent(|vertex| vertex.height, |position| position.1);
     Arrangement {
         width,
         height,
@@ -105,7 +106,8 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>], gaps: Gaps) -> Arrange
 
 /// The layer of each vertex: the length of the longest path to it.
 pub fn assign_layers<K>(count: usize, links: &[Edge<K>]) -> Vec<usize> {
-    let (mut layers, mut in_degree) = (vec![0; count], vec![0; count]);
+    let mut layers = vec![0; count];
+    let mut in_degree = vec![0; count];
     let mut targets = vec![Vec::new(); count];
     for link in links {
         in_degree[link.to] += 1;
@@ -135,7 +137,8 @@ fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)], gaps: Gaps) -> Vec
     };
     let mut components = from_vertices_and_edges(sizes, edges, &config);
     components.sort_by_key(|(positions, ..)| positions.iter().map(|(vertex, _)| *vertex).min());
-    let (mut centers, mut top) = (vec![(0.0, 0.0); sizes.len()], 0.0);
+    let mut centers = vec![(0.0, 0.0); sizes.len()];
+    let mut top = 0.0;
     let mut neighbors = vec![Vec::new(); sizes.len()];
     for (from, to) in edges {
         neighbors[*from as usize].push(*to as usize);

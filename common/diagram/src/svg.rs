@@ -16,7 +16,8 @@ const DIAGRAM_CSS: &str = include_str!("style.css");
 const MARGIN: f64 = 10.0;
 
 pub fn svg(diagram: &Diagram, states: &StepStates) -> String {
-    let (width, height) = (diagram.width + 2.0 * MARGIN, diagram.height + 2.0 * MARGIN);
+    let width = diagram.width + 2.0 * MARGIN;
+    let height = diagram.height + 2.0 * MARGIN;
     let mut out = open_svg(width, height);
     for shape in &diagram.shapes {
         draw_shape(&mut out, shape, states);
@@ -99,7 +100,8 @@ fn draw_line(out: &mut String, line: &Line) {
         "<path class=\"{kind}\" marker-end=\"url(#end)\" d=\"M{x:.1} {y:.1}"
     );
     for pair in line.points.windows(2) {
-        let ((x, y), (to_x, to_y)) = (pair[0], pair[1]);
+        let (x, y) = pair[0];
+        let (to_x, to_y) = pair[1];
         let middle = f64::midpoint(x, to_x);
         let _ = write!(
             out,

@@ -176,7 +176,8 @@ fn a_long_edge_is_routed_around_steps() {
     for line in &diagram.lines {
         for pair in line.points.windows(2) {
             // Curves are flat at their ends; only level parts lie beside steps.
-            let ((from, y), (to, to_y)) = (pair[0], pair[1]);
+            let (from, y) = pair[0];
+            let (to, to_y) = pair[1];
             let hits = |step: &Shape| {
                 y == to_y
                     && from < step.x + step.width - 1.0
@@ -210,7 +211,8 @@ fn node(path: &str, status: NodeStatus) -> RunLogEntry {
 
 #[test]
 fn all_items_of_a_map_share_one_step() {
-    let (path, label) = ("<both>.a".into(), "".into());
+    let path = "<both>.a".into();
+    let label = "".into();
     let entries = [
         node("step-0", NodeStatus::Succeeded),
         RunLogEntry::Frame(FrameRecord {

@@ -62,7 +62,8 @@ pub fn timeline_svg(rows: &[TimelineRow], start: WallTime, end: WallTime) -> Str
     for ((row, name), line) in rows.iter().zip(&names).zip(0_u32..) {
         let top = AXIS_HEIGHT + ROW_HEIGHT * f64::from(line);
         let symbol = symbol(row.status);
-        let (path, name) = (escape_xml(&format_step_path(&row.path)), escape_xml(name));
+        let path = escape_xml(&format_step_path(&row.path));
+        let name = escape_xml(name);
         let status_label = display::node_status_label(row.status);
         let _ = write!(
             out,
@@ -71,7 +72,8 @@ pub fn timeline_svg(rows: &[TimelineRow], start: WallTime, end: WallTime) -> Str
             top + 16.0
         );
         for bar in bars(row, start, end) {
-            let (x, to) = (x_of(bar.from), x_of(bar.to));
+            let x = x_of(bar.from);
+            let to = x_of(bar.to);
             let inset = if bar.class == "ready" { 8.0 } else { 4.0 };
             let _ = write!(
                 out,
@@ -106,7 +108,8 @@ fn format_elapsed(from: WallTime, to: WallTime) -> String {
 /// The bars of a row: a marker for attempts of earlier generations, then each attempt and the wait
 /// before it.
 fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
-    let (mut bars, mut earlier_attempts) = (Vec::new(), Vec::new());
+    let mut bars = Vec::new();
+    let mut earlier_attempts = Vec::new();
     let mut last = row.ready_at;
     let mut add = |class, from: WallTime, to: WallTime, tooltip: String| {
         if let Some(last) = last.filter(|last| *last < from) {

@@ -83,9 +83,9 @@ impl Outline {
     pub fn of(source: &[u8]) -> Option<Outline> {
         syntax::with_statements(source, |statements| {
             let mut reader = Reader::default();
-            statements
-                .iter()
-                .for_each(|statement| reader.add(statement));
+            for statement in statements.iter() {
+                reader.add(statement);
+            }
             reader.outline
         })
     }
@@ -292,7 +292,8 @@ impl Reader {
 
     fn forget(&mut self, references: &References) {
         if references.has_star_import {
-            (self.bindings, self.has_star_import) = (HashMap::new(), true);
+            self.bindings = HashMap::new();
+            self.has_star_import = true;
         }
         self.bindings.extend(
             references

@@ -150,10 +150,9 @@ impl<'a> Collector<'a> {
 
     fn in_function(&mut self, parameters: Option<&'a Parameters>, visit: impl FnOnce(&mut Self)) {
         self.in_scope(false, |this| {
-            parameters
-                .into_iter()
-                .flatten()
-                .for_each(|it| this.bind(it.name().as_str()));
+            for it in parameters.into_iter().flatten() {
+                this.bind(it.name().as_str());
+            }
             visit(this);
         });
     }
@@ -165,14 +164,12 @@ impl<'a> Collector<'a> {
         self.visit_expr(&first.iter);
         self.in_scope(false, |this| {
             this.visit_expr(&first.target);
-            others
-                .iter()
-                .for_each(|generator| this.visit_comprehension(generator));
-            first
-                .ifs
-                .iter()
-                .chain(results.into_iter().flatten())
-                .for_each(|it| this.visit_expr(it));
+            for generator in others.iter() {
+                this.visit_comprehension(generator);
+            }
+            for it in first.ifs.iter().chain(results.into_iter().flatten()) {
+                this.visit_expr(it);
+            }
         });
     }
 
@@ -202,7 +199,8 @@ impl<'a> Collector<'a> {
     }
 
     fn add_import(&mut self, from: Option<&str>, alias: &'a Alias) {
-        let (bound, full_name) = (bound_by(alias), alias.name.as_str());
+        let bound = bound_by(alias);
+        let full_name = alias.name.as_str();
         let last = |name: &str| name.rsplit('.').next().unwrap_or(name).to_owned();
         let name = if alias.asname.is_some() {
             last(full_name)
@@ -255,43 +253,39 @@ impl<'a> Visitor<'a> for Collector<'a> {
         match statement {
             Stmt::FunctionDef(function) => {
                 self.bind(function.name.as_str());
-                function
-                    .decorator_list
-                    .iter()
-                    .for_each(|it| self.visit_decorator(it));
-                function
-                    .type_params
-                    .iter()
-                    .for_each(|it| self.visit_type_params(it));
+                for it in function.decorator_list.iter() {
+                    self.visit_decorator(it);
+                }
+                for it in function.type_params.iter() {
+                    self.visit_type_params(it);
+                }
                 self.visit_parameters(&function.parameters);
-                function.returns.iter().for_each(|it| self.visit_expr(it));
+                for it in function.returns.iter() {
+                    self.visit_expr(it);
+                }
                 let body = |this: &mut Self| this.visit_body(&function.body);
                 self.in_function(Some(&function.parameters), body);
             }
             Stmt::ClassDef(class) => {
                 self.bind(class.name.as_str());
-                class
-                    .decorator_list
-                    .iter()
-                    .for_each(|it| self.visit_decorator(it));
-                class
-                    .type_params
-                    .iter()
-                    .for_each(|it| self.visit_type_params(it));
-                class
-                    .arguments
-                    .iter()
-                    .for_each(|it| self.visit_arguments(it));
+                for it in class.decorator_list.iter() {
+                    self.visit_decorator(it);
+                }
+                for it in class.type_params.iter() {
+                    self.visit_type_params(it);
+                }
+                for it in class.arguments.iter() {
+                    self.visit_arguments(it);
+                }
                 self.in_scope(true, |this| this.visit_body(&class.body));
             }
             Stmt::Import(import) => import.names.iter().for_each(|it| self.add_import(None, it)),
             Stmt::ImportFrom(import) => {
                 let module = import.module.as_ref().map_or("", |module| module.as_str());
                 let from = format!("{}{module}", if import.level > 0 { "." } else { "" });
-                import
-                    .names
-                    .iter()
-                    .for_each(|alias| self.add_import(Some(&from), alias));
+                for alias in import.names.iter() {
+                    self.add_import(Some(&from), alias);
+                }
             }
             Stmt::Global(global) => {
                 let names = global.names.iter().map(|name| name.as_str());
@@ -312,15 +306,17 @@ impl<'a> Visitor<'a> for Collector<'a> {
             {
                 self.bind(path[0]);
             }
-            path[1..].iter().for_each(|name| self.check_name(name));
+            for name in path[1..].iter() {
+                self.check_name(name);
+            }
             return self.add_path(path);
         }
         match expression {
             Expr::Lambda(lambda) => {
                 let parameters = lambda.parameters.as_deref();
-                parameters
-                    .into_iter()
-                    .for_each(|it| self.visit_parameters(it));
+                for it in parameters {
+                    self.visit_parameters(it);
+                }
                 return self.in_function(parameters, |this| this.visit_expr(&lambda.body));
             }
             Expr::ListComp(it) => return self.comprehension(&it.generators, [None, Some(&it.elt)]),
@@ -344,7 +340,9 @@ impl<'a> Visitor<'a> for Collector<'a> {
 
     fn visit_except_handler(&mut self, handler: &'a ExceptHandler) {
         let ExceptHandler::ExceptHandler(clause) = handler;
-        clause.name.iter().for_each(|name| self.bind(name.as_str()));
+        for name in clause.name.iter() {
+            self.bind(name.as_str());
+        }
         visitor::walk_except_handler(self, handler);
     }
 
@@ -355,7 +353,9 @@ impl<'a> Visitor<'a> for Collector<'a> {
             Pattern::MatchMapping(it) => it.rest.as_ref(),
             _ => None,
         };
-        name.into_iter().for_each(|name| self.bind(name.as_str()));
+        for name in name {
+            self.bind(name.as_str());
+        }
         visitor::walk_pattern(self, pattern);
     }
 }

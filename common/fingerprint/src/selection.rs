@@ -105,7 +105,9 @@ impl<'a> Selection<'a> {
         let parts = self.deferred.remove(name).unwrap_or_default();
         let (counted, waiting): (Vec<_>, Vec<_>) = parts.iter().partition(|it| self.counts(it));
         self.deferred.insert(name, waiting);
-        counted.into_iter().for_each(|part| self.follow(part));
+        for part in counted {
+            self.follow(part);
+        }
     }
 
     fn follow(&mut self, part: &'a Part) {
@@ -148,7 +150,8 @@ impl<'a> Selection<'a> {
         if self.reflection == Reflection::LineNumbers {
             return None;
         }
-        let (mut definitions, mut rest) = (Vec::new(), Vec::new());
+        let mut definitions = Vec::new();
+        let mut rest = Vec::new();
         for part in &outline.parts {
             let counts = self.counts(part);
             let (name, hash) = match &part.role {
@@ -210,7 +213,8 @@ impl<'a> Imports<'a> {
         let mut aliases: HashMap<&str, Vec<&str>> = HashMap::new();
         for part in parts(modules) {
             for import in &part.references.imports {
-                let (alias, name) = (import.alias.as_str(), import.name.as_str());
+                let alias = import.alias.as_str();
+                let name = import.name.as_str();
                 this.originals.entry(alias).or_default().push(name);
                 this.required
                     .extend(matches!(part.role, Role::Common).then_some(name));
@@ -231,7 +235,8 @@ impl<'a> Imports<'a> {
     /// The top-level names that code refers to, and what else it can see. The attribute in
     /// `model.fit` is not such a name, unless `model` is a module of the project.
     fn resolve(&self, references: &'a References) -> (Vec<&'a str>, Reflection) {
-        let (mut names, mut reflection) = (Vec::new(), references.reflection);
+        let mut names = Vec::new();
+        let mut reflection = references.reflection;
         for path in &references.paths {
             let is_module = |(index, name): &(usize, &String)| {
                 self.module_variables.contains(name.as_str())

@@ -450,7 +450,8 @@ fn hostile_sources_are_refused() {
 
 #[test]
 fn a_source_is_read_once_and_verified() {
-    let (source, reads) = (b"only_in_this_test = 1", Cell::new(0));
+    let source = b"only_in_this_test = 1";
+    let reads = Cell::new(0);
     let modules = [ImportedModule {
         path: Path::new("a.py"),
         hash: Digest::of(source),

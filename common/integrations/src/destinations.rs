@@ -189,7 +189,8 @@ impl Destinations {
             let flag = format!("--notifier {}:{}=URL", self.namespace, sanitize(name));
             return Err(error.with_help(format!("start the coordinator with {flag}")));
         }
-        let (flag, variable) = (sanitize(name), sanitize(&notifier_variable(name)));
+        let flag = sanitize(name);
+        let variable = sanitize(&notifier_variable(name));
         Err(error.with_help(format!(
             "start the coordinator with --notifier {flag}=URL, or with {variable}=URL in its \
              environment"
@@ -198,7 +199,8 @@ impl Destinations {
 
     /// The notifier that a rule under `notify` names.
     pub fn named_notifier(&self, name: &str) -> Result<Destination, DestinationRefusal> {
-        let (kind, address) = (SinkKind::Notifier, ServiceAddress::Name(name.to_owned()));
+        let kind = SinkKind::Notifier;
+        let address = ServiceAddress::Name(name.to_owned());
         self.resolve(kind, &address, &self.notifier)
             .map_err(|reason| self.refusal(kind, reason, &self.notifier))
     }
@@ -483,7 +485,8 @@ impl Display for DestinationRefusal {
 
 impl From<DestinationRefusal> for Error {
     fn from(refusal: DestinationRefusal) -> Error {
-        let (kind, message) = (refusal.kind, refusal.to_string());
+        let kind = refusal.kind;
+        let message = refusal.to_string();
         let mut error = match refusal.reason {
             RefusalReason::Invalid(_) | RefusalReason::Unset(_) => {
                 return Error::new(Code::Usage, message).with_help(format!(

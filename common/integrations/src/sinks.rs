@@ -160,10 +160,12 @@ impl EndedRun<'_> {
         tree: &Tree,
         mut send: impl FnMut(ArtifactBatch<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (mut remaining, mut reader) = (tree.files().peekable(), ContentReader::new(self));
+        let mut remaining = tree.files().peekable();
+        let mut reader = ContentReader::new(self);
         let mut is_first = true;
         loop {
-            let (temp, mut batch) = (files::private_temp_dir()?, Vec::new());
+            let temp = files::private_temp_dir()?;
+            let mut batch = Vec::new();
             for (path, content) in remaining.by_ref().take(FILES_PER_BATCH) {
                 let location = if content.location == FileLocation::Blob {
                     (self.locate_blob)(content.hash)?

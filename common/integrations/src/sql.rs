@@ -64,7 +64,8 @@ impl Table {
 
     /// An index on the key, without which each replacement would read the whole table.
     fn index_statement(&self) -> String {
-        let (name, key) = (self.name, self.key());
+        let name = self.name;
+        let key = self.key();
         format!("CREATE INDEX IF NOT EXISTS \"{name}_{key}\" ON \"{name}\" (\"{key}\")")
     }
 

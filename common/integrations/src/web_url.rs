@@ -45,7 +45,8 @@ impl WebUrl {
 
     /// Whether this URL is `allowed` itself or below its path. One with a user name never is.
     pub fn is_within(&self, allowed: &WebUrl) -> bool {
-        let (url, allowed) = (&self.0, &allowed.0);
+        let url = &self.0;
+        let allowed = &allowed.0;
         let Some(rest) = url
             .path()
             .strip_prefix(allowed.path().trim_end_matches('/'))

@@ -157,7 +157,8 @@ impl Health {
                     .extend(message.map(|message| (result.check.name, message.clone())));
             }
         }
-        (state.results, state.updated_at) = (results, Some(now));
+        state.results = results;
+        state.updated_at = Some(now);
         changes
     }
 

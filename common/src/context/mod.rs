@@ -259,11 +259,9 @@ impl RunContext {
 
     /// Forgets the snapshots and their commits, for a run that gets other code.
     pub fn clear_code(&mut self) {
-        (
-            self.code_snapshot,
-            self.in_place_snapshot,
-            self.snapshot_time,
-        ) = (None, None, None);
+        self.code_snapshot = None;
+        self.in_place_snapshot = None;
+        self.snapshot_time = None;
         self.snapshot_gaps.clear();
         self.code_identities.clear();
         self.clear_snapshot_overrides();

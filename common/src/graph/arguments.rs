@@ -153,7 +153,8 @@ impl Task {
             None => scope(name),
         };
         let values = TemplateValues::new(&values);
-        let (mut task, mut budget) = (Task::clone(self), SUBSTITUTED_BYTES_MAX);
+        let mut task = Task::clone(self);
+        let mut budget = SUBSTITUTED_BYTES_MAX;
         let patterns = task.catalog.get.iter_mut().chain(&mut task.catalog.put);
         let variables = task.environment.env.iter_mut().map(|(_, value)| value);
         for pattern in patterns.filter(|text| !Template(text).is_plain()) {

@@ -169,7 +169,8 @@ pub fn decode_task(bytes: &[u8]) -> Result<Task, DecodeError> {
 /// The declared types, for workers.
 pub fn encode_kinds(kinds: &ParameterKinds) -> Vec<u8> {
     let parameter = |(name, kind): (&String, &ParameterKind)| {
-        let (name, kind) = (name.clone(), *kind);
+        let name = name.clone();
+        let kind = *kind;
         parameter_to_wire(&Parameter {
             name,
             kind,

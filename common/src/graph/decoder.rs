@@ -113,7 +113,8 @@ impl StreamingDecoder {
         let Some((tag, mut used)) = read_varint(bytes)? else {
             return Ok(0);
         };
-        let (field, is_first) = (tag >> 3, self.field == 0);
+        let field = tag >> 3;
+        let is_first = self.field == 0;
         if is_first && tag != (1 << 3 | VARINT) {
             return Err(malformed("the version is missing"));
         }
@@ -228,7 +229,8 @@ impl OpenSection {
         let Some((length, length_bytes)) = read_varint(&bytes[used..])? else {
             return Ok(0);
         };
-        let (field, used) = (tag >> 3, used + length_bytes);
+        let field = tag >> 3;
+        let used = used + length_bytes;
         if field <= self.field || field > 8 || length == 0 {
             return Err(DecodeError::NotCanonical);
         }
@@ -250,7 +252,8 @@ impl OpenSection {
     /// Reserves memory for the new column, if its length determines the number of rows.
     fn reserve(&mut self) {
         let capacity = self.column_remaining.min(SECTION_NODES_MAX);
-        let (nodes, rows) = (self.rows.kinds.len(), &mut self.rows);
+        let nodes = self.rows.kinds.len();
+        let rows = &mut self.rows;
         match self.field {
             1 => rows.names.reserve_exact(capacity),
             2 => rows.name_ends.reserve_exact(capacity),

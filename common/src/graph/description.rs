@@ -22,7 +22,8 @@ impl StepDescription {
     }
 
     pub(super) fn to_wire(&self) -> wire::StepDescription {
-        let (section, node) = (self.section.0, self.node.0);
+        let section = self.section.0;
+        let node = self.node.0;
         wire::StepDescription {
             section,
             node,

@@ -111,7 +111,8 @@ pub enum StepNameError {
 impl Section {
     /// Checks the lengths of the columns before their rows are read.
     pub(super) fn verify_columns(&self, section: SectionNo) -> Result<(), VerifyError> {
-        let (nodes, edges) = (self.kinds.len(), self.targets.len());
+        let nodes = self.kinds.len();
+        let edges = self.targets.len();
         let too_many = |items, found, max| VerifyError::TooMany {
             section,
             items,

@@ -170,15 +170,15 @@ impl Composite {
             }
             CompositeMode::Nested { body, .. } | CompositeMode::Loop { body, .. } => change(body),
             CompositeMode::Dynamic { sections, .. } => {
-                sections
-                    .iter_mut()
-                    .for_each(|section| change(&mut section.body));
+                for section in sections.iter_mut() {
+                    change(&mut section.body);
+                }
             }
             CompositeMode::Parallel { branches, .. }
             | CompositeMode::Conditional { branches, .. } => {
-                branches
-                    .iter_mut()
-                    .for_each(|branch| change(&mut branch.body));
+                for branch in branches.iter_mut() {
+                    change(&mut branch.body);
+                }
             }
         }
     }

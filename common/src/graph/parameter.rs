@@ -251,7 +251,8 @@ mod tests {
         check(Boolean, "True", Some("true"));
         check(Boolean, "yes", None);
         check(List, "[1.10,2]", Some("[1.10, 2]"));
-        let (date, datetime) = (ParameterKind::Date, ParameterKind::DateTime);
+        let date = ParameterKind::Date;
+        let datetime = ParameterKind::DateTime;
         for text in ["2026-12-01", "\"2026-12-01\""] {
             check(date, text, Some("\"2026-12-01\""));
         }

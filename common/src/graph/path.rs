@@ -99,7 +99,8 @@ pub struct PathComponent {
 impl Graph {
     /// Resolves a dot path, outermost component first; None if the graph has no such step.
     pub fn resolve_path(&self, path: &str) -> Option<Vec<PathComponent>> {
-        let (mut section, mut components) = (SectionNo(0), Vec::new());
+        let mut section = SectionNo(0);
+        let mut components = Vec::new();
         let mut parts = path.split('.').peekable();
         while let Some(name) = parts.next() {
             let node = self.section(section).find(name)?;
@@ -146,7 +147,8 @@ impl Graph {
 
     /// Whether a run can ever have a step or a frame at `path`.
     pub fn may_contain(&self, path: &str) -> bool {
-        let (mut section, mut parts) = (self.section(SectionNo(0)), path.split('.').peekable());
+        let mut section = self.section(SectionNo(0));
+        let mut parts = path.split('.').peekable();
         while let Some(name) = parts.next() {
             let Some(node) = section.find(name) else {
                 return false;
@@ -217,7 +219,8 @@ impl Graph {
     /// The frame of the composite at `path` that contains the step at `inner`, if any.
     pub fn frame_in(&self, path: &str, inner: &str) -> Option<u32> {
         inner.strip_prefix(path)?.strip_prefix('.')?;
-        let (depth, components) = (self.resolve_path(path)?.len(), self.resolve_path(inner)?);
+        let depth = self.resolve_path(path)?.len();
+        let components = self.resolve_path(inner)?;
         Some(components[depth - 1].frame)
     }
 
@@ -280,7 +283,8 @@ impl Graph {
 
     fn leads_to(&self, from: &PathComponent, to: NodeNo) -> bool {
         let section = self.section(from.section);
-        let (mut seen, mut stack) = (vec![false; section.len() as usize], vec![from.node]);
+        let mut seen = vec![false; section.len() as usize];
+        let mut stack = vec![from.node];
         while let Some(node) = stack.pop() {
             for target in section.edges(node).targets {
                 if *target == to {

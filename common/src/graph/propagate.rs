@@ -28,9 +28,9 @@ impl DeclaredSecrets {
                     self.0.push((source.clone(), BTreeSet::new()));
                     self.0.len() - 1
                 });
-            names
-                .into_iter()
-                .for_each(|name| has_new |= self.0[index].1.insert(name.clone()));
+            for name in names {
+                has_new |= self.0[index].1.insert(name.clone());
+            }
         }
         has_new
     }
@@ -54,7 +54,8 @@ impl DeclaredSecrets {
             if secrets.exposed().next().is_none() {
                 secrets.source = first.clone();
             }
-            (secrets.masked, secrets.other_sources) = (Vec::new(), Vec::new());
+            secrets.masked = Vec::new();
+            secrets.other_sources = Vec::new();
             for (source, names) in &self.0 {
                 if *source == secrets.source {
                     let others = names

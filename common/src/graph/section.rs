@@ -109,7 +109,9 @@ impl Section {
 
     /// Replaces the kind of every node, when the section moves to another graph.
     pub fn map_kinds(&mut self, map: impl Fn(NodeKind) -> NodeKind) {
-        self.kinds.iter_mut().for_each(|kind| *kind = map(*kind));
+        for kind in self.kinds.iter_mut() {
+            *kind = map(*kind);
+        }
     }
 
     /// True if the node starts a chain: by its `needs`, or with its frame.

@@ -164,7 +164,8 @@ fn random_graphs_round_trip() {
 #[test]
 fn corrupt_bytes_are_rejected_or_decode_to_a_valid_graph() {
     let mut random = Random(2);
-    let (mut rejected, mut decoded) = (0, 0);
+    let mut rejected = 0;
+    let mut decoded = 0;
     for _ in 0..40 {
         let bytes = encode(&random_graph(&mut random));
         for index in 0..bytes.len() {
@@ -263,7 +264,8 @@ fn paths_name_items_by_index() {
 
 #[track_caller]
 fn assert_violation(node: u32, violation: NodeViolation, fill: impl FnOnce(&mut SectionBuilder)) {
-    let (section, node) = (SectionNo(0), NodeNo(node));
+    let section = SectionNo(0);
+    let node = NodeNo(node);
     let graph = graph_of(fill);
     let expected = VerifyError::Node {
         section,

@@ -181,10 +181,8 @@ impl Verifier {
     }
 
     fn begin_section(&mut self, graph: &Graph) -> Result<bool, VerifyError> {
-        let (rows, number) = (
-            &graph.sections[self.section],
-            SectionNo(self.section as u32),
-        );
+        let rows = &graph.sections[self.section];
+        let number = SectionNo(self.section as u32);
         rows.verify_columns(number)?;
         match self.tree.parents[self.section] {
             None => return Err(VerifyError::InvalidParent(number)),
@@ -291,7 +289,8 @@ impl Verifier {
         if batch.end < rows.kinds.len() {
             return Ok(false);
         }
-        let (section, violation) = (SectionNo(self.section as u32), NodeViolation::DuplicateName);
+        let section = SectionNo(self.section as u32);
+        let violation = NodeViolation::DuplicateName;
         let to_error = |node| {
             Err(VerifyError::Node {
                 section,
@@ -396,7 +395,8 @@ fn verify_edges(rows: &Section, node: NodeNo, edges: Range<usize>) -> Result<(),
     let first = rows.edge_range(node).start;
     let edge = |index: usize| (rows.edge_kinds[index], rows.targets[index]);
     for index in edges.start.max(first + 1)..edges.end {
-        let (previous, current) = (edge(index - 1), edge(index));
+        let previous = edge(index - 1);
+        let current = edge(index);
         if previous >= current {
             return Err(NodeViolation::EdgeOrder);
         }
@@ -416,8 +416,10 @@ fn propagate_chain(
 ) -> Result<(), (NodeNo, NodeViolation)> {
     let chain = chains[node.0 as usize];
     for index in edges {
-        let (kind, target) = (rows.edge_kinds[index], rows.targets[index]);
-        let (is_head, is_terminal) = (rows.is_head(target), rows.kind(target).is_terminal());
+        let kind = rows.edge_kinds[index];
+        let target = rows.targets[index];
+        let is_head = rows.is_head(target);
+        let is_terminal = rows.kind(target).is_terminal();
         match kind {
             EdgeKind::Needs if is_terminal => return Err((target, NodeViolation::Terminal)),
             EdgeKind::Needs if !is_head => return Err((target, NodeViolation::NeedsWithoutHead)),

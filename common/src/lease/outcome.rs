@@ -110,7 +110,9 @@ impl WordHasher {
     }
 
     fn write_words(&mut self, words: &[u64]) {
-        words.iter().for_each(|word| self.write_word(*word));
+        for word in words.iter() {
+            self.write_word(*word);
+        }
     }
 
     fn write_text(&mut self, text: &str) {
@@ -229,7 +231,8 @@ mod tests {
             outputs: outputs.to_vec(),
             ..plain.clone()
         };
-        let (file, variable) = (OutputSource::File, OutputSource::Variable);
+        let file = OutputSource::File;
+        let variable = OutputSource::Variable;
         let logged = |range| Outcome {
             log: Some(range),
             ..plain.clone()

@@ -129,7 +129,8 @@ pub fn result_differences(
 
 /// The keys whose texts differ, sorted by step.
 pub fn compare_definitions(graphs: [&Graph; 2]) -> Vec<DefinitionChange> {
-    let ([left, right], mut changes) = (graphs.map(pipeline_description::describe), Vec::new());
+    let [left, right] = graphs.map(pipeline_description::describe);
+    let mut changes = Vec::new();
     for step in BTreeSet::from_iter(left.keys().chain(right.keys())) {
         let [Some(old), Some(new)] = [left.get(step), right.get(step)] else {
             let text =
@@ -149,7 +150,8 @@ pub fn compare_definitions(graphs: [&Graph; 2]) -> Vec<DefinitionChange> {
         {
             let values = [old, new].map(|side| side.get(key).cloned());
             if values[0] != values[1] && (key != ORDER_KEY || is_reordered(&values)) {
-                let (step, key) = (step.clone(), Some(key.clone()));
+                let step = step.clone();
+                let key = Some(key.clone());
                 changes.push(DefinitionChange { step, key, values });
             }
         }
@@ -266,7 +268,9 @@ fn compare_files(
     varies: &[PathPattern],
     lister: &dyn ArtifactLister,
 ) -> Result<Outputs, Error> {
-    let (mut outputs, mut unnamed, mut varying) = (Outputs::new(), [0, 0], 0);
+    let mut outputs = Outputs::new();
+    let mut unnamed = [0, 0];
+    let mut varying = 0;
     lister.differences(sides, &mut |PathDifference { path, values }| {
         if varies.iter().any(|pattern| pattern.matches(path)) {
             varying += 1;
@@ -352,10 +356,8 @@ pub fn describe_value(value: &Value) -> String {
     let described = data::replace_references(value, |it| Some(Value::text(&describe_content(it))));
     // Different objects can have the same view.
     let described = python_objects::replace_objects(&described, |view, object| {
-        let (view, hash) = (
-            Value::from_raw_json(view).unquoted(),
-            Digest::of(object.as_bytes()),
-        );
+        let view = Value::from_raw_json(view).unquoted();
+        let hash = Digest::of(object.as_bytes());
         Value::text(&format!("{view} (object {hash:.12})"))
     });
     described.raw_json().to_owned()
@@ -386,7 +388,8 @@ fn value_attributes(values: &[(Arc<str>, Value)], prefix: &str) -> Attributes {
 
 /// Describes data without its name and its location, which comparisons ignore.
 fn describe_content(reference: &DataRef) -> String {
-    let (hash, size) = (reference.hash(), display::format_bytes(reference.size()));
+    let hash = reference.hash();
+    let size = display::format_bytes(reference.size());
     match reference {
         DataRef::File { .. } => format!("file {hash:.12} ({size})"),
         DataRef::Dir { tree, .. } => {
@@ -459,7 +462,8 @@ mod tests {
     #[test]
     fn data_is_compared_by_content_and_not_by_location() {
         let side = |root: u8, hash: u8| {
-            let (root, hash) = (Digest([root; 32]), Digest([hash; 32]));
+            let root = Digest([root; 32]);
+            let hash = Digest([hash; 32]);
             let tree = TreeRef {
                 root,
                 hash,

@@ -107,7 +107,8 @@ pub fn attempt_status_label(status: AttemptStatus) -> &'static str {
 
 /// Formats milli-cpus: 1000 as "1 CPU", 500 as "0.5 CPUs".
 pub fn format_cpus(millis: u64) -> String {
-    let (integer, fraction) = (millis / 1_000, millis % 1_000);
+    let integer = millis / 1_000;
+    let fraction = millis % 1_000;
     let number = match fraction {
         0 => integer.to_string(),
         _ => format!("{integer}.{fraction:03}")
@@ -263,8 +264,10 @@ pub fn format_time(at: WallTime) -> String {
 
 /// Formats like a Python `timedelta`: `0:00:00.009299`.
 pub fn format_span(span: Span) -> String {
-    let (seconds, micros) = (span.0 / 1_000_000, span.0 % 1_000_000);
-    let (days, rest) = (seconds / 86_400, seconds % 86_400);
+    let seconds = span.0 / 1_000_000;
+    let micros = span.0 % 1_000_000;
+    let days = seconds / 86_400;
+    let rest = seconds % 86_400;
     let mut text = match days {
         0 => String::new(),
         1 => "1 day, ".to_owned(),
@@ -362,7 +365,8 @@ pub fn format_artifact(artifact: &Artifact) -> String {
 
 /// `raw/ (20,000 files, 200.0 MB, 3fa2c1d0)`, `a.csv (4.1 kB, 3fa2c1d0)`, `numpy.ndarray (400.0 MB)`
 pub fn format_data(reference: &DataRef) -> String {
-    let (size, hash) = (format_bytes(reference.size()), reference.hash());
+    let size = format_bytes(reference.size());
+    let hash = reference.hash();
     match reference {
         DataRef::File { name, .. } => format!("{} ({size}, {hash:.8})", display_path(name)),
         DataRef::Dir { name, tree } => {

@@ -38,12 +38,15 @@ fn error_line(last_lines: &str, was_killed: bool) -> &str {
             .filter(|it| !it.trim().is_empty() && !it.starts_with(WARNING))
     };
     // The rest of a long message, hints and buffered standard output can follow an exception.
-    let (mut exception, mut is_in_traceback) = (None, false);
+    let mut exception = None;
+    let mut is_in_traceback = false;
     for line in lines() {
         if line.starts_with(PYTHON_FRAME) {
-            (exception, is_in_traceback) = (None, true);
+            exception = None;
+            is_in_traceback = true;
         } else if is_in_traceback && is_exception(line) {
-            (exception, is_in_traceback) = (Some(line), false);
+            exception = Some(line);
+            is_in_traceback = false;
         }
     }
     let last = lines().next_back();

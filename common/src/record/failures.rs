@@ -94,9 +94,9 @@ impl FailureFinder {
                     } else {
                         1
                     };
-                    nodes
-                        .iter()
-                        .for_each(|node| self.push_node(node, count, found));
+                    for node in nodes.iter() {
+                        self.push_node(node, count, found);
+                    }
                 }
             }
         }
@@ -155,10 +155,11 @@ mod tests {
     use super::*;
 
     fn find(entries: &[RunLogEntry]) -> Vec<FailedStep> {
-        let (mut finder, mut found) = (FailureFinder::default(), Vec::new());
-        entries
-            .iter()
-            .for_each(|entry| finder.push(entry, &mut |failure| found.push(failure)));
+        let mut finder = FailureFinder::default();
+        let mut found = Vec::new();
+        for entry in entries.iter() {
+            finder.push(entry, &mut |failure| found.push(failure));
+        }
         found.extend(finder.finish());
         found
     }

@@ -103,7 +103,8 @@ impl CodeIdentity {
 
     /// An identity that a worker determined for one step.
     pub fn from_worker(kind: &str, identifier: &str) -> Self {
-        let (kind, identifier) = (kind.to_owned(), identifier.to_owned());
+        let kind = kind.to_owned();
+        let identifier = identifier.to_owned();
         CodeIdentity {
             kind,
             identifier,

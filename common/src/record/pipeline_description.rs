@@ -79,9 +79,9 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
                 NodeKind::Wait(index) => {
                     let wait = graph.wait(index);
                     add(KIND_KEY, wait.type_name().to_owned());
-                    wait.keys()
-                        .into_iter()
-                        .for_each(|(key, text)| add(key, text));
+                    for (key, text) in wait.keys() {
+                        add(key, text);
+                    }
                     add("show", wait.show().join(", "));
                     add("with", describe_arguments(wait.arguments()));
                 }
@@ -104,7 +104,8 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
 
 /// The keys of a step that are set, other than its command, under their names in a pipeline file.
 pub fn step_settings(graph: &Graph, number: SectionNo, node: NodeNo) -> Vec<(String, String)> {
-    let (section, mut settings) = (graph.section(number), Vec::new());
+    let section = graph.section(number);
+    let mut settings = Vec::new();
     let mut add = |key: &str, text: String| {
         if !text.is_empty() {
             settings.push((key.to_owned(), text));
@@ -137,9 +138,9 @@ pub fn step_settings(graph: &Graph, number: SectionNo, node: NodeNo) -> Vec<(Str
         NodeKind::Composite(index) => composite_settings(graph.composite(index), &mut add),
         NodeKind::Wait(index) => {
             let wait = graph.wait(index);
-            wait.keys()
-                .into_iter()
-                .for_each(|(key, text)| add(key, text));
+            for (key, text) in wait.keys() {
+                add(key, text);
+            }
             add("with", describe_arguments(wait.arguments()));
         }
         NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
@@ -191,10 +192,9 @@ fn task_settings(task: &Task, add: &mut impl FnMut(&str, String)) {
         ("exclusive", is_exclusive),
         ("reuse", task.resident_function().is_some()),
     ];
-    flags
-        .into_iter()
-        .filter(|(_, is_set)| *is_set)
-        .for_each(|(key, _)| add(key, "true".to_owned()));
+    for (key, _) in flags.into_iter().filter(|(_, is_set)| *is_set) {
+        add(key, "true".to_owned());
+    }
 }
 
 fn composite_settings(composite: &Composite, add: &mut impl FnMut(&str, String)) {
@@ -411,7 +411,9 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
                 ),
             ];
             for (key, value) in options {
-                value.into_iter().for_each(|value| add(key, value));
+                for value in value {
+                    add(key, value);
+                }
             }
             "map"
         }

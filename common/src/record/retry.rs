@@ -17,10 +17,9 @@ pub struct TransferredSteps {
 impl TransferredSteps {
     /// Drops the locations of output. At the receiver, they would name the output of other runs.
     pub fn new(generation: u32, mut steps: Vec<NodeRecord>) -> TransferredSteps {
-        steps
-            .iter_mut()
-            .flat_map(|step| &mut step.attempts)
-            .for_each(|it| it.log = None);
+        for it in steps.iter_mut().flat_map(|step| &mut step.attempts) {
+            it.log = None;
+        }
         TransferredSteps { generation, steps }
     }
 }

@@ -101,7 +101,8 @@ mod tests {
             ..run
         };
         let is_found = |at| {
-            let (since, until) = (Some(WallTime(at)), Some(WallTime(at + 1)));
+            let since = Some(WallTime(at));
+            let until = Some(WallTime(at + 1));
             ListRunsQuery {
                 since,
                 until,

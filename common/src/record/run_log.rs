@@ -44,10 +44,8 @@ impl RunSummary {
     }
 
     pub fn of(record: &RunRecord, pipeline: &str) -> Self {
-        let (deployment, partition) = (
-            record.context.deployment.as_ref(),
-            record.context.partition.as_ref(),
-        );
+        let deployment = record.context.deployment.as_ref();
+        let partition = record.context.partition.as_ref();
         RunSummary {
             run_id: record.run_id.clone(),
             tag: record.tag.clone(),
@@ -126,7 +124,8 @@ pub struct FrameCounts {
 impl FrameCounts {
     /// Continues with the frames of this composite.
     pub fn open(&mut self, composite: &NodeRecord) {
-        let (counted, remaining) = (self.counts(), composite.frame_count);
+        let counted = self.counts();
+        let remaining = composite.frame_count;
         *self = FrameCounts {
             counted,
             composite: composite.status,

@@ -34,12 +34,11 @@ impl Submission {
     /// The submission of a recorded run under its own id, without what its coordinator added.
     pub fn from_record(record: RunRecord, graph: Bytes, request: RequestId) -> Submission {
         let mut context = record.context;
-        (
-            context.submitter,
-            context.first_submitter,
-            context.deployment,
-        ) = (None, None, None);
-        (context.fresh_directory, context.reproduction) = (None, None);
+        context.submitter = None;
+        context.first_submitter = None;
+        context.deployment = None;
+        context.fresh_directory = None;
+        context.reproduction = None;
         context.other_initiators.clear();
         context.clear_snapshot_overrides();
         // They concern the attempts of the recorded run.

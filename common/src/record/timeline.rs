@@ -183,7 +183,8 @@ impl<'a> TimelineBuilder<'a> {
             let NodeKind::Composite(number) = level.section.kind(node) else {
                 break;
             };
-            (level.composite_node, composite) = (Some(node), Some(number));
+            level.composite_node = Some(node);
+            composite = Some(number);
             let key = rest.split('.').next().filter(|key| !key.is_empty());
             let Some(key) = key else { break };
             // The newest section counts, if steps generate them.
@@ -193,7 +194,8 @@ impl<'a> TimelineBuilder<'a> {
             offset += name.len() + 1 + key.len();
             level.iteration = graph.composite(number).is_loop().then_some(&path[..offset]);
             levels.push(Level::new(graph, body, &path[..offset]));
-            (offset, composite) = (offset + 1, None);
+            offset = offset + 1;
+            composite = None;
         }
         let is_loop = composite.is_some_and(|number| graph.composite(number).is_loop());
         TimelineBuilder {
@@ -277,7 +279,9 @@ impl<'a> TimelineBuilder<'a> {
                 }
             }
             RunLogEntry::Frame(frame) => {
-                let (label, status, kind) = (frame.label, frame.status, StepKind::Frame);
+                let label = frame.label;
+                let status = frame.status;
+                let kind = StepKind::Frame;
                 TimelineRow {
                     path: frame.path,
                     label,
@@ -338,7 +342,8 @@ impl<'a> TimelineBuilder<'a> {
                     for (row, node) in self.rows.iter_mut().zip(&self.nodes) {
                         row.ready_at = node.map(|node| ready[node.0 as usize]);
                         if let Some(end) = node.and_then(decided_at) {
-                            (row.started_at, row.ended_at) = (row.ready_at, Some(end));
+                            row.started_at = row.ready_at;
+                            row.ended_at = Some(end);
                         }
                     }
                 }
@@ -448,7 +453,8 @@ impl<'a> Level<'a> {
         let (Some(path), Some(node)) = (strip_ancestor(&step.path, self.path), self.current) else {
             return;
         };
-        let (lateness, end) = (Lateness::of(step), &mut self.node_ends[node.0 as usize]);
+        let lateness = Lateness::of(step);
+        let end = &mut self.node_ends[node.0 as usize];
         end.lateness = end.lateness.max(lateness);
         match path.split('.').nth(1) {
             None => end.is_skipped = step.status == NodeStatus::Skipped,

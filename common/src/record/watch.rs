@@ -114,7 +114,8 @@ pub struct Explanation {
 impl Explanation {
     /// An explanation without details.
     pub fn new(path: impl Into<Arc<str>>, message: impl Into<String>) -> Self {
-        let (path, message) = (path.into(), message.into());
+        let path = path.into();
+        let message = message.into();
         Explanation {
             path,
             message,

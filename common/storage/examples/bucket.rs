@@ -67,9 +67,8 @@ async fn measure(root: &Path, bucket: &str, files: u32) -> BenchResult {
             .iter()
             .map(|blob| (baseline.clone(), key(blob), copies.join(blob.to_string())));
         run_concurrently(transfers, get_baseline).await?;
-        let (baseline_get, rate) = (started_at.elapsed(), |took: Duration| {
-            f64::from(files) / took.as_secs_f64()
-        });
+        let baseline_get = started_at.elapsed();
+        let rate = |took: Duration| f64::from(files) / took.as_secs_f64();
         println!(
             "{:>8.0}/s {:>8.0}/s {:>4.2} x   {:>8.0}/s {:>8.0}/s {:>4.2} x",
             rate(put),

@@ -198,7 +198,7 @@ impl BlobStore {
 
     pub fn list(&self) -> Result<Vec<Digest>, Error> {
         let entries =
-            fs::read_dir(&self.root).map_err(|it| Error::storage("read", &self.root, &it))?;
+            fs::read_dir(&self.root).map_err(|error| Error::storage("read", &self.root, &error))?;
         Ok(entries
             .flatten()
             .filter_map(|it| Digest::from_hex(it.file_name().to_str()?))
@@ -332,9 +332,9 @@ impl BlobStore {
     /// Keeps this process from evicting blobs, also those that it has yet to commit.
     pub fn pin(&self, blobs: Vec<Digest>) -> PinnedBlobs<'_> {
         let mut pinned = self.pinned();
-        blobs
-            .iter()
-            .for_each(|blob| *pinned.entry(*blob).or_default() += 1);
+        for blob in blobs.iter() {
+            *pinned.entry(*blob).or_default() += 1;
+        }
         PinnedBlobs { store: self, blobs }
     }
 
@@ -372,9 +372,9 @@ impl BlobStore {
 
     /// Changes the limit of a cache, and evicts what exceeds it.
     pub fn resize(&self, bytes_max: u64) -> Result<(), Error> {
-        self.cache
-            .iter()
-            .for_each(|cache| cache.bytes_max.store(bytes_max, Ordering::Relaxed));
+        for cache in self.cache.iter() {
+            cache.bytes_max.store(bytes_max, Ordering::Relaxed);
+        }
         self.evict_except(
             |total| total.saturating_sub(bytes_max),
             &HashMap::new(),
@@ -418,7 +418,8 @@ impl BlobStore {
         min_age: Duration,
         needed: &HashMap<Digest, u64>,
     ) -> Result<(), Error> {
-        let (mut blobs, mut total) = (Vec::new(), 0);
+        let mut blobs = Vec::new();
+        let mut total = 0;
         for blob in self
             .list()?
             .into_iter()
@@ -644,7 +645,8 @@ impl BlobWriter<'_> {
         }
         let mut bytes = 0;
         for blob in &self.complete {
-            let (staged, path) = (self.staged_path(*blob), self.store.path(*blob));
+            let staged = self.staged_path(*blob);
+            let path = self.store.path(*blob);
             let is_reused = self.reused.contains(blob);
             // Others can write to a reused file.
             let is_verified = !is_reused
@@ -753,7 +755,8 @@ mod tests {
     fn chunked_blobs_appear_on_commit() {
         let dir = TempDir::new().unwrap();
         let store = BlobStore::open(dir.path()).unwrap();
-        let (one, two) = (Digest::of(b"one and two"), Digest::of(b""));
+        let one = Digest::of(b"one and two");
+        let two = Digest::of(b"");
         let mut writer = store.writer().unwrap();
         writer.append(one, b"one ", false).unwrap();
         writer.append(one, b"and two", true).unwrap();
@@ -824,7 +827,8 @@ mod tests {
     }
 
     fn store_text(store: &BlobStore, text: &str) -> Digest {
-        let (blob, mut writer) = (Digest::of(text.as_bytes()), store.writer().unwrap());
+        let blob = Digest::of(text.as_bytes());
+        let mut writer = store.writer().unwrap();
         writer.put_bytes(blob, text.into()).unwrap();
         writer.commit().unwrap();
         blob
@@ -865,7 +869,8 @@ mod tests {
     fn a_commit_does_not_hide_the_corruption_of_a_reused_blob() {
         let dir = TempDir::new().unwrap();
         let store = BlobStore::open(dir.path()).unwrap();
-        let (blob, mut writer) = (store_text(&store, "one"), store.writer().unwrap());
+        let blob = store_text(&store, "one");
+        let mut writer = store.writer().unwrap();
         assert_eq!(writer.missing(&[blob]).unwrap(), []);
         fs::write(store.path(blob), "onE").unwrap();
         writer.commit().unwrap();
@@ -876,7 +881,8 @@ mod tests {
     fn a_blob_with_the_wrong_hash_is_never_stored() {
         let dir = TempDir::new().unwrap();
         let store = BlobStore::open(dir.path()).unwrap();
-        let (one, two) = (Digest::of(b"one"), Digest::of(b"two"));
+        let one = Digest::of(b"one");
+        let two = Digest::of(b"two");
         let mut writer = store.writer().unwrap();
         assert_eq!(
             writer.append(one, b"two", true).unwrap_err().code,

@@ -235,7 +235,8 @@ mod tests {
             .root;
         sink.commit().unwrap();
 
-        let (snapshot, project) = (load(&store, root).unwrap(), dir.path().join("project"));
+        let snapshot = load(&store, root).unwrap();
+        let project = dir.path().join("project");
         unpack(&store, &snapshot, &project).unwrap();
         let script = project.join("run.sh");
         assert_ne!(
@@ -260,7 +261,8 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let store = BlobStore::open(dir.path()).unwrap();
         let load_files = |count: usize, size| {
-            let (hash, location) = (Digest::of(b"x"), FileLocation::Blob);
+            let hash = Digest::of(b"x");
+            let location = FileLocation::Blob;
             let content = FileContent {
                 hash,
                 size,

@@ -169,7 +169,8 @@ fn assigns_password(line: &str) -> bool {
 
 /// `apiKey`, `API_KEY` and `api-key` become `api_key`.
 fn snake_case(key: &str) -> String {
-    let (mut words, mut follows_lowercase) = (String::new(), false);
+    let mut words = String::new();
+    let mut follows_lowercase = false;
     for character in key.chars() {
         if follows_lowercase && character.is_ascii_uppercase() {
             words.push('_');

@@ -106,7 +106,7 @@ mod tests {
         };
         let check = |bytes, inodes| {
             disk.check(Footprint { bytes, inodes })
-                .map_err(|it| it.message)
+                .map_err(|error| error.message)
         };
         assert_eq!(check(free.bytes, 5), Ok(()));
         assert_eq!(

@@ -307,7 +307,8 @@ mod tests {
     #[test]
     fn a_link_at_the_target_is_replaced_not_followed() {
         let dir = TempDir::new().unwrap();
-        let (link, victim) = (dir.path().join("link"), dir.path().join("victim"));
+        let link = dir.path().join("link");
+        let victim = dir.path().join("victim");
         fs::write(&victim, "intact").unwrap();
         symlink(&victim, &link).unwrap();
         replace(&link, b"new").unwrap();

@@ -94,7 +94,8 @@ fn inputs() -> Vec<Input> {
 /// The fingerprint of a module with one task.
 fn code() -> TracedCode {
     let source = "import dagmar\nRATE = 1\n@dagmar.task\ndef train(): return RATE\n";
-    let (project, hashes) = (tempfile::tempdir().unwrap(), FileHashes::default());
+    let project = tempfile::tempdir().unwrap();
+    let hashes = FileHashes::default();
     std::fs::write(project.path().join("flow.py"), source).unwrap();
     let observed = Observation::Module(Digest::of(source.as_bytes()));
     let inputs = Vec::from([Input {

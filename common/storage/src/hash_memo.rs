@@ -188,7 +188,8 @@ impl HashMemo {
     /// Replaces all that is remembered.
     pub fn replace<'a>(&self, contents: impl Iterator<Item = (FileStamp, &'a FileContent)>) {
         self.write_with(|path| {
-            let (file, mut contents) = (AtomicFile::create_private(path)?, contents.peekable());
+            let file = AtomicFile::create_private(path)?;
+            let mut contents = contents.peekable();
             while contents.peek().is_some() {
                 Block::of(contents.by_ref().take(BLOCK_FILES_MAX)).write(file.as_file())?;
             }
@@ -223,7 +224,8 @@ fn remove_expired(directory: &Path) -> io::Result<()> {
 
 impl Block {
     fn of<'a>(contents: impl Iterator<Item = (FileStamp, &'a FileContent)>) -> Block {
-        let (mut block, mut indices) = (Block::default(), HashMap::new());
+        let mut block = Block::default();
+        let mut indices = HashMap::new();
         for (
             stamp,
             FileContent {
@@ -342,10 +344,8 @@ mod tests {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         assert_eq!(stamp(1).if_settled(at(10)), stamp(1));
         let dir = TempDir::new().unwrap();
-        let (memo, young) = (
-            HashMemo::new(dir.path(), dir.path()),
-            stamp(1).if_settled(at(8)),
-        );
+        let memo = HashMemo::new(dir.path(), dir.path());
+        let young = stamp(1).if_settled(at(8));
         memo.append(young, Digest::of(b"x"));
         assert_eq!(
             [young, stamp(1)].map(|stamp| memo.load().hash(stamp)),
@@ -356,7 +356,8 @@ mod tests {
     #[test]
     fn a_flipped_byte_never_changes_a_hash() {
         let dir = TempDir::new().unwrap();
-        let (memo, hash) = (HashMemo::new(dir.path(), dir.path()), Digest::of(b"x"));
+        let memo = HashMemo::new(dir.path(), dir.path());
+        let hash = Digest::of(b"x");
         memo.append(stamp(1), hash);
         let path = memo.path.as_ref().unwrap();
         let intact = fs::read(path).unwrap();

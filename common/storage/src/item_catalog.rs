@@ -31,7 +31,8 @@ impl ItemCatalog for StoredItems<'_> {
         pattern: &PathPattern,
         visit: &mut FileVisitor<'_>,
     ) -> Result<(), ItemsError> {
-        let (mut whole, mut refusal): (Option<Tree>, _) = (None, None);
+        let mut whole: Option<Tree> = None;
+        let mut refusal = None;
         let base = Path::new(pattern.base());
         let listed = tree::for_each_entry(self.0, reference.root, base, &mut |entry| {
             let content = match &entry.kind {
@@ -71,7 +72,8 @@ mod tests {
         };
         let link = |path, target: &str| entry(path, EntryKind::Link(Path::new(target).into()));
         let file = |path: &str, size| {
-            let (hash, location) = (Digest::of(path.as_bytes()), FileLocation::Blob);
+            let hash = Digest::of(path.as_bytes());
+            let location = FileLocation::Blob;
             Entry::file(
                 path,
                 FileContent {
@@ -101,7 +103,8 @@ mod tests {
         sink.commit().unwrap();
 
         let list = |pattern: &str| {
-            let (pattern, mut files) = (PathPattern::new(pattern).unwrap(), Vec::new());
+            let pattern = PathPattern::new(pattern).unwrap();
+            let mut files = Vec::new();
             let listed =
                 StoredItems(&store).for_each_file(&tree, &pattern, &mut |path, content| {
                     files.push(format!("{}:{}", path.display(), content.size));
@@ -113,7 +116,8 @@ mod tests {
         assert_eq!(list("**/*.jpg"), "a.jpg:1 b/c.jpg:2");
         assert_eq!(list("b"), "b/c.jpg:2");
 
-        let (all, refuse) = (PathPattern::new("**").unwrap(), Err(ItemsError::TooLong));
+        let all = PathPattern::new("**").unwrap();
+        let refuse = Err(ItemsError::TooLong);
         let listed = StoredItems(&store).for_each_file(&tree, &all, &mut |_, _| refuse.clone());
         assert_eq!(listed, refuse);
     }

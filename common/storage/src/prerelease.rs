@@ -50,10 +50,8 @@ pub fn check_directory(
         return Ok(());
     };
     let name = directory.display().to_string();
-    let (from, to) = (
-        shell_quote(&name),
-        shell_quote(&format!("{}.old", name.trim_end_matches('/'))),
-    );
+    let from = shell_quote(&name);
+    let to = shell_quote(&format!("{}.old", name.trim_end_matches('/')));
     Err(error(&name)
         .at(file.display().to_string())
         .with_help(format!(

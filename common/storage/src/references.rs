@@ -210,11 +210,9 @@ impl<'a> References<'a> {
                 }
             }
             let log = trace.result.and_then(|result| result.log);
-            trace
-                .shared_inputs
-                .into_iter()
-                .chain(log)
-                .for_each(|it| (self.visit)(BlobUse::Whole(it)));
+            for it in trace.shared_inputs.into_iter().chain(log) {
+                (self.visit)(BlobUse::Whole(it));
+            }
             trace
                 .written_files
                 .into_iter()
@@ -375,7 +373,9 @@ impl BlobUses {
                 replaced.push(pack);
             }
         }
-        replaced.iter().for_each(|pack| _ = missing.remove(pack));
+        for pack in replaced.iter() {
+            missing.remove(pack);
+        }
         Ok(missing)
     }
 
@@ -463,13 +463,11 @@ mod tests {
 
     /// Uses some of the three files of a pack.
     fn uses(indices: &[u32]) -> BlobUses {
-        let (mut uses, pack) = (
-            BlobUses::default(),
-            Pack {
-                blob: PACK,
-                size: 30,
-            },
-        );
+        let mut uses = BlobUses::default();
+        let pack = Pack {
+            blob: PACK,
+            size: 30,
+        };
         for index in indices {
             let hash = FILES[*index as usize];
             uses.insert(BlobUse::Member {

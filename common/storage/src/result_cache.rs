@@ -180,8 +180,10 @@ impl ResultCache {
         if let Some(salt) = self.existing_salt()? {
             return Ok(salt);
         }
-        let (mut salt, path) = ([0; 32], self.directory.join(SALT_FILE));
-        getrandom::fill(&mut salt).map_err(|it| Error::new(Code::Internal, it.to_string()))?;
+        let mut salt = [0; 32];
+        let path = self.directory.join(SALT_FILE);
+        getrandom::fill(&mut salt)
+            .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
         let written = AtomicFile::create_private(&path).and_then(|file| {
             file.as_file().write_all(&salt)?;
             file.commit(Durability::Full)
@@ -268,7 +270,9 @@ mod tests {
     #[test]
     fn an_entry_keeps_the_newest_results_once() {
         let (_dir, cache) = cache();
-        (0..10).chain([5]).for_each(|trace| add(&cache, trace));
+        for trace in (0..10).chain([5]) {
+            add(&cache, trace);
+        }
         assert_eq!(traces(&cache), [5, 9, 8, 7, 6, 4, 3, 2]);
         assert_eq!(cache.read(SELECTORS).unwrap().selectors.len(), 1);
     }
@@ -295,7 +299,9 @@ mod tests {
     #[test]
     fn selectors_stay_until_their_last_trace_is_gone() {
         let (_dir, cache) = cache();
-        [1, 2].into_iter().for_each(|trace| add(&cache, trace));
+        for trace in [1, 2] {
+            add(&cache, trace);
+        }
         cache.prune(|trace| trace.0[0] == 1).unwrap();
         assert_eq!(traces(&cache), [1]);
         assert!(cache.path(SELECTORS).exists());

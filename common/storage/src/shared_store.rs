@@ -119,7 +119,8 @@ impl SharedStore {
                 )
             }
         };
-        let (url, prefix) = (url.to_owned(), Key::from(prefix));
+        let url = url.to_owned();
+        let prefix = Key::from(prefix);
         let is_named = mounted
             .as_ref()
             .is_some_and(|directory| directory.join(NAME_KEY).exists());
@@ -280,7 +281,8 @@ impl SharedStore {
         })
         .await?;
         let fetch = |blob: Digest| {
-            let (shared, path) = (self.clone(), large[&blob].clone());
+            let shared = self.clone();
+            let path = large[&blob].clone();
             async move { shared.fetch_large(blob, path).await.map(|()| blob) }
         };
         let blobs: Vec<Digest> = large.keys().copied().collect();
@@ -406,7 +408,8 @@ impl SharedStore {
         let has_md5_tags = Provider::of(&self.url).is_some_and(Provider::has_md5_tags);
         let large_uploads = Arc::new(Semaphore::new(CONCURRENT_LARGE_BLOBS));
         let send = |blob: Digest| {
-            let (shared, path) = (self.clone(), from.path(blob));
+            let shared = self.clone();
+            let path = from.path(blob);
             let is_likely_new =
                 has_md5_tags && consecutive_new.load(Ordering::Relaxed) >= MAX_CONCURRENCY;
             let large_uploads = large_uploads.clone();
@@ -452,7 +455,8 @@ impl SharedStore {
     async fn upload_and_verify(&self, blob: Digest, path: &Path) -> Result<bool, Error> {
         let read_error = |error| Error::storage("read", path, &error);
         let size = fs::metadata(path).map_err(read_error)?.len();
-        let (key, mut last) = (self.key(blob), None);
+        let key = self.key(blob);
+        let mut last = None;
         for attempt in 1..=ATTEMPTS_MAX {
             // Some stores are eventually consistent, and some expose partial objects.
             if self.size_of(blob, REUPLOAD_AFTER).await? == Some(size) {
@@ -681,11 +685,14 @@ impl SharedStore {
         let names = self.list_after(directory, "").await?;
         let keys = Vec::from_iter(names.iter().filter_map(|name| Digest::from_hex(name)));
         let read = |key: Digest| {
-            let (shared, name) = (self.clone(), format!("{directory}/{key}"));
+            let shared = self.clone();
+            let name = format!("{directory}/{key}");
             async move { Ok((key, shared.get_bytes_if_exists(&name).await?)) }
         };
         for_each_concurrent(MAX_CONCURRENCY, &keys, read, |(key, bytes)| {
-            bytes.into_iter().for_each(|bytes| visit(key, bytes));
+            for bytes in bytes {
+                visit(key, bytes);
+            }
             Ok(())
         })
         .await
@@ -808,10 +815,8 @@ mod tests {
         };
         let shared =
             SharedStore::open(&format!("file://{}", directory("shared").display())).unwrap();
-        let (source, destination) = (
-            BlobStore::open(&directory("one")).unwrap(),
-            BlobStore::open(&directory("two")),
-        );
+        let source = BlobStore::open(&directory("one")).unwrap();
+        let destination = BlobStore::open(&directory("two"));
         let destination = destination.unwrap();
         let contents = [
             Vec::new(),
@@ -855,10 +860,12 @@ mod tests {
             "memory:".to_owned(),
             format!("file://{}", dir.path().display()),
         ] {
-            let (shared, local) = (SharedStore::open(&url).unwrap(), TempDir::new().unwrap());
+            let shared = SharedStore::open(&url).unwrap();
+            let local = TempDir::new().unwrap();
             let local = BlobStore::open(local.path()).unwrap();
             let mut bytes: Vec<u8> = (0..6).flat_map(|part| vec![part; 7 << 20]).collect();
-            let (large, small) = (Digest::of(&bytes), Digest::of(b"small"));
+            let large = Digest::of(&bytes);
+            let small = Digest::of(b"small");
             block_on(async {
                 shared
                     .store

@@ -43,7 +43,8 @@ pub fn copy_blobs(
     sink: &mut dyn BlobSink,
 ) -> Result<(), Error> {
     sink.missing(blobs)?.into_iter().try_for_each(|blob| {
-        let (file, path) = (from.read(blob)?, from.path(blob));
+        let file = from.read(blob)?;
+        let path = from.path(blob);
         let metadata = file
             .metadata()
             .map_err(|error| Error::storage("read", &path, &error))?;
@@ -162,7 +163,8 @@ mod tests {
     fn a_failed_upload_keeps_its_complete_batches() {
         let dir = TempDir::new().unwrap();
         let store = BlobStore::open(dir.path()).unwrap();
-        let (batch, rest) = (vec![1; BATCH_BYTES as usize], vec![2]);
+        let batch = vec![1; BATCH_BYTES as usize];
+        let rest = vec![2];
         let blobs = [Digest::of(&batch), Digest::of(&rest)];
         let uploaded = into_store(&store, &|_| {}, &mut |sink| {
             sink.put_bytes(blobs[0], batch.clone())?;

@@ -151,10 +151,9 @@ impl<'a> SubmissionBuilder<'a> {
             Some(run) => Some(run.clone()),
             None => run_id_from_environment()?,
         };
-        pipeline
-            .partition_notice
-            .iter()
-            .for_each(|notice| self.notices.info(notice));
+        for notice in pipeline.partition_notice.iter() {
+            self.notices.info(notice);
+        }
         Ok(Submission {
             request: new_request_id()?,
             is_id_generated: run.is_none(),

@@ -132,7 +132,8 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let entries = ["a", "b", "c", "out"].map(|name| {
             fs::write(dir.path().join(name), "1").unwrap();
-            let (hash, location) = (Digest::of(b"1"), FileLocation::Blob);
+            let hash = Digest::of(b"1");
+            let location = FileLocation::Blob;
             Entry::file(
                 name,
                 FileContent {

@@ -110,7 +110,8 @@ impl CodeSnapshot {
     }
 
     fn list_without(exclusions: &Exclusions<'_>) -> Result<CodeSnapshot, Error> {
-        let (project, root) = (exclusions.project, exclusions.project.root());
+        let project = exclusions.project;
+        let root = exclusions.project.root();
         let (files, excluded, credentials) = Default::default();
         let mut listing = Listing {
             project,
@@ -230,7 +231,8 @@ pub fn set_code(
     snapshot: Tree,
     started_at: WallTime,
 ) {
-    let (dir, outputs) = (project.root(), DeclaredOutputs::of(graph, context));
+    let dir = project.root();
+    let outputs = DeclaredOutputs::of(graph, context);
     let mut identity = CodeLookup::start(dir).finish(STATUS_TIMEOUT);
     git::check_tracked(
         &mut identity,
@@ -440,7 +442,8 @@ impl Listing<'_> {
         let mut entries = WalkDir::new(directory).min_depth(1).into_iter();
         while let Some(entry) = entries.next() {
             let entry = entry.map_err(|error| files::walk_error(directory, error))?;
-            let (path, is_dir) = (entry.path(), entry.file_type().is_dir());
+            let path = entry.path();
+            let is_dir = entry.file_type().is_dir();
             let is_hidden = entry.file_name().as_bytes().starts_with(b".");
             if !self.exclusions.is_private(path) && self.is_credential(path) {
                 self.credentials.extend(self.inside(path));
@@ -504,7 +507,8 @@ mod tests {
 
     #[track_caller]
     fn check(root: &Path, files: &[&str], excluded: &str) {
-        let (project, data) = (&ProjectDir::new(root, None), vec![root.join("raw [1]")]);
+        let project = &ProjectDir::new(root, None);
+        let data = vec![root.join("raw [1]")];
         let exclusions = Exclusions {
             project,
             secrets: BTreeSet::new(),

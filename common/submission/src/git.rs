@@ -25,7 +25,8 @@ pub(crate) struct CodeLookup {
 
 impl CodeLookup {
     pub fn start(dir: &Path) -> CodeLookup {
-        let ((sender, found), own_dir) = (channel(), dir.to_owned());
+        let (sender, found) = channel();
+        let own_dir = dir.to_owned();
         // Sending fails if nobody has waited for the result.
         let look_up = move || _ = sender.send(read_identity(&own_dir, true));
         // If no thread can be started, the sender is dropped, which `finish` takes for a timeout.
@@ -178,10 +179,8 @@ pub fn tracks(dir: &Path, path: &Path) -> bool {
 pub fn project_name(dir: &Path) -> String {
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     let shared = Repository::discover(&dir).ok().and_then(|repository| {
-        let (url, inside) = (
-            remote(&repository),
-            dir.strip_prefix(repository.workdir()?).ok()?,
-        );
+        let url = remote(&repository);
+        let inside = dir.strip_prefix(repository.workdir()?).ok()?;
         (!url.is_empty()).then(|| format!("{}/{}", host_and_path(&url), inside.display()))
     });
 

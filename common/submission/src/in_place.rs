@@ -53,10 +53,9 @@ fn shared_name(graph: &Graph, composite: usize) -> Option<String> {
                 .map(|parameter| parameter.name.as_str()),
         );
         constants.extend(graph.composites.iter().flat_map(Composite::frame_names));
-        composite
-            .frame_names()
-            .iter()
-            .for_each(|name| _ = constants.remove(name));
+        for name in composite.frame_names().iter() {
+            constants.remove(name);
+        }
     }
     match &composite.mode {
         CompositeMode::Map { body, .. } => {
@@ -105,7 +104,8 @@ fn written_files(
                 .collect()
         }
         NodeKind::Composite(composite) => {
-            let (composite, mut constants) = (graph.composite(composite), constants.clone());
+            let composite = graph.composite(composite);
+            let mut constants = constants.clone();
             // Each use of a section can pass other values.
             if !composite.is_numbered()
                 || !composite
@@ -113,10 +113,9 @@ fn written_files(
                     .iter()
                     .all(|name| constants.contains(name))
             {
-                composite
-                    .frame_names()
-                    .iter()
-                    .for_each(|name| _ = constants.remove(name));
+                for name in composite.frame_names().iter() {
+                    constants.remove(name);
+                }
             }
             let sections = composite.sections().into_iter();
             sections

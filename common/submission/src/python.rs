@@ -76,14 +76,16 @@ impl PythonLoader {
             ..PythonPipeline::default()
         });
         if let Json::Object(converted) = reply["parameters"].take() {
-            (source.converted, source.rejects_undeclared) = (converted, true);
+            source.converted = converted;
+            source.rejects_undeclared = true;
         }
         let signature = reply["signature"]
             .as_object()
             .into_iter()
             .flatten()
             .map(|(name, it)| {
-                let (annotation, default) = (text(&it["annotation"]), text(&it["default"]));
+                let annotation = text(&it["annotation"]);
+                let default = text(&it["default"]);
                 (
                     name.clone(),
                     PythonParameter {
@@ -97,18 +99,17 @@ impl PythonLoader {
 
     /// The messages are files, because the program may print or read anything.
     fn exchange(&self, program: &Path, request: &Json) -> Result<Json, Error> {
-        let (
-            PythonRuntime {
-                interpreter,
-                library,
-            },
-            parent,
-        ) = (self.runtime()?, self.dir()?);
+        let PythonRuntime {
+            interpreter,
+            library,
+        } = self.runtime()?;
+        let parent = self.dir()?;
         let dir = tempfile::tempdir_in(parent);
         let dir = dir.map_err(|error| Error::storage("write to", parent, &error))?;
         let dir = dir.path();
         files::replace(&dir.join("request.json"), request.to_string().as_bytes())?;
-        let (program, python) = (program.display(), interpreter.display());
+        let program = program.display();
+        let python = interpreter.display();
         let mut command = Command::new(&interpreter);
         // Our stdout is for the result of the command.
         command

@@ -68,7 +68,8 @@ impl SubmissionBuilder<'_> {
         mut recorded: Submission,
         options: &RetryOptions,
     ) -> Result<RetrySource, RetryRequestError> {
-        let (run, context) = (&record.run_id, &record.context);
+        let run = &record.run_id;
+        let context = &record.context;
         let has_overrides = options.file.is_some() || options.overrides != Overrides::default();
         if options.use_latest && has_overrides {
             return Err(Error::new(

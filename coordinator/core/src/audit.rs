@@ -156,10 +156,8 @@ mod tests {
 
     #[test]
     fn a_change_is_recorded_only_if_it_took_effect() {
-        let (mut backlog, call) = (
-            AuditBacklog::default(),
-            record("anna", AuditOutcome::Succeeded),
-        );
+        let mut backlog = AuditBacklog::default();
+        let call = record("anna", AuditOutcome::Succeeded);
         for reply in [
             Reply::Dropped,
             Reply::RetryLater,
@@ -182,7 +180,9 @@ mod tests {
     #[test]
     fn a_full_backlog_keeps_changes_and_counts_refusals() {
         let mut backlog = AuditBacklog::default();
-        (0..5).for_each(|_| backlog.push(record("bob", AuditOutcome::Denied), 2));
+        for _ in (0..5) {
+            backlog.push(record("bob", AuditOutcome::Denied), 2);
+        }
         backlog.push(record("anna", AuditOutcome::Succeeded), 2);
         assert_eq!(counts(&backlog), [("bob", 1), ("bob", 1), ("anna", 1)]);
         // Two leaders may report the same records as stored.

@@ -116,9 +116,9 @@ impl NamespaceTable {
             .settings
             .get_mut(namespace)
             .ok_or(NamespaceRefusal::NotFound)?;
-        changes
-            .into_iter()
-            .for_each(|change| change.apply_to(settings));
+        for change in changes {
+            change.apply_to(settings);
+        }
         Ok(())
     }
 

@@ -55,7 +55,8 @@ impl<T, L> Member<T, L> {
                     .iter()
                     .find(|candidate| candidate.level() > self.levels.own)
                 {
-                    let (needed, supported) = (command.level(), self.levels.own);
+                    let needed = command.level();
+                    let supported = self.levels.own;
                     let reason = format!(
                         "the entry requires rule level {needed}, but this version supports only \
                          {supported}"

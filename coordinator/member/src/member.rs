@@ -313,7 +313,8 @@ impl<T, L> Member<T, L> {
 
     /// When `next_output` must be called again even if no input arrives.
     pub fn next_wakeup(&self, now: BootTime) -> BootTime {
-        let (leadership, blocked) = (self.leadership.as_ref(), self.is_blocked());
+        let leadership = self.leadership.as_ref();
+        let blocked = self.is_blocked();
         let leadership =
             leadership.map(|leadership| leadership.next_wakeup(&self.state, now, blocked));
         leadership.map_or(self.next_tick, |at| at.min(self.next_tick))

@@ -49,8 +49,12 @@ pub struct ReceivedSnapshot {
 
 impl Snapshots {
     pub fn new(policy: SnapshotPolicy) -> Self {
-        let (log_bytes, last_snapshot_bytes, retained) = (0, 0, policy.entries_retained);
-        let (is_forced, purges_log, is_saving) = (false, false, false);
+        let log_bytes = 0;
+        let last_snapshot_bytes = 0;
+        let retained = policy.entries_retained;
+        let is_forced = false;
+        let purges_log = false;
+        let is_saving = false;
         Snapshots {
             policy,
             log_bytes,
@@ -72,7 +76,8 @@ impl Snapshots {
 
     /// Forces a snapshot and a full truncation, because old entries still contain deleted data.
     pub fn request_purge(&mut self) {
-        (self.is_forced, self.purges_log) = (true, true);
+        self.is_forced = true;
+        self.purges_log = true;
     }
 
     /// Starts a snapshot if one is due.
@@ -87,7 +92,8 @@ impl Snapshots {
         } else {
             self.policy.entries_retained
         };
-        (self.is_forced, self.is_saving) = (false, true);
+        self.is_forced = false;
+        self.is_saving = true;
         true
     }
 

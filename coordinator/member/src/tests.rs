@@ -50,7 +50,8 @@ fn member(id: ReplicaId, recovered: RecoveredLog) -> Member<u64, u64> {
 
 /// A command that the state machine refuses, since there is no such run.
 fn cancel(request: u128) -> Command {
-    let (request, run) = (RequestId(request), RunId::new("none"));
+    let request = RequestId(request);
+    let run = RunId::new("none");
     Command::Cancel {
         namespace: Namespace::DEFAULT,
         request,
@@ -61,7 +62,8 @@ fn cancel(request: u128) -> Command {
 
 fn chunk(number: u64) -> Command {
     let bytes = vec![number as u8; STAGE_CHUNK_BYTES];
-    let (digest, total) = (Digest::of(&bytes), bytes.len() as u64);
+    let digest = Digest::of(&bytes);
+    let total = bytes.len() as u64;
     Command::Stage {
         namespace: Namespace::DEFAULT,
         part: StagedPart::Graph,
@@ -189,7 +191,8 @@ fn a_hung_disk_halts_the_member_but_a_suspended_machine_does_not() {
 /// If the leader started before the old entries are applied, log time would go back.
 #[test]
 fn a_new_leader_applies_all_older_entries_before_its_first_command() {
-    let (term, at_base) = (Term(2), LogIndex(2));
+    let term = Term(2);
+    let at_base = LogIndex(2);
     let before = LogTime(10_000_000);
     let commands = vec![Command::leader_up()];
     let batch = CommandBatch {
@@ -294,7 +297,8 @@ impl Cluster {
     }
 
     fn perform(&mut self, id: ReplicaId, output: MemberOutput<u64, u64>) {
-        let (now, member) = (at(self.now), self.members.get_mut(&id).unwrap());
+        let now = at(self.now);
+        let member = self.members.get_mut(&id).unwrap();
         match output {
             MemberOutput::ToPeer(message) => self.network.push_back((id, message)),
             MemberOutput::Persist(_) if self.hung.contains(&id) => {}
@@ -510,7 +514,8 @@ fn state_hashes_detect_divergence() {
     let first = cluster.last_hash(A);
     assert!(first.is_some() && first == cluster.last_hash(B) && first == cluster.last_hash(C));
     // The state of B has diverged: its time is an hour ahead.
-    let (index, term) = (LogIndex(2), Term(1));
+    let index = LogIndex(2);
+    let term = Term(1);
     let ahead = CommandBatch {
         term,
         at: LogTime(3_600_000_000),

@@ -341,9 +341,9 @@ impl<T, L> Member<T, L> {
         self.leadership =
             is_leader.then(|| Leadership::new(role_state.term, first_index, self.lost_after));
         if let Some(leadership) = &mut self.leadership {
-            self.queue
-                .commands()
-                .for_each(|command| leadership.track_proposal(command));
+            for command in self.queue.commands() {
+                leadership.track_proposal(command);
+            }
         }
         self.is_full = false;
         self.pending_reads.drop_quorum_rounds();
@@ -374,7 +374,8 @@ impl<T, L> Member<T, L> {
         if !self.snapshots.start_if_due() {
             return false;
         }
-        let (index, term) = (self.last_applied.index, self.last_applied.term);
+        let index = self.last_applied.index;
+        let term = self.last_applied.term;
         let meta = SnapshotMeta {
             index,
             term,

@@ -136,7 +136,8 @@ impl RecoveredLog {
         let refuse = |reason: String| Err(InconsistentLog { reason });
         for pair in self.entries.windows(2) {
             if pair[1].index.0 != pair[0].index.0 + 1 || pair[1].term < pair[0].term {
-                let (index, previous) = (pair[1].index, pair[0].index);
+                let index = pair[1].index;
+                let previous = pair[0].index;
                 return refuse(format!("entry {index} follows entry {previous}"));
             }
         }
@@ -154,7 +155,8 @@ impl RecoveredLog {
         }
         let at_base = self.entries.iter().find(|entry| entry.index == base.index);
         if let Some(entry) = at_base.filter(|entry| entry.term > base.term) {
-            let (term, index) = (entry.term, entry.index);
+            let term = entry.term;
+            let index = entry.index;
             return refuse(format!(
                 "entry {index} has term {term}, but the snapshot has term {}",
                 base.term

@@ -74,7 +74,8 @@ impl Membership {
             ids.sort_unstable();
             ids
         };
-        let (voters, learners) = (sorted(&state.voters), sorted(&state.learners));
+        let voters = sorted(&state.voters);
+        let learners = sorted(&state.learners);
         (!is_joint).then_some(Membership { voters, learners })
     }
 }

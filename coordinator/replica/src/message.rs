@@ -54,7 +54,8 @@ pub(crate) fn snapshot_meta(message: &Message) -> Option<SnapshotMeta> {
     }
     let metadata = message.get_snapshot().get_metadata();
     let membership = Membership::from_raft(metadata.get_conf_state())?;
-    let (index, term) = (LogIndex(metadata.index), Term(metadata.term));
+    let index = LogIndex(metadata.index);
+    let term = Term(metadata.term);
     let is_valid = metadata.index > 0 && metadata.term > 0 && !membership.voters.is_empty();
     is_valid.then_some(SnapshotMeta {
         index,
@@ -116,12 +117,14 @@ fn validate(from: ReplicaId, to: ReplicaId, message: &Message) -> Option<&'stati
 }
 
 fn validate_entries(message: &Message) -> Option<&'static str> {
-    let (mut index, mut term) = (message.index, message.log_term);
+    let mut index = message.index;
+    let mut term = message.log_term;
     for entry in message.get_entries() {
         if entry.index != index + 1 || entry.term < term.max(1) || entry.term > message.term {
             return Some("entries out of order");
         }
-        (index, term) = (entry.index, entry.term);
+        index = entry.index;
+        term = entry.term;
         if !is_supported_entry(entry) {
             return Some("unsupported entry type");
         }
@@ -152,11 +155,15 @@ mod tests {
     fn append(indexes: &[(u64, u64)]) -> Message {
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgAppend);
-        (message.from, message.to, message.term, message.index) = (2, 1, 3, 10);
+        message.from = 2;
+        message.to = 1;
+        message.term = 3;
+        message.index = 10;
         message.log_term = 2;
         let entry = |(index, term): &(u64, u64)| {
             let mut entry = Entry::default();
-            (entry.index, entry.term) = (*index, *term);
+            entry.index = *index;
+            entry.term = *term;
             entry
         };
         message.set_entries(indexes.iter().map(entry).collect::<Vec<_>>().into());

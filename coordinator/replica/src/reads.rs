@@ -180,7 +180,8 @@ mod tests {
 
     #[test]
     fn each_read_has_a_context_that_is_unique_across_restarts() {
-        let (mut previous, mut current) = (ReadTracker::new(1, 7), ReadTracker::new(1, 8));
+        let mut previous = ReadTracker::new(1, 7);
+        let mut current = ReadTracker::new(1, 8);
         let (_, old) = register(&mut previous);
         let (_, first) = register(&mut current);
         let (_, second) = register(&mut current);

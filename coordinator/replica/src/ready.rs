@@ -142,7 +142,8 @@ impl Replica {
     }
 
     fn commit(&mut self, entry: Entry) -> CommittedEntry {
-        let (index, term) = (LogIndex(entry.index), Term(entry.term));
+        let index = LogIndex(entry.index);
+        let term = Term(entry.term);
         let body = match entry.get_entry_type() {
             EntryType::EntryNormal if entry.data.is_empty() => EntryBody::Empty,
             EntryType::EntryNormal => EntryBody::Data(entry.data),
@@ -210,7 +211,8 @@ fn log_entry(entry: &Entry) -> LogEntry {
         EntryType::EntryNormal => EntryKind::Data,
         EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => EntryKind::MembershipChange,
     };
-    let (index, term) = (LogIndex(entry.index), Term(entry.term));
+    let index = LogIndex(entry.index);
+    let term = Term(entry.term);
     LogEntry {
         index,
         term,

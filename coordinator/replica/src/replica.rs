@@ -338,7 +338,8 @@ impl Replica {
     }
 
     fn validate_change(&self, change: MembershipChange) -> Result<(), MembershipChangeError> {
-        let (raft, members) = (&self.node.raft, self.membership());
+        let raft = &self.node.raft;
+        let members = self.membership();
         if raft.has_pending_conf() {
             return Err(MembershipChangeError::Pending);
         }
@@ -387,7 +388,8 @@ impl Replica {
         let last = self.node.raft.raft_log.last_index();
         let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
         if is_heartbeat && message.term >= self.node.raft.term && message.commit > last {
-            let (id, acknowledged) = (self.id, LogIndex(message.commit));
+            let id = self.id;
+            let acknowledged = LogIndex(message.commit);
             return Err(ReceiveError::LostData {
                 id,
                 last: LogIndex(last),

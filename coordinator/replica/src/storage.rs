@@ -57,7 +57,8 @@ impl LogTail {
     /// Appends entries of a `Ready`, which replace the log from the first one's index on.
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
-        let (start, end) = (self.base.0, self.last());
+        let start = self.base.0;
+        let end = self.last();
         assert!(
             start < first.index && first.index <= end + 1,
             "entry {} does not fit a log that holds ({start}, {end}]",
@@ -189,7 +190,8 @@ impl Storage for LogTail {
         }
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (meta.index.0, meta.term.0);
+        metadata.index = meta.index.0;
+        metadata.term = meta.term.0;
         metadata.set_conf_state(meta.membership.to_raft());
         Ok(snapshot)
     }
@@ -323,7 +325,8 @@ mod tests {
     #[test]
     fn an_inconsistent_log_is_refused() {
         let reconciled = |base, entries: Vec<LogEntry>, term, commit| {
-            let (term, commit) = (Term(term), LogIndex(commit));
+            let term = Term(term);
+            let commit = LogIndex(commit);
             let hard_state = HardState {
                 term,
                 vote: None,
@@ -353,10 +356,9 @@ mod tests {
         hole.remove(4);
         assert!(reconciled(20, hole, 3, 25).is_err(), "a hole");
         let mut later = entries(15, 30);
-        later
-            .iter_mut()
-            .skip(5)
-            .for_each(|entry| entry.term = Term(3));
+        for entry in later.iter_mut().skip(5) {
+            entry.term = Term(3);
+        }
         assert!(
             reconciled(20, later, 3, 25).is_err(),
             "a later entry where the snapshot ends"
@@ -371,7 +373,9 @@ mod tests {
             (Term(4), None)
         );
         let mut superseded = entries(15, 30);
-        superseded.iter_mut().for_each(|entry| entry.term = Term(1));
+        for entry in superseded.iter_mut() {
+            entry.term = Term(1);
+        }
         let superseded = reconciled(20, superseded, 2, 14).unwrap();
         assert_eq!(
             (superseded.entries.len(), superseded.last_index()),

@@ -235,7 +235,9 @@ fn one_of_three_cannot_lead_propose_or_read_alone() {
 fn a_vote_is_sent_only_when_it_is_durable() {
     let mut replica = bootstrapped(THREE_VOTERS);
     let request = |message: &mut Message| {
-        (message.term, message.index, message.log_term) = (2, 1, 1);
+        message.term = 2;
+        message.index = 1;
+        message.log_term = 1;
     };
     let bytes = peer_message(MessageType::MsgRequestVote, 2, request);
     replica.receive(ReplicaId(2), &bytes).unwrap();
@@ -369,9 +371,11 @@ fn members_change_one_step_at_a_time_and_a_leader_is_not_removed() {
     };
     // However short the log: this member may not even be reachable.
     check_behind(&mut replica);
-    let (term, last) = (replica.role_state().term, replica.status().last);
+    let term = replica.role_state().term;
+    let last = replica.status().last;
     let bytes = peer_message(MessageType::MsgAppendResponse, 2, |message| {
-        (message.term, message.index) = (term.0, last.0);
+        message.term = term.0;
+        message.index = last.0;
     });
     replica.receive(ReplicaId(2), &bytes).unwrap();
     for _ in 0..1_500 {
@@ -427,7 +431,9 @@ fn an_only_voter_does_not_lead_before_all_of_its_log_is_durable() {
         };
         entry.set_entry_type(kind);
         peer_message(MessageType::MsgAppend, 2, |message| {
-            (message.term, message.index, message.commit) = (2, index - 1, index - 1);
+            message.term = 2;
+            message.index = index - 1;
+            message.commit = index - 1;
             message.log_term = if index == 2 { 1 } else { 2 };
             message.entries = vec![entry].into();
         })

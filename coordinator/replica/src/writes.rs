@@ -185,7 +185,8 @@ mod tests {
     use crate::durable::EntryKind;
 
     fn entry(index: u64, term: u64) -> LogEntry {
-        let (index, term) = (LogIndex(index), Term(term));
+        let index = LogIndex(index);
+        let term = Term(term);
         LogEntry {
             index,
             term,

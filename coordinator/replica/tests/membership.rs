@@ -118,7 +118,8 @@ impl Cluster {
                     !self.partitioned.contains(&id) && !self.partitioned.contains(&message.to);
                 let is_delivered = is_connected && self.replicas.contains_key(&message.to);
                 if is_delivered {
-                    let (to, bytes) = (self.replica(message.to), &message.bytes);
+                    let to = self.replica(message.to);
+                    let bytes = &message.bytes;
                     let received = match &message.snapshot {
                         Some(meta) => to.receive_snapshot(id, bytes, meta),
                         None => to.receive(id, bytes),

@@ -157,7 +157,8 @@ pub fn encode(
 }
 
 fn manifest(record: RunRecord, pipeline: &str, segments: Vec<SegmentInfo>) -> ArchiveManifest {
-    let (pipeline, binary_version) = (pipeline.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
+    let pipeline = pipeline.to_owned();
+    let binary_version = env!("CARGO_PKG_VERSION").to_owned();
     ArchiveManifest {
         record,
         pipeline,
@@ -203,8 +204,10 @@ fn write_segments(
     entries: impl Iterator<Item = Result<RunLogEntry, Error>>,
     put: &mut PutFile<'_>,
 ) -> Result<Vec<SegmentInfo>, Error> {
-    let (mut folder, mut folded) = (FrameFolder::default(), Vec::new());
-    let (mut writer, mut names) = (SegmentWriter::default(), Vec::new());
+    let mut folder = FrameFolder::default();
+    let mut folded = Vec::new();
+    let mut writer = SegmentWriter::default();
+    let mut names = Vec::new();
     let mut write_segment = |full: Option<(SegmentInfo, Vec<u8>)>| -> Result<(), Error> {
         let Some((name, bytes)) = full else {
             return Ok(());
@@ -244,7 +247,8 @@ fn link_logs(from: &Path, to: &Path) -> Result<Vec<String>, Error> {
     let entries = fs::read_dir(from).map_err(|error| Error::storage("read", from, &error))?;
     for entry in entries {
         let entry = entry.map_err(|error| Error::storage("read", from, &error))?;
-        let (source, name) = (entry.path(), entry.file_name());
+        let source = entry.path();
+        let name = entry.file_name();
         if !source.is_file() {
             continue;
         }
@@ -315,7 +319,8 @@ impl ArchiveFiles {
 impl Archive {
     /// An in-memory archive of a run as it is now. Retry plans treat unfinished steps as cancelled.
     pub fn draft(history: Arc<dyn RunHistory>, run_log: RunLog) -> Result<Archive, Error> {
-        let (mut folder, mut entries) = (FrameFolder::default(), Vec::new());
+        let mut folder = FrameFolder::default();
+        let mut entries = Vec::new();
         for entry in run_log.entries {
             folder.push(entry?, &mut entries);
         }
@@ -457,7 +462,8 @@ impl Archive {
             record, pipeline, ..
         } = &self.manifest;
         let code = &record.context.code_identities[..];
-        let (graph, entries) = (self.graph()?, Box::new(|| self.entries()));
+        let graph = self.graph()?;
+        let entries = Box::new(|| self.entries());
         let read_log: Box<ReadAttemptLog<'a>> =
             Box::new(move |attempt, visit| read_attempt(logs, attempt, visit));
         Ok(EndedRun {
@@ -484,7 +490,8 @@ impl Archive {
         };
         files.decode(GRAPH_FILE, |bytes| {
             let (_, graph) = envelope::open(EnvelopeKind::Graph, GRAPH_VERSION, bytes)?;
-            let (expected, found) = (self.manifest.record.graph, Graph::hash(graph));
+            let expected = self.manifest.record.graph;
+            let found = Graph::hash(graph);
             if found != expected {
                 return Err(ArchiveDecodeError::DigestMismatch { expected, found });
             }

@@ -52,7 +52,8 @@ impl ArchivedRuns {
 
     fn refuse<T>(&self) -> Result<T, Error> {
         let record = &self.archive.manifest.record;
-        let (run, status) = (&record.run_id, display::run_status_label(record.status));
+        let run = &record.run_id;
+        let status = display::run_status_label(record.status);
         Err(
             Error::new(Code::RunEnded, format!("{run} has ended: {status}"))
                 .with_help(format!("dagmar show {run}")),
@@ -99,9 +100,9 @@ impl RunAccess for ArchivedRuns {
         let (mut steps, omitted_step_count) = select_steps(steps.into_iter(), max_steps);
         if steps.iter().any(|step| step.frame_count > 0) {
             let graph = self.archive.run_log()?.decode_graph()?;
-            steps
-                .iter_mut()
-                .for_each(|step| step.is_map = graph.is_map(&step.name));
+            for step in steps.iter_mut() {
+                step.is_map = graph.is_map(&step.name);
+            }
         }
         let summary = self.archive.summary();
         Ok(RunProgress {
@@ -132,9 +133,8 @@ impl RunAccess for ArchivedRuns {
         detail: WatchDetail,
         after: LogIndex,
     ) -> Result<Receiver<RunChange>, Error> {
-        let (record, reserve) = (&self.archive.manifest.record, |bytes| {
-            self.archive.reserve(bytes)
-        });
+        let record = &self.archive.manifest.record;
+        let reserve = |bytes| self.archive.reserve(bytes);
         let replayed = missed_changes(self.archive.entries(), detail, after, record, &reserve)?;
         let (sender, receiver) = bounded(replayed.len() + 1);
         let end = self.watch(run, detail)?;
@@ -233,7 +233,8 @@ fn has_step(archive: &Archive, path: &str) -> Result<bool, Error> {
 }
 
 fn step_progress(node: &NodeRecord) -> StepProgress {
-    let (first, last) = (node.attempts.first(), node.attempts.last());
+    let first = node.attempts.first();
+    let last = node.attempts.last();
     StepProgress {
         name: node.path.clone(),
         status: node.status,

@@ -172,7 +172,8 @@ mod tests {
 
     /// Two files in one pack, each with its name as its content.
     fn store_tree(store: &BlobStore, names: [&str; 2]) -> StoredTree {
-        let (dir, mut sink) = (TempDir::new().unwrap(), store.writer().unwrap());
+        let dir = TempDir::new().unwrap();
+        let mut sink = store.writer().unwrap();
         let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
         for name in names {
             std::fs::write(dir.path().join(name), name).unwrap();
@@ -188,7 +189,8 @@ mod tests {
     }
 
     fn store_text(store: &BlobStore, text: &str) -> Digest {
-        let (blob, mut sink) = (Digest::of(text.as_bytes()), store.writer().unwrap());
+        let blob = Digest::of(text.as_bytes());
+        let mut sink = store.writer().unwrap();
         sink.put_bytes(blob, text.into()).unwrap();
         sink.commit().unwrap();
         blob

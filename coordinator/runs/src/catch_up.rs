@@ -24,7 +24,9 @@ pub fn missed_changes(
     run: &RunRecord,
     reserve: &dyn Fn(u64) -> Result<(), Error>,
 ) -> Result<Vec<StepChange>, Error> {
-    let (mut changes, mut enclosing_frame, mut bytes) = (Vec::new(), None, 0);
+    let mut changes = Vec::new();
+    let mut enclosing_frame = None;
+    let mut bytes = 0;
     // The first entry of a retry imports all steps that it keeps.
     let after = if run.generation > 0 {
         after.max(run.first_index)
@@ -69,7 +71,8 @@ fn encoded_bytes(change: &StepChange) -> u64 {
 }
 
 fn too_many_changes_error(run: &RunRecord) -> Error {
-    let (id, limit) = (&run.run_id, REPLAY_BYTES_MAX >> 20);
+    let id = &run.run_id;
+    let limit = REPLAY_BYTES_MAX >> 20;
     let message = format!("the missed changes of run {id} exceed the limit of {limit} MiB");
     Error::new(Code::Usage, message).with_help(format!("dagmar wait {id}"))
 }

@@ -21,7 +21,8 @@ const PINNED_STEPS_MAX: usize = 5_000;
 /// Records in the context of a run's next generation which snapshots and commits the earlier ones
 /// had.
 pub fn inherit(next: &mut RunContext, record: &RunRecord) {
-    let (last, snapshot) = (&record.context, next.snapshot());
+    let last = &record.context;
+    let snapshot = next.snapshot();
     // The middle between two generations tolerates the most clock skew of workers.
     let until = WallTime(
         record
@@ -79,10 +80,9 @@ pub fn use_recorded(
             snapshot => snapshot?,
         };
         let mut uses = BlobUses::default();
-        snapshot
-            .files()
-            .filter_map(|(_, file)| BlobUse::of(file))
-            .for_each(|it| uses.insert(it));
+        for it in snapshot.files().filter_map(|(_, file)| BlobUse::of(file)) {
+            uses.insert(it);
+        }
         if !uses
             .unsatisfied(&|digests| blobs::missing(backend, digests))?
             .is_empty()
@@ -109,7 +109,8 @@ pub(crate) fn missing_snapshot_error(run: &RunId) -> Error {
 pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, Error> {
     let recorded = run_log.record.context;
     let last = recorded.snapshot();
-    let (mut pinned, replaced) = (recorded.step_snapshots, recorded.replaced_snapshots);
+    let mut pinned = recorded.step_snapshots;
+    let replaced = recorded.replaced_snapshots;
     let mut default = last;
     if !replaced.is_empty() {
         // The steps of each snapshot, including the last one.
@@ -148,7 +149,8 @@ pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, 
     if pinned.is_empty() && default == last || pinned.len() > PINNED_STEPS_MAX {
         return Ok(false);
     }
-    (next.code_snapshot, next.step_snapshots) = (default, pinned);
+    next.code_snapshot = default;
+    next.step_snapshots = pinned;
     Ok(true)
 }
 

@@ -45,7 +45,8 @@ pub fn check(
         let value = values
             .next()
             .filter(|(_, it)| kind.accepts(it) && values.next().is_none());
-        let (name, kind) = (sanitize(name), kind.as_str());
+        let name = sanitize(name);
+        let kind = kind.as_str();
         let upload = format!("dagmar run FILE -p {name}=PATH    uploads a path, or pins a URL");
         let Some(reference) = value.and_then(|(_, value)| DataRef::from_value(value)) else {
             let message = format!("parameter {name} must refer to a stored {kind}");

@@ -95,7 +95,8 @@ pub(crate) fn plan(
     for step in plan.steps.iter_mut().filter(|step| step.reused_count == 0) {
         if let Some(reason) = skipped.remove(&to_dot_path(&step.path)) {
             step.set_action(StepAction::Skip);
-            (step.rerun_count, step.reasons) = (0, vec![reason]);
+            step.rerun_count = 0;
+            step.reasons = vec![reason];
         }
     }
     if let Some(workers) = backend.workers()? {
@@ -204,7 +205,8 @@ fn skipped_steps(graph: &Graph, false_conditions: &BTreeSet<String>) -> BTreeMap
     }
     let mut skipped = BTreeMap::new();
     while let Some((number, node, reason)) = pending.pop() {
-        let (section, path) = (graph.section(number), graph.path(number, node, &[]));
+        let section = graph.section(number);
+        let path = graph.path(number, node, &[]);
         if skipped.insert(path, reason).is_some() {
             continue;
         }
@@ -244,8 +246,8 @@ fn add_workers(plan: &mut v1::RunPlan, graph: &Graph, mut workers: Vec<v1::Worke
             labels.collect::<Vec<_>>(),
         )
     });
-    let (capacities, tasks): (Vec<_>, BTreeMap<_, _>) =
-        (capacities.collect(), graph.steps().collect());
+    let capacities: Vec<_> = capacities.collect();
+    let tasks: BTreeMap<_, _> = graph.steps().collect();
     for step in &mut plan.steps {
         let Some(task) = tasks.get(&to_dot_path(&step.path)) else {
             continue;

@@ -29,7 +29,8 @@ pub fn why(
         }
         reasons.push(Explanation::new("", message));
     }
-    let (mut item, mut omitted) = (None, 0_u64);
+    let mut item = None;
+    let mut omitted = 0_u64;
     for entry in entries {
         unfold(entry?, &mut |entry| {
             let node = match entry {
@@ -91,10 +92,8 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
         }
     };
     let details = node.attempts.iter().map(|attempt| {
-        let (number, status) = (
-            attempt.number,
-            display::attempt_status_label(attempt.status),
-        );
+        let number = attempt.number;
+        let status = display::attempt_status_label(attempt.status);
         let reason = attempt.reason.map(display::exit_reason).unwrap_or_default();
         let mut detail = format!("attempt {number} on {}: {status}", attempt.worker);
         if !reason.is_empty() {

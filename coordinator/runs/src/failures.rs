@@ -24,8 +24,10 @@ pub fn list(
         0 => PAGE_SIZE_DEFAULT,
         size => size.min(UNFOLDED_FAILURES_MAX),
     };
-    let (graph, index) = (run.graph, StepIndex::of(run.graph));
-    let (mut listed, mut total_size) = (Vec::<(bool, FailedStep)>::new(), 0);
+    let graph = run.graph;
+    let index = StepIndex::of(run.graph);
+    let mut listed = Vec::<(bool, FailedStep)>::new();
+    let mut total_size = 0;
     let mut add = |failure: FailedStep| {
         total_size += failure.count;
         let is_handled = failure.is_handled(graph, &index);

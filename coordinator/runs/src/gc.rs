@@ -118,7 +118,8 @@ pub fn unreferenced(
     }
     // Live runs first, so that one that ends in between is found twice rather than missed.
     let live = backend.live_outlines()?;
-    let (history, candidates) = (backend.history()?, RefCell::new(candidates));
+    let history = backend.history()?;
+    let candidates = RefCell::new(candidates);
     let IndexedHistory { index, unreadable } = history.indexed()?;
     let is_removed =
         |it: &UnreadableArchive| it.run.as_ref().is_some_and(|it| removed.contains(it));
@@ -126,16 +127,17 @@ pub fn unreferenced(
         return Err(unreadable_error(archive.message));
     }
     let mut mark = |used: BlobUse| {
-        used.candidates()
-            .for_each(|blob| _ = candidates.borrow_mut().remove(&blob));
+        for blob in used.candidates() {
+            candidates.borrow_mut().remove(&blob);
+        }
     };
     // One for all runs, which share most of their listings.
     let mut references = References::new(backend, &mut mark);
     references.collect_hash_only();
     let keep = |blobs: HashSet<Digest>| {
-        blobs
-            .iter()
-            .for_each(|blob| _ = candidates.borrow_mut().remove(blob));
+        for blob in blobs.iter() {
+            candidates.borrow_mut().remove(blob);
+        }
     };
     let live = live.into_iter().map(|run| (Ok(run.run_id), true));
     for (run, is_live) in live.chain(index.all_ids().map(|run| (run, false))) {

@@ -78,10 +78,9 @@ pub fn unpinned(mut graph: Graph) -> Graph {
         task.environment
             .env
             .retain(|(name, _)| name != PINNED_IMAGE_VARIABLE);
-        task.environment
-            .python
-            .iter_mut()
-            .for_each(|python| python.pin = None);
+        for python in task.environment.python.iter_mut() {
+            python.pin = None;
+        }
     }
     graph
 }

@@ -43,8 +43,10 @@ pub fn list(
         entries,
     } = run;
     let index = StepIndex::of(graph);
-    let (mut table, mut arguments) = (Table::new(request)?, Arguments::new(graph, record));
-    let (mut frames, mut item) = (None::<FrameCounts>, None::<Item>);
+    let mut table = Table::new(request)?;
+    let mut arguments = Arguments::new(graph, record);
+    let mut frames = None::<FrameCounts>;
+    let mut item = None::<Item>;
     let mut logs_read = 0;
     let mut visit = |entry: RunLogEntry| {
         match entry {
@@ -166,7 +168,8 @@ impl Item {
     }
 
     fn duration(&self) -> Option<Span> {
-        let (start, end) = (self.times.start()?, self.times.end()?);
+        let start = self.times.start()?;
+        let end = self.times.end()?;
         let micros = u64::try_from(end.0.saturating_sub(start.0)).unwrap_or(0);
         self.frame.status.has_ended().then_some(Span(micros))
     }

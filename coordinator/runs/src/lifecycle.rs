@@ -100,7 +100,8 @@ pub fn cancel(
     let Some(foreground) = recovered.and_then(|started| started.foreground) else {
         return backend.with_run(run, |access| access.cancel(run, request, reason));
     };
-    let (changes, interrupts) = (foreground.changes(), foreground.interrupts());
+    let changes = foreground.changes();
+    let interrupts = foreground.interrupts();
     loop {
         crossbeam_channel::select! {
             recv(changes) -> change => match change {

@@ -108,7 +108,8 @@ pub fn stream_stored(
     let (fragments, receiver) = bounded(FRAGMENTS_MAX);
     let failures = fragments.clone();
     let send_all = move || {
-        let (mut first_error, mut has_reader) = (None, true);
+        let mut first_error = None;
+        let mut has_reader = true;
         for entry in entries {
             if !has_reader {
                 return Ok(());
@@ -183,7 +184,8 @@ pub fn send_attempt(
     let Some(location) = attempt.log else {
         return Ok(true);
     };
-    let (mut is_connected, mut omitted) = (true, 0);
+    let mut is_connected = true;
+    let mut omitted = 0;
     logs.read(&location, &mut |text| {
         if text.stream == LogStream::Metrics {
             is_connected = !query.include_metrics || send(fragment(path, attempt, text.to_vec()));
@@ -222,7 +224,8 @@ pub fn fragment(path: &Arc<str>, attempt: &AttemptRecord, text: LogText<Vec<u8>>
         omitted_bytes,
         bytes,
     } = text;
-    let (path, attempt) = (path.clone(), attempt.number);
+    let path = path.clone();
+    let attempt = attempt.number;
     LogFragment {
         path,
         attempt,

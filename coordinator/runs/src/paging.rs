@@ -19,7 +19,8 @@ pub fn page(
     query: &ListRunsQuery,
     has_parameters: impl Fn(&RunSummary) -> bool,
 ) -> Result<RunPage, Error> {
-    let (before, limit) = (parse_token(&query.page_token)?, query.limit.max(1));
+    let before = parse_token(&query.page_token)?;
+    let limit = query.limit.max(1);
     // One more than fits, to know whether another page follows.
     let mut ended = index.scan(query, before.as_ref(), limit.saturating_add(1))?;
     // A run is in both while it is retried, and for a moment after it is archived.
@@ -81,7 +82,8 @@ mod tests {
     }
 
     fn pages(live: &[RunSummary], index: &RunIndex, query: &ListRunsQuery) -> Vec<Vec<i64>> {
-        let (mut query, mut pages) = (query.clone(), Vec::new());
+        let mut query = query.clone();
+        let mut pages = Vec::new();
         loop {
             let page = page(live.to_vec(), index, &query, |_| true).unwrap();
             pages.push(page.runs.iter().map(|run| run.submitted_at.0).collect());

@@ -48,7 +48,8 @@ pub(crate) fn remove(
         return Ok(response);
     }
 
-    let (history, mut footprint) = (backend.history()?, RunFootprint::default());
+    let history = backend.history()?;
+    let mut footprint = RunFootprint::default();
     for run in &runs {
         match add_footprint(backend, &*history, run, &mut footprint) {
             // Otherwise a damaged run could never be removed.
@@ -102,7 +103,8 @@ fn delete_blobs_of(
     deleted: &mut Vec<Digest>,
 ) -> Result<usize, Error> {
     for _ in 0..SCANS_MAX {
-        let (now, mut submissions) = (clock::wall(), 0);
+        let now = clock::wall();
+        let mut submissions = 0;
         backend.block_submissions(&mut |count| {
             submissions = count;
             Ok(())
@@ -211,7 +213,9 @@ fn count_fitting(
     runs: &[Candidate],
     limit: u64,
 ) -> Result<usize, Error> {
-    let (history, mut counted, mut bytes) = (backend.history()?, HashSet::new(), 0);
+    let history = backend.history()?;
+    let mut counted = HashSet::new();
+    let mut bytes = 0;
     for (index, run) in runs.iter().map(|run| &run.key.1).enumerate() {
         if !backend.await_archive(run)? {
             continue;

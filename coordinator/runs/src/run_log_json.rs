@@ -45,7 +45,8 @@ pub(crate) fn stream(
         (!path.is_empty()).then_some(path),
         (attempt > 0).then_some(attempt),
     );
-    let (run_log, runs) = (runs.run_log(&run)?, runs.clone());
+    let run_log = runs.run_log(&run)?;
+    let runs = runs.clone();
     let (sender, receiver) = bounded(CHUNKS_MAX);
     spawn_thread("run-log-json", move || {
         let mut out = Chunker {

@@ -175,9 +175,9 @@ impl<B: RunBackend> RunAccess for Runs<B> {
 
     fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error> {
         let mut explanations = self.0.with_run(run, |access| access.explain(run, path))?;
-        explanations
-            .iter_mut()
-            .for_each(|it| catalog::shown_files::resolve(&self.0, it));
+        for it in explanations.iter_mut() {
+            catalog::shown_files::resolve(&self.0, it);
+        }
         Ok(explanations)
     }
 

@@ -85,7 +85,8 @@ pub fn node(path: &str, status: NodeStatus) -> NodeRecord {
 
 /// A map of one item.
 pub fn entries() -> Vec<RunLogEntry> {
-    let (path, label) = ("square.0".into(), "1".into());
+    let path = "square.0".into();
+    let label = "1".into();
     vec![
         RunLogEntry::Node(NodeRecord {
             frame_count: 1,

@@ -55,10 +55,8 @@ pub(crate) fn plan(
         .archive_if_ended(source)?
         .ok_or_else(|| not_ended_error(source))?;
     crate::check_not_reproduction(&archive.manifest.record)?;
-    let (recorded, graph) = (
-        archive.run_log()?.decode_graph()?,
-        submission.decode_graph()?,
-    );
+    let recorded = archive.run_log()?.decode_graph()?;
+    let graph = submission.decode_graph()?;
     let (changes, findings) = changes::find(
         backend,
         &archive,

@@ -45,7 +45,9 @@ impl AuditArchiver {
             .unwrap_or(SWEEP_INTERVAL)
             .min(SWEEP_INTERVAL)
             .as_std();
-        let (mut open, mut next_sweep, mut was_healthy) = (None, Instant::now(), true);
+        let mut open = None;
+        let mut next_sweep = Instant::now();
+        let mut was_healthy = true;
         loop {
             std::thread::sleep(INTERVAL);
             if self
@@ -57,7 +59,8 @@ impl AuditArchiver {
             }
             let mut result = self.store_backlog(&mut open);
             if next_sweep <= Instant::now() {
-                (open, next_sweep) = (None, Instant::now() + sweep_interval);
+                open = None;
+                next_sweep = Instant::now() + sweep_interval;
                 result = result.and(self.expire());
             }
             if let (Err(error), true) = (&result, was_healthy) {

@@ -65,7 +65,8 @@ mod tests {
     use super::*;
 
     fn refusal(caller: &str, host: u32) -> AuditRecord {
-        let (caller, address) = (caller.to_owned(), format!("2001:db8::{host:x}"));
+        let caller = caller.to_owned();
+        let address = format!("2001:db8::{host:x}");
         AuditRecord {
             caller,
             address,

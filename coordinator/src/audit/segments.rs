@@ -43,7 +43,8 @@ impl AuditSegmentName {
     fn parse(file_name: &str) -> Option<Self> {
         let mut parts = file_name.splitn(3, '-');
         let mut time = || parts.next()?.parse().ok().map(WallTime);
-        let (last, first) = (time()?, time()?);
+        let last = time()?;
+        let first = time()?;
         Some(AuditSegmentName {
             last,
             first,
@@ -98,13 +99,10 @@ pub struct AuditSegments(pub SharedStore);
 impl AuditSegments {
     /// Returns when the segment is durable.
     pub async fn put(&self, records: &[AuditRecord]) -> Result<AuditSegmentName, Error> {
-        let (bytes, times) = (encode(records), || {
-            records.iter().map(|record| record.key.time)
-        });
-        let (last, first) = (
-            times().max().unwrap_or_default(),
-            times().min().unwrap_or_default(),
-        );
+        let bytes = encode(records);
+        let times = || records.iter().map(|record| record.key.time);
+        let last = times().max().unwrap_or_default();
+        let first = times().min().unwrap_or_default();
         let name = AuditSegmentName {
             last,
             first,
@@ -161,9 +159,9 @@ impl AuditSegments {
     ) -> Result<AuditPage, Error> {
         'attempts: for _ in 0..READ_ATTEMPTS_MAX {
             let mut page = AuditPage::default();
-            backlog
-                .iter()
-                .for_each(|record| query.offer(record, &mut page));
+            for record in backlog.iter() {
+                query.offer(record, &mut page);
+            }
             let mut names = self.list_since(query.range.start.time).await?;
             names.retain(|name| name.first <= query.range.end.time);
             while let Some(name) = names.pop_if(|name| !query.is_complete(&page, name.last)) {
@@ -238,7 +236,8 @@ mod tests {
 
     /// With record 8 in the backlog.
     async fn search(store: &AuditSegments, times: Range<i64>, limit: usize) -> (Vec<i64>, usize) {
-        let (range, filter) = (key(times.start)..key(times.end), |_: &AuditRecord| true);
+        let range = key(times.start)..key(times.end);
+        let filter = |_: &AuditRecord| true;
         let query = AuditQuery {
             range,
             filter,
@@ -261,7 +260,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_segment_expires_with_its_newest_record() {
-        let (old, new) = (store_with(&[&[1, 2], &[3, 5]]).await, store_with(&[]).await);
+        let old = store_with(&[&[1, 2], &[3, 5]]).await;
+        let new = store_with(&[]).await;
         new.take_over(&old).await.unwrap();
         new.expire(WallTime(5)).await.unwrap();
         assert_eq!(search(&new, 0..8, 99).await.0, [3, 5]);

@@ -104,7 +104,8 @@ async fn auth_middleware(
 
 /// Answers every request that is not admitted. Its extensions have what is known about the caller.
 async fn refuse(audit: &Outbox, request: Request, error: Error) -> Response {
-    let (response, is_grpc) = (error_response(&request, &error), is_grpc(&request));
+    let response = error_response(&request, &error);
+    let is_grpc = is_grpc(&request);
     let (head, body) = request.into_parts();
     // Some clients treat a response as broken if it arrives before their request ends.
     let body = timeout(DRAIN_TIMEOUT, to_bytes(body, ANONYMOUS_REQUEST_BYTES_MAX)).await;
@@ -349,7 +350,8 @@ impl Authorizer {
     /// The watchdog checks the credentials of this call, not those of its connection: one
     /// connection may carry several tokens, or the forwarded calls of many members.
     fn watchdog(&self, request: &Request, attempt: Attempt) -> Watchdog {
-        let (members, may_idle) = (self.members.clone(), attempt.rule.may_idle);
+        let members = self.members.clone();
+        let may_idle = attempt.rule.may_idle;
         let check_access = move || attempt.check(&members.view()).map(drop);
         let connection = request.extensions().get::<ConnectionInfo>();
         Watchdog {

@@ -68,8 +68,10 @@ impl Identity {
 
     /// A caller without a row, which has its role in the default scope.
     pub fn unlisted(name: &str, role: Role, credential: Credential) -> Identity {
-        let (name, grants) = (name.to_owned(), Grants::new(role, &role.default_scope()));
-        let (role_everywhere, bounds) = (grants.cluster, WorkerBounds::default());
+        let name = name.to_owned();
+        let grants = Grants::new(role, &role.default_scope());
+        let role_everywhere = grants.cluster;
+        let bounds = WorkerBounds::default();
         Identity {
             name,
             id: None,

@@ -49,7 +49,8 @@ impl Members {
         is_leader: Box<dyn Fn() -> bool + Send + Sync>,
         runtime: &tokio::runtime::Handle,
     ) -> Arc<Members> {
-        let (current_at, catch_up_wanted) = (watch::Sender::new(None), Notify::new());
+        let current_at = watch::Sender::new(None);
+        let catch_up_wanted = Notify::new();
         let members = Arc::new(Members {
             authority,
             driver,
@@ -73,7 +74,8 @@ impl Members {
 
     /// Waits until the view has every change that has been acknowledged.
     pub async fn catch_up(&self) -> Result<(), Error> {
-        let (asked_at, mut current_at) = (Some(Instant::now()), self.current_at.subscribe());
+        let asked_at = Some(Instant::now());
+        let mut current_at = self.current_at.subscribe();
         self.catch_up_wanted.notify_one();
         let waited = timeout(LEADER_TIMEOUT, current_at.wait_for(|at| *at >= asked_at)).await;
         waited.map(drop).map_err(|_| {
@@ -85,7 +87,8 @@ impl Members {
     /// One linearizable read at a time serves all who wait, so refused calls cannot flood the leader.
     async fn serve_catch_ups(self: Arc<Self>) {
         loop {
-            let (started_at, (sender, done)) = (Instant::now(), oneshot::channel());
+            let started_at = Instant::now();
+            let (sender, done) = oneshot::channel();
             let read: StateRead = Box::new(move |_, _| sender.send(()).unwrap_or_default());
             if self
                 .driver
@@ -139,7 +142,8 @@ impl Members {
         let role = grants.highest_role().filter(|role| !role.is_for_machines());
         let role =
             role.ok_or_else(|| Error::new(Code::Forbidden, format!("{name} has no role")))?;
-        let (new_id, token) = (MemberId(random_id()?), new_token(lifetime)?);
+        let new_id = MemberId(random_id()?);
+        let token = new_token(lifetime)?;
         AuditScope::identify(name);
         AuditScope::add_detail("issuer", &subject.issuer);
         AuditScope::add_detail("token_id", token.id);
@@ -241,7 +245,8 @@ impl Members {
             && (self.is_leader)()
             && let Ok(new_id) = random_id().map(MemberId)
         {
-            let (name, role) = (identity.name.clone(), identity.role);
+            let name = identity.name.clone();
+            let role = identity.role;
             let command = Command::Member(Box::new(MemberChange::RegisterExternal {
                 new_id,
                 name,

@@ -132,10 +132,8 @@ pub(crate) fn permits(rule: &MethodRule, member: &Identity, namespace: &Namespac
 }
 
 fn missing_role_error(rule: &MethodRule, member: &Identity, namespace: &Namespace) -> Error {
-    let (name, method) = (
-        &member.name,
-        rule.path.rsplit('/').next().unwrap_or_default(),
-    );
+    let name = &member.name;
+    let method = rule.path.rsplit('/').next().unwrap_or_default();
     let Some(role) = rule.role else {
         let callers = if rule.workers {
             "workers"

@@ -56,7 +56,8 @@ pub fn acceptor(
         .allow_unauthenticated()
         .build()
         .map_err(|error| to_error(&error))?;
-    let (current, resolver_provider) = (Mutex::new(None), provider.clone());
+    let current = Mutex::new(None);
+    let resolver_provider = provider.clone();
     let own = OwnCertificate {
         authority,
         external_path,

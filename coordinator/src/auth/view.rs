@@ -39,7 +39,8 @@ impl PublishedAccess {
 
     /// The driver calls this after each entry, before it sends the entry's replies.
     pub fn update(&self, state: &State) {
-        let (current, names) = (self.get(), || state.namespaces().names());
+        let current = self.get();
+        let names = || state.namespaces().names();
         if !Arc::ptr_eq(&current.members, state.members()) || !names().eq(&current.namespaces) {
             self.set(AccessView {
                 members: state.members().clone(),

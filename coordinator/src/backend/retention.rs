@@ -142,7 +142,8 @@ impl Retention for ClusterBackend {
         deleted: &[Digest],
     ) -> Result<(), Error> {
         let since = clock::minus_max_skew(footprint.period.unwrap_or_default().0);
-        let (attempts, blobs) = (footprint.attempts, deleted.iter().copied().collect());
+        let attempts = footprint.attempts;
+        let blobs = deleted.iter().copied().collect();
         self.blobs.remove_shared_checkpoints(runs)?;
         // From here on, the leader and the other coordinators finish the removal if this one dies.
         self.history.remove(
@@ -165,7 +166,8 @@ impl Retention for ClusterBackend {
             return Ok(());
         }
         self.blobs.prune_cache()?;
-        let (attempts, blobs) = (BTreeSet::new(), deleted.iter().copied().collect());
+        let attempts = BTreeSet::new();
+        let blobs = deleted.iter().copied().collect();
         self.output.tombstones.add(&Tombstone {
             namespace: self.live.namespace.clone(),
             attempts,

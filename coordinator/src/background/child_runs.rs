@@ -56,7 +56,8 @@ impl ChildRuns {
         let queue = match &mut self.queue {
             Some(queue) => queue,
             empty => {
-                let ((sender, steps), launcher) = (unbounded(), self.launcher.clone());
+                let (sender, steps) = unbounded();
+                let launcher = self.launcher.clone();
                 let work = move || launcher.serve(&steps).unwrap_or_default();
                 std::thread::Builder::new()
                     .name("child runs".to_owned())

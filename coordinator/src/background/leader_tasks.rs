@@ -73,9 +73,9 @@ impl TaskQueue for TaskThreads {
     fn enqueue(&mut self, _: &Namespace, task: LeaderTask) -> io::Result<()> {
         match task {
             LeaderTask::Archive(run) => {
-                self.archiver
-                    .iter()
-                    .for_each(|archiver| archiver.archive(run));
+                for archiver in self.archiver.iter() {
+                    archiver.archive(run);
+                }
                 Ok(())
             }
             LeaderTask::Decide(request) if matches!(request.kind, DecisionKind::Child(_)) => {

@@ -136,7 +136,8 @@ impl Poller {
                 .len()
                 .min(THREADS_PER_BUCKET_MAX - queue.threads)
             {
-                let (poller, bucket) = (self.clone(), bucket.clone());
+                let poller = self.clone();
+                let bucket = bucket.clone();
                 spawn_thread("object-listing", move || poller.drain(&bucket))?;
                 queue.threads += 1;
             }
@@ -169,7 +170,8 @@ impl Poller {
             if let (Some(error), None) = (&error, &status.error) {
                 tracing::warn!(pipeline = &*name, "cannot poll for new objects: {error}");
             }
-            (status.is_pending, status.error) = (false, error);
+            status.is_pending = false;
+            status.error = error;
         }
     }
 
@@ -189,7 +191,8 @@ impl Poller {
         else {
             return Ok(());
         };
-        let (prefix, now) = (WatchedPrefix::parse(pattern.directory())?, clock::wall());
+        let prefix = WatchedPrefix::parse(pattern.directory())?;
+        let now = clock::wall();
         let objects = prefix.list(&self.allowed, |object| {
             let is_settled = prefix
                 .settle_time()
@@ -230,7 +233,8 @@ impl Polls {
                 .last_poll
                 .is_none_or(|at| now - at >= poll_interval.as_std());
             if is_due && !status.is_pending {
-                (status.last_poll, status.is_pending) = (Some(now), true);
+                status.last_poll = Some(now);
+                status.is_pending = true;
                 let queue = self.buckets.entry(bucket_of(&status.url)).or_default();
                 queue.waiting.push_back((name.clone(), status.url.clone()));
             }
@@ -259,10 +263,12 @@ mod tests {
 
     #[test]
     fn a_pipeline_is_queued_at_its_interval_and_never_twice() {
-        let (mut polls, start) = (Polls::default(), Instant::now());
+        let mut polls = Polls::default();
+        let start = Instant::now();
         let queued_at = |polls: &mut Polls, seconds| {
             let trigger = |name: &str| {
-                let (url, poll_interval) = (format!("s3://{name}/in/"), Span::from_secs(60));
+                let url = format!("s3://{name}/in/");
+                let poll_interval = Span::from_secs(60);
                 (Arc::from(name), ObjectTrigger { url, poll_interval })
             };
             let now = start + Duration::from_secs(seconds);

@@ -59,7 +59,8 @@ impl SweepSchedule {
     }
 
     fn advance(&mut self) {
-        (self.sweeps, self.last_sweep) = (self.sweeps.wrapping_add(1), Some(Instant::now()));
+        self.sweeps = self.sweeps.wrapping_add(1);
+        self.last_sweep = Some(Instant::now());
     }
 }
 
@@ -84,7 +85,8 @@ fn serve(
         for (namespace, services) in registry.opened() {
             let _span = (!namespace.is_default())
                 .then(|| tracing::warn_span!("sweep", %namespace).entered());
-            let (backend, schedule) = (&services.backend, schedules.entry(namespace).or_default());
+            let backend = &services.backend;
+            let schedule = schedules.entry(namespace).or_default();
             if let Err(error) = isolated(|| backend.apply_removals()) {
                 tracing::warn!(
                     "cannot delete runs that were removed elsewhere; will retry: {error}"

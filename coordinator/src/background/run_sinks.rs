@@ -39,7 +39,8 @@ impl RunSinks {
                 "no artifact store is configured",
             ))
         });
-        let (destinations, queues) = (Arc::new(destinations), DeliveryQueues::default());
+        let destinations = Arc::new(destinations);
+        let queues = DeliveryQueues::default();
         let alerts = AlertMode::Cluster { ui_url: None };
         RunSinks {
             destinations,
@@ -97,8 +98,9 @@ impl RunSinks {
             .into_iter()
             .filter(|kind| *kind != SinkKind::Notifier);
         for destination in kinds.filter_map(|kind| self.select(kind, run, &record.context)) {
-            let (history, id, locate_blob) =
-                (history.clone(), run.clone(), self.locate_blob.clone());
+            let history = history.clone();
+            let id = run.clone();
+            let locate_blob = self.locate_blob.clone();
             let logs = self.logs.clone();
             self.enqueue(Some(run), destination, move |sink| {
                 match Archive::newest(&history, &id)? {

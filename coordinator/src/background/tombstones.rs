@@ -118,12 +118,12 @@ impl Tombstone {
     pub fn encode(&self) -> String {
         let mut text = format!("namespace {}\nsince {}\n", self.namespace, self.since.0);
         // Writing to a string cannot fail.
-        self.attempts
-            .iter()
-            .for_each(|fence| _ = writeln!(text, "attempt {fence}"));
-        self.blobs
-            .iter()
-            .for_each(|blob| _ = writeln!(text, "blob {blob}"));
+        for fence in self.attempts.iter() {
+            writeln!(text, "attempt {fence}");
+        }
+        for blob in self.blobs.iter() {
+            writeln!(text, "blob {blob}");
+        }
         text
     }
 

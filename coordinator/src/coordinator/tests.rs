@@ -305,7 +305,8 @@ fn small_segments_are_merged_under_an_open_archive() {
 
 #[test]
 fn ids_stay_unique_in_a_new_log_with_a_rebuilt_index() {
-    let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let old = tempfile::tempdir().unwrap();
+    let new = tempfile::tempdir().unwrap();
     let cluster = TestCoordinator::open(old.path());
     let backup = write_backup(cluster.coordinator.handle(), old.path())
         .unwrap()
@@ -454,10 +455,8 @@ fn an_empty_mount_point_is_not_taken_for_the_store() {
     assert_eq!(cluster.submit("before"), Err(Code::RunIdTaken));
     cluster.submit("during").unwrap();
     cluster.history.backlog().flush();
-    let (blobs, blob) = (
-        BlobStore::open(&data_dir.path().join("own")).unwrap(),
-        Digest::of(b"x"),
-    );
+    let blobs = BlobStore::open(&data_dir.path().join("own")).unwrap();
+    let blob = Digest::of(b"x");
     let mut writer = blobs.writer().unwrap();
     writer.append(blob, b"x", true).unwrap();
     writer.commit().unwrap();
@@ -469,7 +468,7 @@ fn an_empty_mount_point_is_not_taken_for_the_store() {
     });
     assert!(writes.iter().all(|it| {
         it.as_ref()
-            .is_err_and(|it| it.message.ends_with("not mounted"))
+            .is_err_and(|error| error.message.ends_with("not mounted"))
     }));
 
     // This fails if anything was written into the mount point.
@@ -490,7 +489,8 @@ fn waiting() -> Graph {
 fn expired_runs_are_removed_unless_they_are_retried_and_later_free_their_ids() {
     let data_dir = tempfile::tempdir().unwrap();
     let cluster = TestCoordinator::open(data_dir.path());
-    let (backend, retried) = (&cluster.service.0, cluster.submit("retried").unwrap());
+    let backend = &cluster.service.0;
+    let retried = cluster.submit("retried").unwrap();
     cluster.submit("old").unwrap();
     cluster.wait_until_archived();
     let horizon = clock::wall();
@@ -527,7 +527,9 @@ fn old_copies_of_output_are_removed_unless_a_live_run_may_need_them() {
     let data_dir = tempfile::tempdir().unwrap();
     let cluster = TestCoordinator::open(data_dir.path());
     cluster.submit_graph("live", waiting()).unwrap();
-    let (worker, now, day) = (WorkerId(7), clock::wall(), Span::from_secs(86_400));
+    let worker = WorkerId(7);
+    let now = clock::wall();
+    let day = Span::from_secs(86_400);
     let directory = data_dir
         .path()
         .join(format!("output/{:016x}", worker.short().0));

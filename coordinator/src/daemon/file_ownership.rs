@@ -69,7 +69,8 @@ impl DataOwner {
     /// Gives the owner everything in the directory that belongs to root.
     pub fn chown_files(&self) -> Result<(), Error> {
         self.chown_recursive(CWD, &self.root).map_err(|error| {
-            let (user, root) = (self.ids.0.as_raw(), self.root.display());
+            let user = self.ids.0.as_raw();
+            let root = self.root.display();
             Error::storage("change the owner of", &self.root, &error.into())
                 .with_help(format!("chown -R {user} {root}"))
         })

@@ -153,7 +153,8 @@ impl ClusterMember {
         driver: &DriverHandle,
         advertised: Option<&Address>,
     ) -> Router {
-        let (roster, log) = (self.roster.clone(), self.log_dir.clone());
+        let roster = self.roster.clone();
+        let log = self.log_dir.clone();
         let service = PeerGrpc::server(roster, driver.clone(), log, advertised.cloned());
         let routes = routes.add_service(service).into_axum_router();
         Forwarder {

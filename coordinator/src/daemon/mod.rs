@@ -104,7 +104,8 @@ fn dispatch(arguments: &CoordinatorArguments, data: &Path) -> Result<(), Error> 
     let authority = Arc::new(CertificateAuthority::open(data)?);
     match &arguments.action {
         Some(CoordinatorAction::Init) => {
-            let (cluster, data) = (authority.cluster(), data.display());
+            let cluster = authority.cluster();
+            let data = data.display();
             tracing::info!(cluster, %data, "certificate authority is ready");
             Ok(())
         }
@@ -163,7 +164,8 @@ fn run_daemon(
         roster.clone(),
         runtime,
     )?;
-    let ((transport, leases), driver) = (worker_streams(handle.clone()), handle.clone());
+    let (transport, leases) = worker_streams(handle.clone());
+    let driver = handle.clone();
     let run_sinks = RunSinks::new(arguments.destinations.clone(), driver.quarantine().clone())
         .with_alerts(AlertMode::Cluster {
             ui_url: Some(ui_url(arguments, address).into()),
@@ -373,7 +375,8 @@ async fn open_store(
     let Some(url) = arguments.store.as_deref() else {
         return Ok(None);
     };
-    let (store, record_path) = (SharedStore::open(url)?, data_dir.join(STORE_FILE));
+    let store = SharedStore::open(url)?;
+    let record_path = data_dir.join(STORE_FILE);
     let recorded = fs::read_to_string(&record_path).unwrap_or_default();
     let previous = recorded
         .split_once('\n')

@@ -153,7 +153,8 @@ pub fn reconcile_with_store(
     data_dir: &Path,
     runtime: &Runtime,
 ) -> Result<(), Error> {
-    let (marker, log) = (data_dir.join(RECONCILE_MARKER_FILE), data_dir.join("log"));
+    let marker = data_dir.join(RECONCILE_MARKER_FILE);
+    let log = data_dir.join("log");
     let Some(since) = deferred_positions(data_dir)? else {
         return Ok(());
     };

@@ -54,7 +54,8 @@ impl AccessGrpc {
         request: Request<R>,
         handle: impl FnOnce(&Members, Caller, R) -> Result<T, Error> + Send + 'static,
     ) -> Result<Response<T>, Status> {
-        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
         blocking(&self.members, |members| handle(members, caller, request))
             .await
             .map(Response::new)
@@ -142,7 +143,8 @@ impl AccessService for AccessGrpc {
                 return Err(Error::new(Code::Usage, message));
             }
             let scope = scope(role, &request.namespaces, request.all_namespaces)?;
-            let (by, member) = (caller.administrator(), request.member.clone());
+            let by = caller.administrator();
+            let member = request.member.clone();
             members.change(MemberChange::SetRole {
                 by: by.clone(),
                 member,
@@ -274,7 +276,8 @@ fn revoke(members: &Members, by: Administrator, target: Option<Target>) -> Resul
         Some(Target::ExternalName(target)) => {
             check_client_name(&target)?;
             if by.administers_cluster() {
-                let (new_id, name) = (MemberId(random_id()?), target.clone());
+                let new_id = MemberId(random_id()?);
+                let name = target.clone();
                 members.change(MemberChange::RegisterExternal {
                     new_id,
                     name,

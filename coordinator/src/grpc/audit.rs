@@ -40,7 +40,8 @@ impl AuditService for AuditGrpc {
         &self,
         request: Request<v1::ListAuditRecordsRequest>,
     ) -> Result<Response<v1::ListAuditRecordsResponse>, Status> {
-        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
         let first_at = |time| AuditKey { time, nonce: 0 };
         let start = first_at(request.start_time.as_ref().map_or(WallTime(0), wall_time));
         let end = match &*request.page_token {

@@ -423,10 +423,8 @@ impl BlobService for ClusterBlobs {
             return Err(to_status(&error));
         }
 
-        let (key, listing) = (
-            parse_digest(&key)?,
-            (!digest.is_empty()).then(|| parse_digest(&digest)),
-        );
+        let key = parse_digest(&key)?;
+        let listing = (!digest.is_empty()).then(|| parse_digest(&digest));
         let listing = listing.transpose()?;
         if let Some(listing) = listing {
             self.share_checkpoint(&run_id, listing)
@@ -567,7 +565,8 @@ fn read_chunks(
     source: ClusterBlobs,
     blobs: Vec<Digest>,
 ) -> impl Iterator<Item = Result<v1::BlobChunk, Error>> {
-    let (mut blobs, mut open) = (blobs.into_iter(), None::<(Digest, File)>);
+    let mut blobs = blobs.into_iter();
+    let mut open = None::<(Digest, File)>;
     let mut next = move || -> Result<_, Error> {
         let (blob, file) = match open.take() {
             Some(open) => open,
@@ -601,7 +600,8 @@ mod tests {
     #[test]
     fn existing_blobs_are_uploaded_to_a_new_shared_store() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let (dir, store_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let dir = TempDir::new().unwrap();
+        let store_dir = TempDir::new().unwrap();
         let directory = dir.path().join("blobs");
         let blob = Digest::of(b"content");
         {
@@ -629,7 +629,8 @@ mod tests {
             cache_bytes_max: 100,
         };
         let blobs = ClusterBlobs::open(&dir.join("blobs"), Some(shared), runtime).unwrap();
-        let (blob, mut writer) = (Digest::of(b"content"), blobs.store.writer().unwrap());
+        let blob = Digest::of(b"content");
+        let mut writer = blobs.store.writer().unwrap();
         writer.append(blob, b"content", true).unwrap();
         writer.commit().unwrap();
         runtime
@@ -640,10 +641,8 @@ mod tests {
 
     #[test]
     fn a_corrupt_copy_of_a_shared_blob_is_fetched_again() {
-        let (runtime, dir) = (
-            tokio::runtime::Runtime::new().unwrap(),
-            TempDir::new().unwrap(),
-        );
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let dir = TempDir::new().unwrap();
         let (blobs, blob) = with_shared_blob(dir.path(), runtime.handle());
         std::fs::write(blobs.store.path(blob), "changed").unwrap();
         let chunk = read_chunks(blobs, vec![blob]).next().unwrap().unwrap();
@@ -652,10 +651,8 @@ mod tests {
 
     #[test]
     fn data_that_is_submitted_during_a_scan_stays_in_a_shared_store() {
-        let (runtime, dir) = (
-            tokio::runtime::Runtime::new().unwrap(),
-            TempDir::new().unwrap(),
-        );
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let dir = TempDir::new().unwrap();
         let (blobs, blob) = with_shared_blob(dir.path(), runtime.handle());
         let cutoff = WallTime(clock::wall().0 - 1);
         assert_eq!(blobs.unused_since(cutoff, [blob]), [blob]);

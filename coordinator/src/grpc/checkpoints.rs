@@ -38,7 +38,8 @@ pub fn save(
     if find(store, key)?.is_some_and(|(recorded_fence, _)| recorded_fence > fence) {
         return Ok(());
     }
-    let (dir, path) = (records_dir(store), records_dir(store).join(key.to_string()));
+    let dir = records_dir(store);
+    let path = records_dir(store).join(key.to_string());
     match listing {
         Some(listing) => {
             files::create_dir_all(&dir)?;
@@ -103,10 +104,8 @@ pub fn find(store: &BlobStore, key: Digest) -> Result<Option<(u64, Digest)>, Err
 /// Parses `FENCE LISTING RUN`.
 fn parse_record(text: &str) -> Option<(u64, Digest, &str)> {
     let mut fields = text.splitn(3, ' ');
-    let (fence, listing) = (
-        fields.next()?.parse().ok()?,
-        Digest::from_hex(fields.next()?)?,
-    );
+    let fence = fields.next()?.parse().ok()?;
+    let listing = Digest::from_hex(fields.next()?)?;
     Some((fence, listing, fields.next()?))
 }
 

@@ -110,7 +110,8 @@ impl ClusterGrpc {
         let Some(roster) = &self.roster else {
             return Ok(());
         };
-        let (local_id, members) = (roster.local_id(), roster.members().into_iter());
+        let local_id = roster.local_id();
+        let members = roster.members().into_iter();
         let remaining: Vec<MemberStatus> = members
             .filter(|member| member.is_voter && member.replica != removed)
             .collect();
@@ -139,7 +140,8 @@ impl ClusterService for ClusterGrpc {
         &self,
         request: Request<v1::GetStatusRequest>,
     ) -> Result<Response<v1::GetStatusResponse>, Status> {
-        let (handle, caller) = (self.handle.clone(), Caller::of(request.extensions()));
+        let handle = self.handle.clone();
+        let caller = Caller::of(request.extensions());
         let status = move |state: &State| status(state, &caller);
         let read = tokio::task::spawn_blocking(move || handle.read(status)).await;
         let Ok(Ok(status)) = read else {
@@ -247,10 +249,8 @@ impl ClusterService for ClusterGrpc {
         request: Request<v1::GetBackupRequest>,
     ) -> Result<Response<Self::GetBackupStream>, Status> {
         let number = self.backup_count.fetch_add(1, Ordering::Relaxed);
-        let (handle, staging) = (
-            self.handle.clone(),
-            self.data_dir.join(format!("backup-{number}")),
-        );
+        let handle = self.handle.clone();
+        let staging = self.data_dir.join(format!("backup-{number}"));
         let (_, extensions, _) = request.into_parts();
         Ok(Response::new(stream_blocking(
             extensions,

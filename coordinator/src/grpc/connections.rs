@@ -99,7 +99,9 @@ pub fn accept(
 ) -> io::Result<ReceiverStream<io::Result<AcceptedConnection>>> {
     let (accepted, connections) = mpsc::channel(ACCEPT_BACKLOG);
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let (tls, limiter, access) = (tls.clone(), ConnectionLimiter::default(), access.clone());
+    let tls = tls.clone();
+    let limiter = ConnectionLimiter::default();
+    let access = access.clone();
     let acceptor = ConnectionAcceptor {
         tls,
         limiter,
@@ -161,7 +163,8 @@ impl ConnectionAcceptor {
         if stream.peek(&mut first).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let (slot, calls) = (Arc::new(slot), OpenCalls::default());
+        let slot = Arc::new(slot);
+        let calls = OpenCalls::default();
         let mut info = ConnectionInfo {
             address,
             local_address,
@@ -202,7 +205,8 @@ impl AcceptedConnection {
         permit: OwnedSemaphorePermit,
     ) -> Self {
         let check_timer = Box::pin(tokio::time::sleep(CHECK_INTERVAL));
-        let (access, opened_at) = (acceptor.access.clone(), Instant::now());
+        let access = acceptor.access.clone();
+        let opened_at = Instant::now();
         AcceptedConnection {
             stream: Box::new(stream),
             info,

@@ -246,7 +246,8 @@ fn responses(
 /// Rejects a worker with another protocol version, or one that claims another worker's id.
 fn check_hello(caller: &Caller, hello: &v1::Hello) -> Result<(), Error> {
     if hello.protocol_version != PROTOCOL_VERSION {
-        let (theirs, ours) = (sanitize(&hello.binary_version), env!("CARGO_PKG_VERSION"));
+        let theirs = sanitize(&hello.binary_version);
+        let ours = env!("CARGO_PKG_VERSION");
         let message = format!("a worker of version {theirs} is incompatible with this coordinator");
         return Err(Error::new(Code::Newer, message)
             .with_detail(format!("the coordinator runs version {ours}"))

@@ -177,8 +177,9 @@ impl PeerService for PeerGrpc {
             return Err(to_status(&error));
         };
         let (sender, responses) = mpsc::channel(RESPONSES_MAX);
-        let (log_dir, driver, runtime) =
-            (self.log_dir.clone(), self.driver.clone(), Handle::current());
+        let log_dir = self.log_dir.clone();
+        let driver = self.driver.clone();
+        let runtime = Handle::current();
         tokio::task::spawn_blocking(move || {
             let _guard = guard;
             let received = receive(&log_dir, first, chunks, &runtime, &sender);

@@ -26,10 +26,8 @@ impl PipelineGrpc {
         request: Request<T>,
         method: impl FnOnce(&Pipelines, T, Submitter) -> Result<R, Error> + Send + 'static,
     ) -> Result<Response<R>, Status> {
-        let (caller, request) = (
-            Caller::of(request.extensions()).submitter(),
-            request.into_inner(),
-        );
+        let caller = Caller::of(request.extensions()).submitter();
+        let request = request.into_inner();
         let call = move |pipelines: &Pipelines| isolated(|| method(pipelines, request, caller));
         blocking(&self.0, call).await.map(Response::new)
     }

@@ -281,7 +281,8 @@ impl run_service_server::RunService for RunGrpc {
             include_metrics: request.include_metrics,
         };
         // Offsets are tracked here, per attempt, because the output of steps is interleaved.
-        let (mut offsets, from) = (HashMap::new(), request.offset);
+        let mut offsets = HashMap::new();
+        let from = request.offset;
         let run = parse_run_id(&request.run_id)?;
         let (fragments, alive) = self.subscribe(move |runs| runs.logs(&run, query)).await?;
         let message = move |fragment: Result<_, Error>| {
@@ -575,10 +576,8 @@ impl run_service_server::RunService for RunGrpc {
         let submitter = Caller::of(request.extensions()).submitter();
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed_status)?;
-        let (original, run) = (
-            parse_run_id(&request.original_run_id)?,
-            parse_run_id(&request.run_id)?,
-        );
+        let original = parse_run_id(&request.original_run_id)?;
+        let run = parse_run_id(&request.run_id)?;
         let reproduce = move |runs: &dyn RunService| {
             let v1::ReproduceRunRequest {
                 request_id,
@@ -605,7 +604,8 @@ impl run_service_server::RunService for RunGrpc {
                     runs_non_idempotent: request.run_non_idempotent,
                 },
             };
-            let (is_id_generated, submitter) = (request.run_id_generated, Some(submitter));
+            let is_id_generated = request.run_id_generated;
+            let submitter = Some(submitter);
             let request = ReproduceRequest {
                 request: id,
                 original,
@@ -715,7 +715,8 @@ fn run_log_messages(run_log: RunLog) -> impl Iterator<Item = Result<v1::GetRunRe
 fn next_entries(
     run_log: &mut impl Iterator<Item = Result<RunLogEntry, Error>>,
 ) -> Result<Option<v1::RunLogEntries>, Error> {
-    let (mut entries, mut labels) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut labels = 0;
     while entries.len() + labels < ENTRIES_PER_MESSAGE {
         let Some(entry) = run_log.next().transpose()? else {
             break;

@@ -44,11 +44,9 @@ fn compile_with(
     evaluator: &Evaluator,
 ) -> Result<v1::SubmitRunRequest, Error> {
     let mut context = submitted_context(&request.context)?;
-    (
-        context.submitter,
-        context.first_submitter,
-        context.deployment,
-    ) = (Some(submitter), None, None);
+    context.submitter = Some(submitter);
+    context.first_submitter = None;
+    context.deployment = None;
     context.other_initiators.clear();
     if request.run_id.is_empty() {
         // The same for every retry of the request.
@@ -102,11 +100,9 @@ pub fn compile_template(
     let request = compile_with(request, author, Purpose::Template, evaluator)?;
     let mut template = submission(request).map_err(malformed_error)?;
     let context = &mut template.context;
-    (
-        context.partition,
-        context.scheduled_time,
-        context.reproduction,
-    ) = (None, None, None);
+    context.partition = None;
+    context.scheduled_time = None;
+    context.reproduction = None;
     Ok(template)
 }
 

@@ -81,7 +81,8 @@ impl Watchdog {
     pub async fn serve(self, mut request: Request, permit: Option<Permit>, next: Next) -> Response {
         let permit = permit.map(Arc::new);
         request.extensions_mut().insert(permit.clone());
-        let (may_idle, is_grpc) = (self.may_idle, is_grpc(&request));
+        let may_idle = self.may_idle;
+        let is_grpc = is_grpc(&request);
         let call = Arc::new(Call {
             request: Mutex::default(),
             response: Mutex::default(),
@@ -226,7 +227,8 @@ impl HttpBody for ResponseBody {
             return Poll::Ready(Some(last_frame(status, this.is_grpc)));
         }
         if state.pending.is_empty() {
-            (state.waiting_since, state.waker) = (None, Some(context.waker().clone()));
+            state.waiting_since = None;
+            state.waker = Some(context.waker().clone());
             let frame = ready!(Pin::new(&mut state.body).poll_frame(context));
             state.waiting_since = Some(Instant::now());
             match frame.transpose()?.map(Frame::into_data) {

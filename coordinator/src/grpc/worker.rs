@@ -77,7 +77,8 @@ impl WorkerService for WorkerGrpc {
     ) -> Result<Response<Acknowledgements>, Status> {
         let (sender, responses) = mpsc::channel(ACKNOWLEDGEMENTS_MAX);
         let caller = Caller::of(request.extensions());
-        let (logs, requests) = (self.logs.clone(), request.into_inner());
+        let logs = self.logs.clone();
+        let requests = request.into_inner();
         tokio::spawn(async move {
             if let Err(status) = receive_logs(&logs, &caller, requests, &sender).await {
                 // A worker that is gone needs no reason.

@@ -27,7 +27,8 @@ impl Archiver {
     pub fn start(history: ClusterHistory, run_sinks: RunSinks) -> io::Result<Archiver> {
         let archiver = Archiver { history };
         for _ in 0..THREADS {
-            let (history, run_sinks) = (archiver.history.clone(), run_sinks.clone());
+            let history = archiver.history.clone();
+            let run_sinks = run_sinks.clone();
             let work = move || {
                 while let Some(mut batch) = history.backlog().take() {
                     if let Err(error) = isolated(|| archive_batch(&history, &run_sinks, &mut batch))
@@ -113,7 +114,8 @@ fn write_batch(
     let (state, running_trials) = history.driver().monotonic().copy_of_runs(ids)?;
     let mut runs = unwritten.into_iter().peekable();
     while runs.peek().is_some() {
-        let (mut writer, mut added) = (history.writer()?, Vec::new());
+        let mut writer = history.writer()?;
+        let mut added = Vec::new();
         while let Some(run) = runs.next_if(|_| writer.bytes() < SEGMENT_BYTES) {
             // A new term may report runs that have already left the state.
             let Some(view) = state.run(run) else {

@@ -228,7 +228,8 @@ mod tests {
 
     #[test]
     fn a_busy_cluster_writes_one_batch_a_second_unless_somebody_waits() {
-        let (mut queue, start) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         let mut batches = Vec::new();
         for run in 0..=30 {
@@ -246,7 +247,9 @@ mod tests {
 
     #[test]
     fn a_run_that_fails_backs_off_and_remembers_its_archive() {
-        let (mut queue, mut now, mut waits) = (Queue::default(), Instant::now(), Vec::new());
+        let mut queue = Queue::default();
+        let mut now = Instant::now();
+        let mut waits = Vec::new();
         queue.add(RunNo(1), now);
         now += BATCH_DELAY;
         assert_eq!(queue.take(now), [(RunNo(1), Progress::Unwritten)].into());
@@ -267,7 +270,9 @@ mod tests {
     #[test]
     fn a_submission_waits_until_a_full_backlog_shrinks() {
         let backlog = Backlog::default();
-        (0..ARCHIVE_BACKLOG_MAX as u64).for_each(|run| backlog.add(RunNo(run)));
+        for run in (0..ARCHIVE_BACKLOG_MAX as u64) {
+            backlog.add(RunNo(run));
+        }
         std::thread::scope(|scope| {
             let submission = scope.spawn(|| {
                 backlog
@@ -275,9 +280,9 @@ mod tests {
                     .map(|()| backlog.queue().runs.len())
             });
             let mut batch = backlog.take().unwrap();
-            batch
-                .values_mut()
-                .for_each(|progress| *progress = Progress::Done);
+            for progress in batch.values_mut() {
+                *progress = Progress::Done;
+            }
             backlog.finish(batch);
             assert_eq!(
                 submission.join().unwrap(),

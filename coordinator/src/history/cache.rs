@@ -79,9 +79,11 @@ impl BlockCache {
     /// Adds consecutive blocks. Without space on the disk, they are simply not cached.
     pub fn insert_from(&self, segment: &StoredSegment, first_block: u64, bytes: &[u8]) {
         for (number, block) in (first_block..).zip(bytes.chunks(BLOCK_BYTES as usize)) {
-            let (key, mut blocks) = ((segment.name.clone(), number), self.blocks());
+            let key = (segment.name.clone(), number);
+            let mut blocks = self.blocks();
             self.evict(&mut blocks, &key);
-            let (bytes, checksum) = (block.len() as u64, crc32c::crc32c(block));
+            let bytes = block.len() as u64;
+            let checksum = crc32c::crc32c(block);
             if bytes > self.bytes_max || fs::write(self.path(&key), block).is_err() {
                 let _ = fs::remove_file(self.path(&key));
                 return;

@@ -49,10 +49,8 @@ impl ClusterHistory {
     pub(super) fn compact(&self) -> Result<bool, Error> {
         let mut rewriter = Rewriter::new(self)?;
         // A corrupt segment must not hold up the others.
-        let (damaged, stale) = (
-            self.0.damaged.segments(),
-            self.index().segments_with_removed_runs()?,
-        );
+        let damaged = self.0.damaged.segments();
+        let stale = self.index().segments_with_removed_runs()?;
         let sources = match stale.difference(&damaged).next() {
             Some(segment) => vec![segment.clone()],
             None => plan_merge(self.index().segments()?.difference(&damaged)),
@@ -94,7 +92,8 @@ impl ClusterHistory {
         forget_before: Option<WallTime>,
         select: impl Fn() -> Result<BTreeSet<StoredSegment>, Error>,
     ) -> Result<(), Error> {
-        let (mut corrupt, mut result) = (BTreeSet::new(), Ok(()));
+        let mut corrupt = BTreeSet::new();
+        let mut result = Ok(());
         loop {
             let mut rewriter = Rewriter::new(self)?;
             let Some(segment) = select()?.difference(&corrupt).next().cloned() else {
@@ -140,8 +139,10 @@ impl<'a> Rewriter<'a> {
         sources: &[StoredSegment],
         forget_before: Option<WallTime>,
     ) -> Result<(), Error> {
-        let (history, store) = (self.history, self.history.store());
-        let (mut writer, mut copied) = (history.writer()?, HashSet::new());
+        let history = self.history;
+        let store = self.history.store();
+        let mut writer = history.writer()?;
+        let mut copied = HashSet::new();
         for source in sources {
             let read = store.sequential_reader(source);
             let mut copy = || {
@@ -179,7 +180,9 @@ mod tests {
 
     #[test]
     fn a_year_of_small_segments_stays_few_and_is_rewritten_rarely() {
-        let (mut segments, mut written, mut rewritten) = (BTreeSet::new(), 0, 0);
+        let mut segments = BTreeSet::new();
+        let mut written = 0;
+        let mut rewritten = 0;
         for number in 0..20_000_u64 {
             let bytes = 1_000 + number % 7 * 3_000;
             segments.insert(StoredSegment {

@@ -220,7 +220,8 @@ impl ClusterHistory {
     /// coordinators. The bytes stay until [`erase`](Self::erase).
     pub fn remove(&self, runs: &BTreeSet<RunId>, mut details: &[u8]) -> Result<(), Error> {
         let position = self.driver().read(|state| state.history_position())?;
-        let (kind, mut runs) = (EntryKind::Removal(clock::wall()), runs.iter().peekable());
+        let kind = EntryKind::Removal(clock::wall());
+        let mut runs = runs.iter().peekable();
         while runs.peek().is_some() {
             let mut writer = self.writer()?;
             while let Some(run) = runs.next_if(|_| writer.bytes() < SEGMENT_BYTES) {
@@ -375,7 +376,8 @@ impl RunHistory for ClusterHistory {
             "the archive of {run} in {}",
             self.store().describe(&location.segment)
         );
-        let (history, bytes) = (self.clone(), location.range.end - location.range.start);
+        let history = self.clone();
+        let bytes = location.range.end - location.range.start;
         let segment = location.segment.clone();
         let read = Box::new(move |part: Range<u64>| {
             memory::before_loading(part.end.saturating_sub(part.start))?;
@@ -405,7 +407,8 @@ impl RunHistory for ClusterHistory {
     }
 
     fn indexed(&self) -> Result<IndexedHistory, Error> {
-        let (index, unreadable) = (self.index().runs().clone(), self.0.rounds.unreadable());
+        let index = self.index().runs().clone();
+        let unreadable = self.0.rounds.unreadable();
         Ok(IndexedHistory { index, unreadable })
     }
 

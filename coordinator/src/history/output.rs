@@ -67,8 +67,10 @@ pub(super) fn add(
     if locations.is_empty() {
         return Ok(true);
     }
-    let (stored, mut is_complete) = (history.index().output_of(&record.run_id)?, true);
-    let (mut fences, mut bytes) = (None::<RangeInclusive<Fence>>, Vec::new());
+    let stored = history.index().output_of(&record.run_id)?;
+    let mut is_complete = true;
+    let mut fences = None::<RangeInclusive<Fence>>;
+    let mut bytes = Vec::new();
     let mut add_entry = |fences, bytes: Vec<u8>| {
         writer.add(
             &record.run_id,
@@ -94,7 +96,8 @@ pub(super) fn add(
 
 /// False if this coordinator has no intact copy, which must not keep the run from being archived.
 fn append_attempt(history: &ClusterHistory, location: &LogRange, bytes: &mut Vec<u8>) -> bool {
-    let (mut body, length) = (ChunkBuilder::new(location.fence), bytes.len());
+    let mut body = ChunkBuilder::new(location.fence);
+    let length = bytes.len();
     let read = history.logs().read_if_available(location, &mut |text| {
         if body.len() >= CHUNK_BYTES {
             body.seal_into(bytes);
@@ -188,7 +191,8 @@ impl LogReader for RunOutputReader {
         location: &LogRange,
         consume: &mut dyn FnMut(LogText<&[u8]>) -> bool,
     ) -> Result<(), Error> {
-        let (logs, mut wants_more) = (self.history.logs(), true);
+        let logs = self.history.logs();
+        let mut wants_more = true;
         let visit = &mut |text: LogText<&[u8]>| wants_more = wants_more && consume(text);
         if logs.read_if_available(location, visit)? {
             return Ok(());

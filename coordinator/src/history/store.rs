@@ -146,8 +146,9 @@ impl SegmentStore {
     /// Opens an archive without an index or a cache.
     pub fn open(&self, segment: &StoredSegment, entry: &HistoryEntry) -> Result<Archive, Error> {
         let name = format!("the archive of {} in {}", entry.run, self.describe(segment));
-        let (store, segment, Range { start, end }) =
-            (self.clone(), segment.clone(), entry.body.clone());
+        let store = self.clone();
+        let segment = segment.clone();
+        let Range { start, end } = entry.body.clone();
         let read =
             move |range: Range<u64>| store.read(&segment, start + range.start..start + range.end);
         Archive::packed(PackedArchive::open(name, end - start, Box::new(read))?)

@@ -147,7 +147,9 @@ impl Rounds {
             }
             Err(_) => {}
         }
-        (status.finished, status.rebuilt, status.error) = (status.started, None, result.err());
+        status.finished = status.started;
+        status.rebuilt = None;
+        status.error = result.err();
         self.finished.notify_all();
         status.error.is_none()
     }
@@ -216,9 +218,11 @@ fn sync(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Error> {
 }
 
 fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Error> {
-    let (index, store) = (history.index(), history.store());
+    let index = history.index();
+    let store = history.store();
     // In this order, a segment that this coordinator adds meanwhile is not taken for a deleted one.
-    let (known, mut listed) = (index.segments()?, store.list()?);
+    let known = index.segments()?;
+    let mut listed = store.list()?;
     // A listing is not atomic, and can miss both a merged segment and its replacement.
     if listed != known {
         listed.extend(store.list()?);
@@ -226,11 +230,13 @@ fn apply_listing(history: &ClusterHistory) -> Result<Vec<UnreadableArchive>, Err
     let dropped: Vec<StoredSegment> = known.difference(&listed).cloned().collect();
     let added: Vec<StoredSegment> = listed.difference(&known).cloned().collect();
 
-    let (total, mut done) = (added.iter().map(|segment| segment.bytes).sum(), 0);
+    let total = added.iter().map(|segment| segment.bytes).sum();
+    let mut done = 0;
     // Unreadable segments are added again in every round.
     let is_rebuild = total >= REBUILD_BYTES.max(known.iter().map(|segment| segment.bytes).sum())
         && (known.is_empty() || history.0.rounds.unreadable().is_empty());
-    let (mut unreadable, mut replaced) = (Vec::new(), Ok(()));
+    let mut unreadable = Vec::new();
+    let mut replaced = Ok(());
     let mut fetch = |segments: &[StoredSegment]| {
         let mut fetched: Vec<Result<SegmentContents, Error>> = Vec::new();
         for (segment, contents) in segments.iter().zip(store.contents_of(segments)) {

@@ -162,8 +162,9 @@ impl Watcher {
         changes: Sender<RunChange>,
     ) -> Self {
         let _hold = live.handle.hold(number);
-        let (backing_off, retry_attempts, sent_until) =
-            (BTreeSet::new(), BTreeMap::new(), LogIndex(0));
+        let backing_off = BTreeSet::new();
+        let retry_attempts = BTreeMap::new();
+        let sent_until = LogIndex(0);
         Watcher {
             live,
             run,
@@ -214,7 +215,9 @@ impl Watcher {
 
     /// Whether the run may have ended; None once the reader has gone or the driver has stopped.
     fn process_events(&mut self, items: impl IntoIterator<Item = WatchItem>) -> Option<bool> {
-        let (mut changed, mut may_have_ended, mut dropped) = (Vec::new(), false, 0);
+        let mut changed = Vec::new();
+        let mut may_have_ended = false;
+        let mut dropped = 0;
         for item in items {
             match item {
                 WatchItem::Event(event) => {
@@ -346,7 +349,8 @@ fn end_of(record: &RunRecord) -> Option<RunChange> {
     if record.status == RunStatus::Running {
         return None;
     }
-    let (status, reason) = (record.status, record.reason.as_str().into());
+    let status = record.status;
+    let reason = record.reason.as_str().into();
     Some(RunChange::Ended {
         at: record.ended_at?,
         status,

@@ -42,7 +42,8 @@ impl LiveRuns {
         run: &RunId,
         decision: &ApprovalRequest,
     ) -> Result<query::PendingApproval, Error> {
-        let (namespace, id) = (self.namespace.clone(), run.clone());
+        let namespace = self.namespace.clone();
+        let id = run.clone();
         let read = move |state: &State| {
             Some(query::pending_approvals(
                 state,
@@ -205,7 +206,8 @@ impl LiveRuns {
 
     /// Names the steps of a run that no current worker can run, and its undefined pools.
     pub fn unschedulable_steps(&self, run: &RunId) -> Result<Vec<String>, Error> {
-        let (namespace, id) = (self.namespace.clone(), run.clone());
+        let namespace = self.namespace.clone();
+        let id = run.clone();
         let read = move |state: &State| {
             let members = || {
                 state
@@ -333,7 +335,8 @@ impl RunAccess for LiveRuns {
             // Closing steps would wait for their conditions forever.
             return self.cancel_without_finalizers(run, request, reason);
         }
-        let (run, reason) = (run.clone(), reason.to_string());
+        let run = run.clone();
+        let reason = reason.to_string();
         self.propose(&Command::Cancel {
             namespace: self.namespace.clone(),
             request,
@@ -359,7 +362,8 @@ impl RunAccess for LiveRuns {
     }
 
     fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
-        let (run, by) = (run.clone(), by.map(str::to_owned));
+        let run = run.clone();
+        let by = by.map(str::to_owned);
         self.propose(&Command::Pause {
             namespace: self.namespace.clone(),
             request,
@@ -440,7 +444,9 @@ impl RunAccess for LiveRuns {
     }
 
     fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error> {
-        let (namespace, id, path) = (self.namespace.clone(), run.clone(), path.map(str::to_owned));
+        let namespace = self.namespace.clone();
+        let id = run.clone();
+        let path = path.map(str::to_owned);
         let read = move |state: &State, running_trials: &RunningTrials| {
             let number = state.within(&namespace).find_run(&id)?.number();
             let reasons = query::wait_reasons(state, running_trials, number, path.as_deref());

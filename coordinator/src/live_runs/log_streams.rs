@@ -186,7 +186,9 @@ impl LogFollower {
         &mut self,
         items: impl Iterator<Item = WatchItem>,
     ) -> Result<bool, StreamEnd> {
-        let (mut nodes, mut has_ended, mut has_missed) = (BTreeSet::new(), false, false);
+        let mut nodes = BTreeSet::new();
+        let mut has_ended = false;
+        let mut has_missed = false;
         for watched in items {
             match watched {
                 WatchItem::Event(RunEvent::Node {
@@ -269,7 +271,8 @@ impl LogFollower {
     /// Sends new output of all open attempts. Returns whether there was any, and whether the end
     /// of an attempt is about to be recorded.
     fn send_output(&mut self) -> Result<(bool, bool), StreamEnd> {
-        let (mut has_new_output, mut is_ending) = (false, false);
+        let mut has_new_output = false;
+        let mut is_ending = false;
         let mut finished = Vec::new();
         let mut in_order: Vec<_> = self.open.iter_mut().collect();
         // Oldest first, since only a part of long output is merged at a time. The start of a

@@ -319,7 +319,9 @@ mod tests {
     #[test]
     fn only_the_leader_reports_a_lost_worker() {
         for (is_leader, expected) in [(true, &["workers"][..]), (false, &[])] {
-            let (id, name, condition) = (WorkerId(1), "w".into(), WorkerCondition::Lost);
+            let id = WorkerId(1);
+            let name = "w".into();
+            let condition = WorkerCondition::Lost;
             let workers = vec![WorkerStatus {
                 id,
                 name,

@@ -132,7 +132,8 @@ impl Monitor {
             return None;
         }
         let driver = &self.subjects.driver;
-        let ((sender, summary), quarantine) = (bounded(1), driver.quarantine().clone());
+        let (sender, summary) = bounded(1);
+        let quarantine = driver.quarantine().clone();
         let inspect = move |state: &State, queue: &QueueClock| {
             // The scrape may have timed out.
             let _ = sender.send(StateSummary::read(state, queue, &quarantine, is_leader));

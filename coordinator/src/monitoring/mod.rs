@@ -96,7 +96,8 @@ impl Monitor {
     }
 
     pub fn routes(self: &Arc<Self>) -> Router {
-        let (monitor, health) = (self.clone(), self.health.clone());
+        let monitor = self.clone();
+        let health = self.health.clone();
         dagmar_monitoring::routes(health, self.recorder.clone(), move |out| {
             monitor.collect(out)
         })
@@ -107,7 +108,8 @@ impl Monitor {
     }
 
     fn run_checks(&self) {
-        let (mut pending_read, mut worker_log) = (None, WorkerLog::default());
+        let mut pending_read = None;
+        let mut worker_log = WorkerLog::default();
         loop {
             let cluster = self.read_cluster(&mut pending_read);
             let observation = self.observe(cluster);
@@ -135,7 +137,8 @@ impl Monitor {
         }
         let driver = &self.subjects.driver;
         let response = pending.get_or_insert_with(|| {
-            let ((sender, response), quarantine) = (bounded(1), driver.quarantine().clone());
+            let (sender, response) = bounded(1);
+            let quarantine = driver.quarantine().clone();
             let read: StateRead = Box::new(move |state, _| {
                 let _ = sender.send(ClusterFacts::read(state, &quarantine));
             });

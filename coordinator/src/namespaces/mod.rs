@@ -79,10 +79,8 @@ impl NamespaceRegistry {
         if namespace.is_default() {
             return Err(refusal_error(namespace, NamespaceRefusal::IsDefault));
         }
-        let (services, driver) = (
-            self.open_if_exists(namespace)?,
-            self.driver().within(namespace),
-        );
+        let services = self.open_if_exists(namespace)?;
+        let driver = self.driver().within(namespace);
         services.backend.block_submissions(&mut |_| {
             // Live runs first, so that one that ends in between is found twice rather than missed.
             if driver.read(|state| state.runs().next().is_some())?
@@ -90,7 +88,8 @@ impl NamespaceRegistry {
             {
                 return Err(refusal_error(namespace, NamespaceRefusal::NotEmpty));
             }
-            let (namespace, change) = (namespace.clone(), NamespaceChange::Remove);
+            let namespace = namespace.clone();
+            let change = NamespaceChange::Remove;
             check_reply(
                 self.driver()
                     .propose(Command::Namespace { namespace, change })?,

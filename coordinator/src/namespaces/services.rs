@@ -98,7 +98,8 @@ impl ClusterResources {
             ..
         } = self;
         let live = self.live.within(namespace);
-        let (driver, data_dir) = (live.scoped(), &namespace.directory(&self.data_dir));
+        let driver = live.scoped();
+        let data_dir = &namespace.directory(&self.data_dir);
         files::create_dir_all(data_dir)?;
         let shared = self.store.clone().map(|root| NamedStore {
             store: root.store.for_namespace(namespace),

@@ -27,7 +27,8 @@ impl Pipelines {
         request: &v1::CreateBackfillRequest,
         author: Submitter,
     ) -> Result<v1::CreateBackfillResponse, Error> {
-        let (name, id) = (&request.pipeline, optional_request_id(&request.request_id)?);
+        let name = &request.pipeline;
+        let id = optional_request_id(&request.request_id)?;
         let pipeline = self.find(name)?;
         let calendar = calendar_of(name, &pipeline)?;
         let range = parse_range(&calendar, &request.partitions)?;

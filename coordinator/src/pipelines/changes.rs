@@ -82,7 +82,8 @@ fn settings(settings: &PipelineSettings) -> BTreeMap<String, String> {
         deadline,
         notify,
     } = settings;
-    let (schedule, objects) = (triggers.schedule.as_ref(), triggers.objects.as_ref());
+    let schedule = triggers.schedule.as_ref();
+    let objects = triggers.objects.as_ref();
     let calendar = settings.calendar().ok().flatten();
     let rules = notify.iter().map(|rule| {
         let events: Vec<&str> = rule.events.iter().map(|event| event.as_str()).collect();
@@ -137,7 +138,8 @@ struct StepDefinition<'a> {
 }
 
 fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
-    let (mut steps, mut open) = (BTreeMap::new(), vec![(SectionNo(0), String::new())]);
+    let mut steps = BTreeMap::new();
+    let mut open = vec![(SectionNo(0), String::new())];
     while let Some((number, prefix)) = open.pop() {
         let section = graph.section(number);
         let mut predecessors = vec![BTreeSet::new(); section.len() as usize];
@@ -147,8 +149,9 @@ fn steps(graph: &Graph) -> BTreeMap<String, StepDefinition<'_>> {
             }
         }
         for (node, predecessors) in section.nodes().zip(predecessors) {
-            let (path, mut task, mut wait) =
-                (format!("{prefix}{}", section.name(node)), None, None);
+            let path = format!("{prefix}{}", section.name(node));
+            let mut task = None;
+            let mut wait = None;
             match section.kind(node) {
                 NodeKind::Success | NodeKind::Fail => continue,
                 NodeKind::Task(number) => task = Some(graph.task(number)),

@@ -77,9 +77,11 @@ impl Pipelines {
         let summary = if is_changed && request.dry_run {
             let mut draft = pipeline.as_deref().cloned().unwrap_or_default();
             draft.current = draft.versions.keys().next_back().map_or(1, |last| last + 1);
-            (version.number, version.created) = (draft.current, clock::wall());
+            version.number = draft.current;
+            version.created = clock::wall();
             draft.versions.insert(draft.current, version);
-            (draft.description, draft.settings) = (activation.description, activation.settings);
+            draft.description = activation.description;
+            draft.settings = activation.settings;
             draft.next_time = activation.next_time;
             self.summary(&name, &draft)
         } else {
@@ -107,7 +109,8 @@ impl Pipelines {
         &self,
         request: &v1::RollBackPipelineRequest,
     ) -> Result<v1::RollBackPipelineResponse, Error> {
-        let (name, id) = (&request.name, optional_request_id(&request.request_id)?);
+        let name = &request.name;
+        let id = optional_request_id(&request.request_id)?;
         let pipeline = self.find(name)?;
         // A repeated request must not go back twice, or fail because it has reached the first version.
         if self.driver.read(move |state| state.has_answered(id))? {
@@ -193,7 +196,8 @@ impl Pipelines {
             children: graph.child_pipelines(),
             next_time: schedule.and_then(|schedule| schedule.next_time(clock::wall())),
         };
-        let (name, checked) = (name.to_owned(), activation.clone());
+        let name = name.to_owned();
+        let checked = activation.clone();
         let check =
             move |state: NamespaceView<'_>| state.deployments().check_activation(&name, &checked);
         self.driver.read(check)?.map_err(refusal_error)?;
@@ -259,7 +263,8 @@ fn check_same_project(
     new: &Submission,
     replaces: bool,
 ) -> Result<(), Error> {
-    let (old, new) = (pipeline.current_version(), describe_version(new));
+    let old = pipeline.current_version();
+    let new = describe_version(new);
     if replaces || !old.has_remote || !new.has_remote || old.project == new.project {
         return Ok(());
     }

@@ -56,7 +56,8 @@ impl Pipelines {
     }
 
     pub fn get(&self, request: &v1::GetPipelineRequest) -> Result<v1::GetPipelineResponse, Error> {
-        let (name, pipeline) = (&request.name, self.find(&request.name)?);
+        let name = &request.name;
+        let pipeline = self.find(&request.name)?;
         let mut summary = self.summary(name, &pipeline);
         let page = if request.partitions.is_empty() && pipeline.settings.partition.is_none() {
             PartitionPage::default()
@@ -109,7 +110,8 @@ impl Pipelines {
         &self,
         request: &v1::DiffPipelineVersionsRequest,
     ) -> Result<v1::DiffPipelineVersionsResponse, Error> {
-        let (name, pipeline) = (&request.name, self.find(&request.name)?);
+        let name = &request.name;
+        let pipeline = self.find(&request.name)?;
         let load = |number: u32| {
             let version = (pipeline.versions.get(&number))
                 .ok_or_else(|| refusal_error(PipelineRefusal::NoSuchVersion(number)))?;
@@ -118,7 +120,8 @@ impl Pipelines {
         let right = Some(request.right_version)
             .filter(|it| *it > 0)
             .unwrap_or(pipeline.current);
-        let (left, right) = (load(request.left_version)?, load(right)?);
+        let left = load(request.left_version)?;
+        let right = load(right)?;
         Ok(v1::DiffPipelineVersionsResponse {
             changes: changes::between(&self.blobs, &left, &right)?,
             files: dagmar_runs::diff::project_files(&self.blobs, [&left, &right])?,
@@ -127,7 +130,8 @@ impl Pipelines {
 
     pub(super) fn summary(&self, name: &str, pipeline: &DeployedPipeline) -> v1::PipelineSummary {
         let settings = &pipeline.settings;
-        let (triggers, partition) = (&settings.triggers, settings.partition.as_ref());
+        let triggers = &settings.triggers;
+        let partition = settings.partition.as_ref();
         let schedule = settings.cluster_schedule().ok().flatten();
         let time_zone = schedule
             .and_then(|it| it.time_zone)
@@ -240,10 +244,8 @@ fn partition_page(
     calendar: &Calendar<'_>,
     range: &str,
 ) -> Result<PartitionPage, Error> {
-    let (oldest, complete) = (
-        calendar.partitioning().first,
-        calendar.last_complete(clock::wall()),
-    );
+    let oldest = calendar.partitioning().first;
+    let complete = calendar.last_complete(clock::wall());
     let newest = pipeline
         .partitions
         .keys()
@@ -263,7 +265,8 @@ fn partition_page(
         (listed, first, last, last.0 - first.0 + 1)
     };
     let text = |from: i32, to: i32| {
-        let (from, to) = (oldest.max(PartitionNo(from)), newest.min(PartitionNo(to)));
+        let from = oldest.max(PartitionNo(from));
+        let to = newest.min(PartitionNo(to));
         if from > to {
             return String::new();
         }
@@ -402,7 +405,8 @@ fn version(version: &PipelineVersion) -> v1::PipelineVersion {
         file,
         ..
     } = version.clone();
-    let (create_time, author) = (Some(timestamp(created)), Some(Submitter { name, role }));
+    let create_time = Some(timestamp(created));
+    let author = Some(Submitter { name, role });
     v1::PipelineVersion {
         number,
         create_time,

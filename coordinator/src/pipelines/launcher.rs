@@ -43,7 +43,8 @@ impl Launcher {
         run_sinks: RunSinks,
     ) -> io::Result<Launcher> {
         let (stop, stopped) = bounded(0);
-        let (backoffs, last_time) = (BTreeMap::new(), None);
+        let backoffs = BTreeMap::new();
+        let last_time = None;
         let work = LauncherThread {
             pipelines,
             roster,
@@ -260,7 +261,8 @@ fn trusted_time(local: WallTime, agreed: Option<WallTime>) -> WallTime {
 
 /// The results are in any order.
 fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
-    let (next, (sender, results)) = (std::sync::atomic::AtomicUsize::new(0), unbounded());
+    let next = std::sync::atomic::AtomicUsize::new(0);
+    let (sender, results) = unbounded();
     let serve = || {
         while let Some(item) = items.get(next.fetch_add(1, std::sync::atomic::Ordering::Relaxed)) {
             let _ = sender.send(work(item));
@@ -284,7 +286,8 @@ mod tests {
 
     #[test]
     fn a_clock_far_from_the_majority_is_not_trusted() {
-        let (now, minute) = (WallTime(1 << 50), ON_TIME);
+        let now = WallTime(1 << 50);
+        let minute = ON_TIME;
         assert_eq!(trusted_time(now, None), now);
         assert_eq!(trusted_time(now.plus(minute), Some(now)), now.plus(minute));
         assert_eq!(trusted_time(now.plus(minute).plus(minute), Some(now)), now);

@@ -55,7 +55,8 @@ impl Pipelines {
     }
 
     pub fn remove(&self, name: &str) -> Result<v1::RemovePipelineResponse, Error> {
-        let (pipeline, downstream) = (self.find(name)?, self.downstream(name)?);
+        let pipeline = self.find(name)?;
+        let downstream = self.downstream(name)?;
         self.change(name, PipelineChange::Remove)?;
         self.launch_errors.remove(name);
         let waiting = downstream

@@ -64,7 +64,8 @@ impl Pipelines {
             submission.tag = tag;
         }
         if !run_id.is_empty() {
-            (submission.run, submission.is_id_generated) = (check_run_id(&run_id)?, false);
+            submission.run = check_run_id(&run_id)?;
+            submission.is_id_generated = false;
         }
         let response = describe(&submission.run, &submission.context);
         let partition = submission.context.partition.as_ref();
@@ -99,10 +100,8 @@ impl Pipelines {
         sources: ParameterSources<'_>,
         partition: Option<&str>,
     ) -> Result<Submission, Error> {
-        let (name, pipeline) = (
-            deployment.pipeline.clone(),
-            self.find(&deployment.pipeline)?,
-        );
+        let name = deployment.pipeline.clone();
+        let pipeline = self.find(&deployment.pipeline)?;
         let version = pipeline.current_version();
         let mut submission = template::load(&self.blobs, version.template, &name, request)?;
         let graph = submission.decode_graph()?;

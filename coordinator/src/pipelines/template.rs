@@ -179,7 +179,8 @@ pub fn latest_for(
     });
     logical_time::bind(&graph, parameters, context, record.submitted_at)?;
     if context.partition != record.context.partition {
-        let (run, number) = (&record.run_id, version.number);
+        let run = &record.run_id;
+        let number = version.number;
         return Err(Error::new(
             Code::Usage,
             format!("version {number} has other partitions than {run}"),

@@ -33,7 +33,8 @@ const RETAINED_BACKUPS: usize = 10;
 pub fn write_backup(driver: &DriverHandle, directory: &Path) -> Result<(LogIndex, PathBuf), Error> {
     let frozen = driver.freeze()?;
     // A restored state starts a new log, so the term and the members do not matter.
-    let (index, term) = (frozen.last_applied(), BOOTSTRAP.1);
+    let index = frozen.last_applied();
+    let term = BOOTSTRAP.1;
     let meta = SnapshotMeta {
         index,
         term,
@@ -76,7 +77,9 @@ impl Backups {
     pub fn start(self: Arc<Self>) -> io::Result<()> {
         self.cover_until(clock::boot());
         let work = move || {
-            let (mut last, mut interval, mut was_healthy) = (LogIndex(0), BACKUP_INTERVAL, true);
+            let mut last = LogIndex(0);
+            let mut interval = BACKUP_INTERVAL;
+            let mut was_healthy = true;
             loop {
                 std::thread::sleep(interval);
                 let checked_at = clock::boot();
@@ -95,7 +98,8 @@ impl Backups {
                 };
                 match stored {
                     Ok(index) => {
-                        (last, was_healthy) = (index, true);
+                        last = index;
+                        was_healthy = true;
                         self.cover_until(checked_at);
                     }
                     Err(error) => {
@@ -215,7 +219,8 @@ mod tests {
 
     #[test]
     fn the_newest_backup_sorts_last_even_if_the_clock_went_back() {
-        let (hour, mut names) = (3_600_000_000, Vec::<String>::new());
+        let hour = 3_600_000_000;
+        let mut names = Vec::<String>::new();
         for (index, time) in [
             (1, 5 * hour),
             (2, 7 * hour),

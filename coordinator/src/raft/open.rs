@@ -69,7 +69,8 @@ impl OpenError {
 impl OpenLog {
     /// A new log in `directory`, which its first write creates.
     pub fn create(directory: &Path) -> Result<OpenLog, OpenError> {
-        let (cluster, storage) = (ClusterId(random_u128()?), StorageId(random_u128()?));
+        let cluster = ClusterId(random_u128()?);
+        let storage = StorageId(random_u128()?);
         let owner = LogOwner {
             cluster,
             replica: SINGLE_REPLICA,
@@ -84,7 +85,8 @@ impl OpenLog {
 
     /// A new log of a member, which its first write creates.
     pub fn create_from(directory: &Path, owner: LogOwner, recovered: RecoveredLog) -> OpenLog {
-        let (directory, base) = (directory.to_owned(), recovered.base.clone());
+        let directory = directory.to_owned();
+        let base = recovered.base.clone();
         let snapshots = LocalSnapshots::new(&directory, owner.cluster);
         let create = move |first: &PersistRequest| {
             let (store, _) = LocalLogStore::create(&directory, owner, &base, first)?;

@@ -87,7 +87,8 @@ pub fn from_survivor(
             .upgrade_error()
             .unwrap_or_else(|| restore_error(&error))
     })?;
-    let (mut last_time, mut applied) = (None, ApplyOutput::default());
+    let mut last_time = None;
+    let mut applied = ApplyOutput::default();
     for (position, batch) in replay::decode_batches(&recovered.entries, recovered.base.index) {
         let batch = batch.map_err(|error| restore_error(&error))?;
         last_time = Some(batch.wall);
@@ -236,7 +237,8 @@ impl FinishedRuns {
         let Some(store) = &self.store else {
             return Ok(Vec::new());
         };
-        let (store, mut finished) = (store.for_namespace(state.name()), Vec::new());
+        let store = store.for_namespace(state.name());
+        let mut finished = Vec::new();
         let since = self
             .since
             .get(state.name())

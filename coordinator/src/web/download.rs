@@ -100,7 +100,8 @@ async fn respond(
             Error::new(Code::NotFound, message).with_help("open the file in the web UI again")
         );
     }
-    let (tag, size) = (format!("\"{}\"", content.hash), content.size);
+    let tag = format!("\"{}\"", content.hash);
+    let size = content.size;
     let name = file_name(&artifact);
     let (kind, content_type, policy) = match inline_type(name).filter(|_| inline) {
         Some(content_type) => ("inline", content_type, INLINE_POLICY),
@@ -147,7 +148,7 @@ async fn respond(
         let first = chunks
             .message()
             .await
-            .map_err(|it| from_status(&it))?
+            .map_err(|error| from_status(&error))?
             .unwrap_or_default();
         if first
             .artifact

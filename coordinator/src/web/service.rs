@@ -163,7 +163,8 @@ impl WebService for WebGrpc {
             .get()
             .map(Namespace::to_field)
             .unwrap_or_default();
-        let (sha256, created_at) = (content.hash.to_string(), clock::wall().0);
+        let sha256 = content.hash.to_string();
+        let created_at = clock::wall().0;
         let grant = ArtifactGrant {
             selector,
             sha256,

@@ -63,10 +63,8 @@ impl UrlSigner {
 
     /// Returns a URL that is relative to the server's root.
     pub(crate) fn sign(&self, grant: &ArtifactGrant, name: &OsStr) -> String {
-        let (grant, name) = (
-            URL_SAFE_NO_PAD.encode(grant.encode_to_vec()),
-            name.as_bytes(),
-        );
+        let grant = URL_SAFE_NO_PAD.encode(grant.encode_to_vec());
+        let name = name.as_bytes();
         let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&self.0, &signed_bytes(&grant, name)));
         format!(
             "{}{signature}/{grant}/{}",

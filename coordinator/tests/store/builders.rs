@@ -63,7 +63,8 @@ impl TestReplica {
         let applied = (base.index, base.term);
         let mut replica = Replica::new(config(), opened.recovered).unwrap();
         replica.campaign();
-        let (store, snapshots) = (opened.store, opened.snapshots);
+        let store = opened.store;
+        let snapshots = opened.snapshots;
         let mut node = TestReplica {
             replica,
             store,

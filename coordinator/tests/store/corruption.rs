@@ -57,7 +57,8 @@ fn count_detected(
     positions: impl Fn(&[u8]) -> Vec<(usize, usize)>,
     truncation_stride: usize,
 ) -> (usize, usize) {
-    let (killed, probe) = (killed_store(temp), temp.path().join("probe"));
+    let killed = killed_store(temp);
+    let probe = temp.path().join("probe");
     let file = match file {
         "snapshot" => {
             let mut listed = fs::read_dir(killed.join("snapshots")).unwrap();
@@ -109,7 +110,9 @@ fn is_exhaustive() -> bool {
 
 /// The bits to flip: all bits of the header, and one bit of every byte outside padding.
 fn log_bit_positions(bytes: &[u8]) -> Vec<(usize, usize)> {
-    let (mut positions, mut repeats, mut previous) = (Vec::new(), 0, None);
+    let mut positions = Vec::new();
+    let mut repeats = 0;
+    let mut previous = None;
     for (offset, byte) in bytes.iter().enumerate() {
         repeats = if previous == Some(byte) {
             repeats + 1
@@ -144,7 +147,8 @@ fn a_flipped_bit_or_truncation_in_the_log_is_detected_or_harmless() {
 #[test]
 fn only_the_commit_selector_bit_can_hide_an_entry_from_a_stale_watermark() {
     let temp = dir_in_memory();
-    let (live, probe) = (temp.path().join("live"), temp.path().join("probe"));
+    let live = temp.path().join("live");
+    let probe = temp.path().join("probe");
     let mut node = TestReplica::create(&live, b"first");
     let older = fs::read(live.join("highest_durable")).unwrap();
     node.propose(b"second");
@@ -193,7 +197,8 @@ fn a_flipped_bit_or_truncation_in_the_watermark_hides_nothing() {
     let (flips, truncations) = count_detected(&temp, "highest_durable", all_bit_positions, 1);
     // One intact slot is enough to know the log's furthest position.
     assert_eq!((flips, truncations), (0, SLOT_BYTES));
-    let (killed, probe) = (temp.path().join("killed"), temp.path().join("probe"));
+    let killed = temp.path().join("killed");
+    let probe = temp.path().join("probe");
     copy(&killed, &probe);
     fs::remove_file(probe.join("highest_durable")).unwrap();
     assert!(contents(&probe).unwrap_err().contains("missing"));

@@ -35,9 +35,11 @@ fn acknowledged_writes_survive_a_kill() {
     let temp = TempDir::new().unwrap();
     let configured = std::env::var("DAGMAR_KILLS").ok();
     let rounds = configured.map_or(ROUNDS, |rounds| rounds.parse().unwrap());
-    let (mut acknowledged, mut snapshots) = (0, 0);
+    let mut acknowledged = 0;
+    let mut snapshots = 0;
     for round in 0..rounds {
-        let (entries, delay) = (round * 7 % 50, Duration::from_micros(round * 7_919 % 4_001));
+        let entries = round * 7 % 50;
+        let delay = Duration::from_micros(round * 7_919 % 4_001);
         let last = kill_writer(temp.path(), entries as usize, delay);
         acknowledged = last.unwrap_or(0).max(acknowledged);
         if !temp.path().join("log.redb").exists() {

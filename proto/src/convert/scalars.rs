@@ -17,7 +17,8 @@ use super::MalformedMessage;
 use crate::v1;
 
 pub fn timestamp(at: WallTime) -> prost_types::Timestamp {
-    let (seconds, micros) = (at.0.div_euclid(1_000_000), at.0.rem_euclid(1_000_000));
+    let seconds = at.0.div_euclid(1_000_000);
+    let micros = at.0.rem_euclid(1_000_000);
     prost_types::Timestamp {
         seconds,
         nanos: micros as i32 * 1_000,

@@ -193,7 +193,8 @@ fn entry(entry: v1::start_entry::Entry) -> v1::StartEntry {
 }
 
 fn scope_to_wire(view: &ValueView, base: Option<u32>) -> v1::Scope {
-    let (mut values, mut ranks) = (Vec::new(), Vec::new());
+    let mut values = Vec::new();
+    let mut ranks = Vec::new();
     view.for_each(&mut |name, rank, value| {
         values.push(named_value(name, value));
         ranks.push(rank);
@@ -302,7 +303,8 @@ impl StartDecoder {
                 Ok(v1::Reuse::Nothing) | Err(_) => Reuse::Nothing,
             },
             preceding_steps: trial.preceding_steps.map(|preceding| {
-                let (state, failures) = (preceding.state.into(), preceding.failures_json.into());
+                let state = preceding.state.into();
+                let failures = preceding.failures_json.into();
                 Arc::new(PrecedingResults { state, failures })
             }),
         })

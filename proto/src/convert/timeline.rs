@@ -73,10 +73,9 @@ pub fn timeline_response(
         let mut message = v1::TimelineRow::from(row);
         if *row.path != *path {
             message.outputs.clear();
-            message
-                .attempts
-                .iter_mut()
-                .for_each(|attempt| attempt.parameters.clear());
+            for attempt in message.attempts.iter_mut() {
+                attempt.parameters.clear();
+            }
         }
         message
     };

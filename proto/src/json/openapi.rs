@@ -100,10 +100,8 @@ fn download_operation() -> Value {
 }
 
 fn error_schema() -> Value {
-    let (text, texts) = (
-        json!({ "type": "string" }),
-        json!({ "type": "array", "items": { "type": "string" } }),
-    );
+    let text = json!({ "type": "string" });
+    let texts = json!({ "type": "array", "items": { "type": "string" } });
     json!({
         "type": "object",
         "properties": {

@@ -87,7 +87,9 @@ impl Pipeline {
     /// Runs the pipeline on a cluster with a snapshot of the working directory, and blocks until it
     /// ends. Warnings and failed steps are reported on stderr.
     pub fn run_on(&self, cluster: &Cluster) -> Result<Run, Error> {
-        let (service, project, notices) = (&cluster.client, ProjectDir::current()?, stderr());
+        let service = &cluster.client;
+        let project = ProjectDir::current()?;
+        let notices = stderr();
         let builder = SubmissionBuilder::new(service, &project, notices.clone());
         let pipeline = builder.compile(&self.source(&project))?;
         notices.info(pipeline.warnings.render(false));
@@ -96,10 +98,9 @@ impl Pipeline {
         notices.info(format!(
             "{run}  submitted; follow it with: dagmar logs -f {run}"
         ));
-        started
-            .warnings
-            .iter()
-            .for_each(|warning| notices.info(warning));
+        for warning in started.warnings.iter() {
+            notices.info(warning);
+        }
         cluster.wait(run, &notices)?;
         let has_succeeded = service.summary(run)?.status == RunStatus::Succeeded;
         cluster.read_run(run)?.into_result(has_succeeded)

@@ -226,8 +226,9 @@ impl Retention for StandaloneBackend {
         _footprint: RunFootprint,
         _deleted: &[Digest],
     ) -> Result<(), Error> {
-        runs.iter()
-            .for_each(|run| live_directory::remove_checkpoints(&self.project, run));
+        for run in runs.iter() {
+            live_directory::remove_checkpoints(&self.project, run);
+        }
         self.remove_derived_files()?;
         // The archives go last: after a crash they still say what else has to be deleted.
         self.project.history().remove(runs)

@@ -213,7 +213,9 @@ impl StepRecords {
                 .attempts
                 .iter_mut()
                 .filter_map(|it| it.log.as_mut());
-            locations.for_each(|location| location.segment = number);
+            for location in locations {
+                location.segment = number;
+            }
         }
         Ok(())
     }

@@ -375,7 +375,8 @@ impl ExportedRun {
     /// The record of a step, with its output in the shared store.
     fn step_record(&self, process: &ExportedProcess, path: &str) -> Result<StepRecord, Error> {
         let run_log = process.engine.runs().run_log(&self.submission.run)?;
-        let (directory, mut found) = (process.live.logs(), None);
+        let directory = process.live.logs();
+        let mut found = None;
         let entries = logs::with_locations(run_log.entries, directory.clone(), Arc::default());
         for_each_step(entries, |step| {
             if *step.path == *path {
@@ -490,7 +491,8 @@ fn strip_limits(graph: &mut Graph) {
     }
     for task in &mut graph.tasks {
         (task.placement, task.resources) = Default::default();
-        (task.mutex, task.pool) = (None, None);
+        task.mutex = None;
+        task.pool = None;
         // The containers of an exported run share no cache.
         task.trace |= task.cache.take().is_some();
     }

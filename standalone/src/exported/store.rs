@@ -24,7 +24,8 @@ impl ExportStore {
     /// Opens the store at a URL, with its cache in the directory `cache`.
     pub fn open(url: &str, cache: &Path) -> Result<ExportStore, Error> {
         let runtime = dagmar_client::runtime()?;
-        let (shared, cache) = (SharedStore::open(url)?, Arc::new(BlobStore::open(cache)?));
+        let shared = SharedStore::open(url)?;
+        let cache = Arc::new(BlobStore::open(cache)?);
         Ok(ExportStore {
             shared,
             cache,

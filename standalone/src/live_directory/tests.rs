@@ -50,7 +50,8 @@ fn spawn_claimant(project: &Project) -> (std::process::Child, bool) {
 #[test]
 fn a_name_is_claimed_by_one_process_and_freed_by_its_death() {
     let temp = TempDir::new().unwrap();
-    let (project, run) = (Project::at(temp.path()).unwrap(), RunId::new("r"));
+    let project = Project::at(temp.path()).unwrap();
+    let run = RunId::new("r");
     let (mut owner, has_claimed) = spawn_claimant(&project);
     assert!(has_claimed);
     let Some(RunPresence::Owned(recorded)) = presence_of(&project, &run).unwrap() else {
@@ -93,7 +94,8 @@ fn a_name_is_claimed_by_one_process_and_freed_by_its_death() {
 #[test]
 fn a_claim_without_an_owner_file_is_free() {
     let temp = TempDir::new().unwrap();
-    let (project, run) = (Project::at(temp.path()).unwrap(), RunId::new("r"));
+    let project = Project::at(temp.path()).unwrap();
+    let run = RunId::new("r");
     project.prepare().unwrap();
     fs::create_dir(project.live().join("r")).unwrap();
     assert_eq!(presence_of(&project, &run), Ok(None));
@@ -104,7 +106,8 @@ fn a_claim_without_an_owner_file_is_free() {
 #[test]
 fn a_run_that_never_started_is_removed() {
     let temp = TempDir::new().unwrap();
-    let (project, run) = (Project::at(temp.path()).unwrap(), RunId::new("r"));
+    let project = Project::at(temp.path()).unwrap();
+    let run = RunId::new("r");
     drop(LiveRun::claim(&project, &run).unwrap());
     assert_eq!(presence_of(&project, &run), Ok(None));
     assert_eq!(list(&project), Ok(Vec::new()));
@@ -125,7 +128,8 @@ fn a_run_that_never_started_is_removed() {
 #[test]
 fn an_archive_keeps_its_name_and_the_directory_stays_out_of_git() {
     let temp = TempDir::new().unwrap();
-    let (project, run) = (Project::at(temp.path()).unwrap(), RunId::new("r"));
+    let project = Project::at(temp.path()).unwrap();
+    let run = RunId::new("r");
     project.prepare().unwrap();
     assert_eq!(
         fs::read_to_string(project.state_dir().join(".gitignore")).unwrap(),

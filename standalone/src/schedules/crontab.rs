@@ -51,7 +51,8 @@ fn has_whole_hour_offset(zone: &str) -> bool {
     let Ok(theirs) = TimeZone::get(zone) else {
         return false;
     };
-    let (ours, now) = (TimeZone::system(), Timestamp::now());
+    let ours = TimeZone::system();
+    let now = Timestamp::now();
     let half_a_year = SignedDuration::from_hours(182 * 24);
     [now, now + half_a_year].into_iter().all(|time| {
         let between = theirs.to_offset(time).seconds() - ours.to_offset(time).seconds();

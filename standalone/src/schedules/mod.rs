@@ -72,7 +72,8 @@ pub fn schedule_of(
 ) -> Result<Option<Schedule>, Error> {
     let graph = graph::decode(&pipeline.graph)
         .map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
-    let (settings, triggers) = (&graph.settings, &graph.settings.triggers);
+    let settings = &graph.settings;
+    let triggers = &graph.settings.triggers;
     let others = [
         ("on.success", !triggers.success.is_empty()),
         ("on.objects", triggers.objects.is_some()),
@@ -177,7 +178,8 @@ pub fn list() -> Result<Vec<ScheduleSummary>, Error> {
     names.sort();
     let summary = |name: String| {
         let local = LocalSchedule::load(&name)?;
-        let (pipeline, last_run) = (local.directory.join(&local.file), local.last_run());
+        let pipeline = local.directory.join(&local.file);
+        let last_run = local.last_run();
         Ok(ScheduleSummary {
             name,
             pipeline,
@@ -285,7 +287,8 @@ impl LocalSchedule {
         let state = self.environment.get("DAGMAR_DIR");
         let directory = ProjectDir::new(&self.directory, state.map(String::as_str));
         let project = Project::open(directory).ok()?;
-        let (tag, pipeline) = (TAG.to_owned(), self.pipeline.clone());
+        let tag = TAG.to_owned();
+        let pipeline = self.pipeline.clone();
         let query = ListRunsQuery {
             tag,
             pipeline,

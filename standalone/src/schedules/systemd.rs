@@ -68,7 +68,8 @@ fn systemctl(arguments: &[&str]) -> Result<(), Error> {
 
 /// The header of both units. Unescaped percent signs would be specifiers.
 fn description(local: &LocalSchedule) -> String {
-    let (file, directory) = (local.file.display(), local.directory.display());
+    let file = local.file.display();
+    let directory = local.directory.display();
     let text = format!("Dagmar runs {file} in {directory}").replace('%', "%%");
     format!("# Written by `dagmar schedule install`\n[Unit]\nDescription={text}\n")
 }

@@ -17,13 +17,13 @@ const LENGTH_BYTES: usize = 4;
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut entries = PackedStrings::new();
-    ["A=1", "B="]
-        .iter()
-        .for_each(|entry| assert!(entries.push(entry.as_bytes())));
+    for entry in ["A=1", "B="].iter() {
+        assert!(entries.push(entry.as_bytes()));
+    }
     let mut argv = PackedStrings::new();
-    ["/bin/echo", "", "two words"]
-        .iter()
-        .for_each(|argument| assert!(argv.push(argument.as_bytes())));
+    for argument in ["/bin/echo", "", "two words"].iter() {
+        assert!(argv.push(argument.as_bytes()));
+    }
     let spawn = Spawn {
         fence: 7,
         environment: 3,
@@ -126,7 +126,8 @@ pub fn check(bytes: &[u8]) {
     {
         return;
     }
-    let (mut frames, mut consumed) = (FrameReader::default(), 0);
+    let mut frames = FrameReader::default();
+    let mut consumed = 0;
     loop {
         let read = frames.read_from(&supervisor);
         while let Ok(Some(body)) = frames.next_body() {

@@ -24,7 +24,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
 
 pub fn check(bytes: &[u8]) {
     let _ = Leftovers::replay(bytes, BOOT);
-    let (mut sealed, mut rest) = (Vec::new(), bytes);
+    let mut sealed = Vec::new();
+    let mut rest = bytes;
     let mut ends = vec![0];
     while let Some((length, tail)) = rest.split_first() {
         let (body, tail) = tail.split_at(tail.len().min(usize::from(*length)));

@@ -59,7 +59,8 @@ pub fn check(bytes: &[u8]) {
 }
 
 fn read(sealed: &[u8]) -> Result<Vec<RunLogEntry>, ArchiveDecodeError> {
-    let (digest, length) = (Digest::of(sealed), sealed.len() as u64);
+    let digest = Digest::of(sealed);
+    let length = sealed.len() as u64;
     let mut entries = Vec::new();
     let name = SegmentInfo {
         digest,

@@ -74,7 +74,8 @@ fn an_imported_run_can_be_continued() {
 
 #[test]
 fn a_bundle_is_shown_without_an_import() {
-    let (project, other) = (TestProject::with(STEPS), TestProject::new());
+    let project = TestProject::with(STEPS);
+    let other = TestProject::new();
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let file = other.path("r.tar").display().to_string();
     assert_eq!(project.dagmar(&["export", "r", "-o", &file]).code, Some(0));
@@ -119,10 +120,13 @@ steps:
   tell: {{needs: [count, load], command: 'cat out.txt; test -e ok', catalog: {{get: [out.txt]}}}}
 "
     );
-    let (project, other) = (TestProject::with(&steps), TestProject::with(&steps));
+    let project = TestProject::with(&steps);
+    let other = TestProject::with(&steps);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    let (bare, full) = (other.path("bare.tar"), other.path("full.tar"));
-    let (bare, full) = (bare.display().to_string(), full.display().to_string());
+    let bare = other.path("bare.tar");
+    let full = other.path("full.tar");
+    let bare = bare.display().to_string();
+    let full = full.display().to_string();
     assert_eq!(
         project
             .dagmar(&["export", "r", "-o", &bare, "--no-files"])

@@ -98,9 +98,9 @@ fn a_cluster_lists_compares_and_retains_the_files_of_directories() {
 fn an_export_leaves_out_files_that_only_share_a_pack() {
     let (project, other) = (project(), project());
     // The outputs of one run would be in the snapshot of the next.
-    [&project, &other]
-        .iter()
-        .for_each(|project| project.write(".gitignore", "out\n"));
+    for project in [&project, &other].iter() {
+        project.write(".gitignore", "out\n");
+    }
     assert_exit(
         project.dagmar(&["run", "--run-id", "one", "-p", "text=canary"]),
         1,

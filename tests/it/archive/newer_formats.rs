@@ -11,7 +11,8 @@ const NEWER_VERSION: u16 = 900;
 
 /// The same file with a later version in every envelope, with valid checksums.
 fn with_newer_version(bytes: &[u8], kind: EnvelopeKind) -> Vec<u8> {
-    let (mut at, mut out) = (0, bytes.to_vec());
+    let mut at = 0;
+    let mut out = bytes.to_vec();
     while at < out.len() {
         let Ok((_, body, rest)) = open_first(kind, NEWER_VERSION, &bytes[at..]) else {
             at += 1;

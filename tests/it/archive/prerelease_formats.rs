@@ -62,7 +62,8 @@ fn an_interrupted_run_is_refused() {
 
 #[test]
 fn archives_bundles_and_compiled_graphs_are_refused() {
-    let (project, other) = (TestProject::with(ONE_STEP), TestProject::new());
+    let project = TestProject::with(ONE_STEP);
+    let other = TestProject::new();
     let bundle = project.sibling_path("r.tar");
     for arguments in [
         &["run", "--run-id", "r"][..],

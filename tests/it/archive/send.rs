@@ -27,10 +27,8 @@ steps:
 
 #[test]
 fn a_failed_local_run_continues_on_a_cluster() {
-    let (project, cluster) = (
-        TestProject::with(STEPS),
-        Cluster::in_project(TestProject::new()),
-    );
+    let project = TestProject::with(STEPS);
+    let cluster = Cluster::in_project(TestProject::new());
     let on = &*cluster.address;
     // No file of the project has what the first step wrote.
     project.write(".gitignore", "out.txt\n");
@@ -127,10 +125,8 @@ fn a_cluster_run_is_inspected_and_continued_elsewhere() {
 #[test]
 fn a_result_is_not_reused_if_its_input_was_edited_before_send() {
     let steps = "trace: true\nsteps: {a: {command: cat a.txt}, b: {command: cat b.txt}, c: {command: cat c.txt}}";
-    let (project, cluster) = (
-        TestProject::with(steps),
-        Cluster::in_project(TestProject::new()),
-    );
+    let project = TestProject::with(steps);
+    let cluster = Cluster::in_project(TestProject::new());
     project.write("a.txt", "old");
     project.write("b.txt", "same");
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
@@ -163,10 +159,8 @@ fn a_result_is_not_reused_if_its_input_was_edited_before_send() {
 fn checkpoints_are_sent_with_their_run() {
     let steps =
         "steps: {t: {keep: [ck/], command: 'mkdir -p ck; echo >>ck/n; wc -l <ck/n; false'}}";
-    let (project, cluster) = (
-        TestProject::with(steps),
-        Cluster::in_project(TestProject::new()),
-    );
+    let project = TestProject::with(steps);
+    let cluster = Cluster::in_project(TestProject::new());
     project.write(".gitignore", "ck\n");
     for (run, flags) in [("copied", &["--isolated"][..]), ("in-place", &[])] {
         let failed = project.dagmar(&[&["run", "--run-id", run], flags].concat());
@@ -194,7 +188,8 @@ fn each_step_of_a_fixed_run_keeps_its_code_snapshot_across_transfers() {
         let diff = dagmar(&["diff", "r", "fresh"]);
         assert!(diff.out.contains("file w.sh"), "{diff:?}");
     };
-    let (laptop, cluster) = (TestProject::with(steps), Cluster::with(steps));
+    let laptop = TestProject::with(steps);
+    let cluster = Cluster::with(steps);
     fix(&laptop, &|arguments| laptop.dagmar(arguments));
     fix(&cluster.project, &|arguments| cluster.dagmar(arguments));
 

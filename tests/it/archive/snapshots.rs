@@ -31,7 +31,8 @@ fn attempts(project: &TestProject, step: &str) -> Vec<Json> {
 }
 
 fn bundle_has(project: &TestProject, content: impl AsRef<[u8]>) -> bool {
-    let (bundle, content) = (project.read_bytes("", "r.tar"), content.as_ref());
+    let bundle = project.read_bytes("", "r.tar");
+    let content = content.as_ref();
     bundle.windows(content.len()).any(|bytes| bytes == content)
 }
 
@@ -88,11 +89,10 @@ fn an_oversized_project_runs_with_one_warning() {
 
 #[test]
 fn a_bundle_has_large_files_while_they_are_unchanged() {
-    let (project, other) = (
-        TestProject::with("steps: {a: {command: echo}}"),
-        TestProject::new(),
-    );
-    let (kept, edited) = ("kept ".repeat(500), "edited ".repeat(500));
+    let project = TestProject::with("steps: {a: {command: echo}}");
+    let other = TestProject::new();
+    let kept = "kept ".repeat(500);
+    let edited = "edited ".repeat(500);
     project.write("kept", &kept);
     project.write("edited", &edited);
     assert_success(run_with(&project, "DAGMAR_SNAPSHOT_MAX_FILE_SIZE", "1kB"));
@@ -151,7 +151,8 @@ fn a_bundle_has_traced_inputs_but_external_ones_only_on_request() {
 #[test]
 fn the_snapshot_of_a_local_attempt_is_sent_to_the_cluster() {
     let project = TestProject::with("steps: {a: {command: sh a.sh}}");
-    let (cluster, other) = (Cluster::in_project(TestProject::new()), TestProject::new());
+    let cluster = Cluster::in_project(TestProject::new());
+    let other = TestProject::new();
     project.write("a.sh", "exit 1 # local");
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     project.write("a.sh", "exit 0 # sent");

@@ -11,7 +11,8 @@ pub const TOKEN: &str = "echo token=t$(cat /proc/sys/kernel/random/uuid) >> $DAG
 /// A function that runs the pipeline, and returns whether the step with [`TOKEN`] was executed.
 /// The runs are named `r1`, `r2` and so on.
 pub fn executes(project: &TestProject) -> impl FnMut(&[&str]) -> bool {
-    let (mut tokens, mut count) = (HashSet::new(), 0);
+    let mut tokens = HashSet::new();
+    let mut count = 0;
     move |flags| {
         count += 1;
         let name = format!("r{count}");
@@ -44,9 +45,8 @@ steps:
 #[test]
 fn a_step_runs_again_only_after_a_change() {
     let project = TestProject::with(&steps());
-    let (mut executes, plan) = (executes(&project), || {
-        project.dagmar(&["run", "--dry-run"]).out
-    });
+    let mut executes = executes(&project);
+    let plan = || project.dagmar(&["run", "--dry-run"]).out;
     project.write("raw.txt", "b\na\nb\n");
     assert_eq!(
         plan(),
@@ -131,7 +131,8 @@ steps:
         assert_eq!(run.code, Some(0), "{}", run.err);
         project.run_log(name).expect("the run has a log")["parameters"]["token"].clone()
     };
-    let (first, longer) = (tokens("r1", &[]), r#"all=["c", "a", "b"]"#);
+    let first = tokens("r1", &[]);
+    let longer = r#"all=["c", "a", "b"]"#;
     let plan = project.dagmar(&["run", "--dry-run"]).out;
     assert!(
         plan.contains("keeps its 2 results") && plan.contains("keeps its result"),

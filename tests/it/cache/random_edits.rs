@@ -74,7 +74,8 @@ impl Random {
     /// A shell script. There are few names and contents, so edits often revert earlier ones.
     fn edit(&mut self) -> String {
         let name = self.pick(&["a", "b", "nested/c"]);
-        let (text, number) = (self.pick(&["one", "two", "six"]), 1 + self.below(2));
+        let text = self.pick(&["one", "two", "six"]);
+        let number = 1 + self.below(2);
         let output = self.pick(&[
             "computed.out",
             "glob.out",
@@ -159,10 +160,8 @@ impl Outcome {
 
 /// A copy of the project with its flags and variables, without any cache.
 fn uncached_copy(project: &EditedProject<'_>, pipeline: &str) -> EditedProject<'static> {
-    let (copy, transfer) = (
-        EditedProject::new(pipeline),
-        tempfile::tempdir().expect("a directory"),
-    );
+    let copy = EditedProject::new(pipeline);
+    let transfer = tempfile::tempdir().expect("a directory");
     let transfer = transfer.path().display();
     project.edit(&format!(
         "tar -cf {transfer}/files --exclude .dagmar --exclude __pycache__ --exclude pipeline.yaml .
@@ -181,7 +180,8 @@ fn setting(name: &str, default: u64) -> u64 {
 #[test]
 fn a_cached_run_equals_a_fresh_one() {
     let first_seed = setting("DAGMAR_CACHE_SEED", 0);
-    let (mut hits, mut lookups) = (0, 0);
+    let mut hits = 0;
+    let mut lookups = 0;
     for seed in first_seed..first_seed + setting("DAGMAR_CACHE_SEEDS", 2) {
         let mut random = Random(seed);
         let pipeline = random.pipeline();
@@ -196,7 +196,8 @@ fn a_cached_run_equals_a_fresh_one() {
                 history += &format!("{edit}\n");
             }
             let copy = uncached_copy(&project, &pipeline);
-            let (cached, fresh) = (project.run(), copy.run());
+            let cached = project.run();
+            let fresh = copy.run();
             history += &format!("# {} ran {:?}\n", cached.id, cached.executed());
             assert_eq!(
                 Outcome::of(&project, &cached),

@@ -7,7 +7,8 @@ use crate::support::project::{CommandOutput, TestProject};
 
 /// Runs a pipeline in all three ways, and returns each result with the output of the step `check`.
 fn run_everywhere(pipeline: &str) -> [(CommandOutput, String); 3] {
-    let (run, logs) = (["run", "--run-id", "r"], ["logs", "r/check"]);
+    let run = ["run", "--run-id", "r"];
+    let logs = ["logs", "r/check"];
     let [in_place, isolated] = [&[][..], &["--isolated"]].map(|options| {
         let project = TestProject::with(pipeline);
         (
@@ -278,7 +279,9 @@ steps:
     iterate_as: files
     branch: {steps: {a: {command: 'echo ${#files}'}}}",
     );
-    (0..1_500).for_each(|number| project.write(&format!("raw/{number}"), ""));
+    for number in (0..1_500) {
+        project.write(&format!("raw/{number}"), "");
+    }
     let output = project.dagmar(&["run"]);
     assert!(
         output.code == Some(1) && output.err.contains("too long for a"),

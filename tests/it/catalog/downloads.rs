@@ -201,7 +201,8 @@ steps:
 #[test]
 fn a_file_is_downloaded_over_http() {
     let cluster = Cluster::with(PIPELINE);
-    let (project, on) = (&cluster.project, ["--on", &cluster.address]);
+    let project = &cluster.project;
+    let on = ["--on", &cluster.address];
     assert_eq!(
         project.dagmar(&["run", "--run-id", "r", on[0], on[1]]).code,
         Some(1)
@@ -225,10 +226,8 @@ fn a_file_is_downloaded_over_http() {
             );
             assert!(response.ends_with(&format!("\r\n\r\n{body}")), "{response}");
         };
-        let (get, tag) = (
-            "GET /artifacts/r/out/a.txt",
-            Digest::of(b"0123456789").to_string(),
-        );
+        let get = "GET /artifacts/r/out/a.txt";
+        let tag = Digest::of(b"0123456789").to_string();
         let safe = [
             "1.1 200",
             "attachment; filename=\"a.txt\"",

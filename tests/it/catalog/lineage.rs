@@ -64,7 +64,8 @@ fn an_undeclared_file_is_followed_back_to_raw_inputs_and_code() {
         let found = lineage(target, &[&hash("2 2 rows\n")]);
         assert_eq!(steps(&found), ["two/report", "two/count", "two/clean"]);
         assert_eq!(found["other_producers"], json!(["one/report"]));
-        let (report, clean) = (&found["steps"][0], &found["steps"][2]);
+        let report = &found["steps"][0];
+        let clean = &found["steps"][2];
         assert_eq!(input(report, "rows")["producers"], json!(["two/count"]));
         assert_eq!(input(report, "rate")["value"], "2");
         assert_eq!(input(report, "title.txt")["producers"], json!([]));

@@ -143,7 +143,8 @@ steps:
   use: {needs: [make], command_type: python, command: steps.late}
 ",
     );
-    let (started, go) = (cluster.project.path("started"), cluster.project.path("go"));
+    let started = cluster.project.path("started");
+    let go = cluster.project.path("go");
     let late = format!(
         "
 def late():

@@ -10,7 +10,8 @@ steps:
 
 #[test]
 fn a_compiled_graph_runs_without_its_pipeline_file() {
-    let (source, destination) = (TestProject::with(PIPELINE), TestProject::new());
+    let source = TestProject::with(PIPELINE);
+    let destination = TestProject::new();
     let compiled = source.dagmar(&["compile", "--to", "graph", "-o", "greet.graph"]);
     assert_eq!(
         (compiled.code, &*compiled.out),

@@ -129,7 +129,8 @@ fn graph_prints_a_file_or_a_run_as_protobuf() {
 fn wait_reports_how_runs_ended() {
     let waits = "steps: {one: {command: 'until [ -e go ]; do sleep 0.01; done; exit $(cat go)'}}";
     let project = TestProject::with(waits);
-    let (good, bad) = (project.start_run("good"), project.start_run("bad"));
+    let good = project.start_run("good");
+    let bad = project.start_run("bad");
     let late = project.dagmar(&["wait", "good", "--timeout", "100ms"]);
     assert_eq!(
         (late.code, late.out.as_str()),
@@ -191,10 +192,8 @@ fn bash_completes_runs_and_their_steps() {
             .current_dir(project.path(""))
             .output();
         let output = output.expect("there is a bash");
-        let (out, err) = (
-            String::from_utf8_lossy(&output.stdout),
-            String::from_utf8_lossy(&output.stderr),
-        );
+        let out = String::from_utf8_lossy(&output.stdout);
+        let err = String::from_utf8_lossy(&output.stderr);
         assert_eq!(err, "", "{words}");
         out.trim().to_owned()
     };

@@ -19,7 +19,8 @@ steps:
 #[test]
 fn two_runs_in_one_directory_are_shown_and_cancelled_independently() {
     let project = TestProject::with(PIPELINE);
-    let (one, other) = (project.start_run("one"), project.start_run("other"));
+    let one = project.start_run("one");
+    let other = project.start_run("other");
     let ls = project.dagmar(&["ls"]);
     assert_eq!(ls.code, Some(0), "{}", ls.err);
     assert_eq!(ls.out.matches("● running").count(), 2, "{}", ls.out);
@@ -50,7 +51,8 @@ fn two_runs_in_one_directory_are_shown_and_cancelled_independently() {
     assert!(show.out.contains("cancelled"), "{}", show.out);
 
     project.write("go", "");
-    let (followed, output) = (follower.wait(), one.wait());
+    let followed = follower.wait();
+    let output = one.wait();
     assert_eq!(
         (followed.code, followed.out.as_str()),
         (Some(0), "first line\nlast line\n")

@@ -109,9 +109,9 @@ fn output_of_a_lost_attempt_and_the_next_one_comes_in_order_and_once() {
     };
     wait_for_lines(10);
     let supervisors = project.processes_of("__supervisor");
-    supervisors
-        .into_iter()
-        .for_each(|pid| signal(pid, Signal::KILL));
+    for pid in supervisors {
+        signal(pid, Signal::KILL);
+    }
     wait_until("the loss is reported", || {
         follower
             .lines()
@@ -136,7 +136,9 @@ fn output_of_a_lost_attempt_and_the_next_one_comes_in_order_and_once() {
 /// Asserts that each attempt is complete from its first line on, and only the first one is cut off.
 #[track_caller]
 fn assert_complete_and_ordered(lines: &[String]) {
-    let (mut fences, mut cuts, mut next) = (Vec::new(), 0, 1);
+    let mut fences = Vec::new();
+    let mut cuts = 0;
+    let mut next = 1;
     for line in lines {
         if line.starts_with("talks ! ") {
             cuts += 1;
@@ -265,7 +267,8 @@ fn progress_is_written_in_whole_lines() {
         .stderr(writer)
         .spawn()
         .expect("the program starts");
-    let (mut buffer, mut writes) = ([0; 4_096], Vec::new());
+    let mut buffer = [0; 4_096];
+    let mut writes = Vec::new();
     while let Ok(length @ 1..) = rustix::io::read(&reader, &mut buffer) {
         writes.push(String::from_utf8_lossy(&buffer[..length]).into_owned());
     }

@@ -136,10 +136,8 @@ fn a_run_on_a_cluster_is_paused_too() {
 
 #[test]
 fn a_paused_run_that_is_sent_continues_in_only_one_place() {
-    let (project, cluster) = (
-        TestProject::with(STEPS),
-        Cluster::in_project(TestProject::new()),
-    );
+    let project = TestProject::with(STEPS);
+    let cluster = Cluster::in_project(TestProject::new());
     let dir_param = format!("dir={}", project.path("").display());
     let run = project.start(&["run", "--run-id", "r", "-p", &dir_param]);
     pause(&project, &|arguments| project.dagmar(arguments));

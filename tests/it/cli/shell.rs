@@ -65,7 +65,8 @@ fn a_step_that_failed_on_a_cluster_is_recreated_locally() {
     let cluster = Cluster::with(FAILS);
     cluster.project.write("s.sh", SCRIPT);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    let (other, on) = (TestProject::new(), cluster.address.as_str());
+    let other = TestProject::new();
+    let on = cluster.address.as_str();
     check(&other, &["r/last", "--on", on], EXPECTED_OUTPUT);
     let fetched = other.dagmar(&["import", "r", "--on", on]);
     assert_eq!(fetched.code, Some(0), "{fetched:?}");

@@ -16,10 +16,9 @@ fn assert_session(name: &str, project: &TestProject, commands: &[&str]) {
     for command in commands {
         let output = project.dagmar(&command.split(' ').collect::<Vec<_>>());
         session += &format!("$ dagmar {command}\n{}", output.out);
-        output
-            .err
-            .lines()
-            .for_each(|line| session += &format!("! {line}\n"));
+        for line in output.err.lines() {
+            session += &format!("! {line}\n");
+        }
         session += &format!("exit {}\n\n", output.code.unwrap());
     }
     insta::with_settings!({ omit_expression => true, filters => vec![

@@ -15,7 +15,8 @@ steps:
 
 #[test]
 fn a_single_coordinator_is_restored_from_its_store() {
-    let (store, project) = (TestProject::new(), TestProject::with(PIPELINE));
+    let store = TestProject::new();
+    let project = TestProject::with(PIPELINE);
     project.write("words", "from the project\n");
     let url = format!("file://{}", store.path("").display());
     let settings = ClusterSettings {

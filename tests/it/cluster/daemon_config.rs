@@ -6,7 +6,8 @@ use crate::support::project::{TestProject, wait_until};
 
 #[test]
 fn a_file_sets_the_flags_of_a_worker_and_the_command_line_wins() {
-    let (address, settings) = ("127.0.0.1:0".to_owned(), ClusterSettings::default());
+    let address = "127.0.0.1:0".to_owned();
+    let settings = ClusterSettings::default();
     let project = TestProject::new();
     let mut cluster = Cluster {
         project,

@@ -84,7 +84,8 @@ fn assert_worker_reports(project: &TestProject, arguments: &[&str], parts: [&str
 #[test]
 fn a_worker_reports_why_it_cannot_join() {
     let cluster = Cluster::with(ECHO);
-    let (project, address) = (&cluster.project, &*cluster.address);
+    let project = &cluster.project;
+    let address = &*cluster.address;
     project.write("other", "0123456789\n");
     let no_coordinator = [
         "cannot connect to a coordinator at 127.0.0.1:9",

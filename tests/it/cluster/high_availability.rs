@@ -174,11 +174,13 @@ fn a_disk_that_is_lost_while_all_coordinators_restart_is_replaced_too() {
         Some(0)
     );
     let all = ["coordinator-1", "coordinator-2", "coordinator-3"];
-    all.iter()
-        .for_each(|name| signal(cluster.coordinator(name).1, Signal::KILL));
+    for name in all.iter() {
+        signal(cluster.coordinator(name).1, Signal::KILL);
+    }
     cluster.wipe("coordinator-3");
-    all.iter()
-        .for_each(|name| _ = cluster.dev(&["start", name]));
+    for name in all.iter() {
+        cluster.dev(&["start", name]);
+    }
     cluster.wait_for_voters(&first);
     assert!(
         cluster
@@ -320,7 +322,8 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
 fn one_coordinator_grows_to_three_and_its_runs_continue() {
     let project = TestProject::with("steps: {one: {command: cat data}}");
     project.write("data", "from the project\n");
-    let (address, settings) = ("127.0.0.1:0".to_owned(), ClusterSettings::default());
+    let address = "127.0.0.1:0".to_owned();
+    let settings = ClusterSettings::default();
     let mut cluster = Cluster {
         project,
         address,
@@ -336,13 +339,15 @@ fn one_coordinator_grows_to_three_and_its_runs_continue() {
     single.signal(Signal::TERM);
     wait_until("it has ended", || single.has_exited().then_some(()));
     let listen = [cluster.address.clone(), free_address(), free_address()];
-    let (members, data_dirs) = (listen.join(","), ["c", "c2", "c3"]);
+    let members = listen.join(",");
+    let data_dirs = ["c", "c2", "c3"];
     let store = format!("file://{}", cluster.project.path("store").display());
     fs::create_dir(cluster.project.path("store")).expect("the directory is writable");
     let start = |(data_dir, listen): (&str, &String)| {
         fs::create_dir_all(cluster.project.path(data_dir)).expect("the directory is writable");
         for name in PROVISIONED_FILES[..2].iter().filter(|_| data_dir != "c") {
-            let (from, to) = (format!("c/{name}"), format!("{data_dir}/{name}"));
+            let from = format!("c/{name}");
+            let to = format!("{data_dir}/{name}");
             fs::copy(cluster.project.path(&from), cluster.project.path(&to)).expect("it exists");
         }
         let arguments = ["coordinator", "--data", data_dir, "--listen", listen];

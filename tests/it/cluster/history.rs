@@ -58,7 +58,8 @@ fn finished_runs_survive_the_loss_of_every_local_copy() {
 
 #[test]
 fn finished_runs_move_to_a_shared_store() {
-    let (store, mut cluster) = (TestProject::new(), Cluster::with(PIPELINE));
+    let store = TestProject::new();
+    let mut cluster = Cluster::with(PIPELINE);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "early"]).code, Some(1));
     wait_until("the run is archived", || {
         cluster.project.contains("c/history", "early").then_some(())

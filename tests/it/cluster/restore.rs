@@ -56,9 +56,9 @@ fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
     wait_until("two runs are in the store", || {
         is_stored("ends").and(is_stored("later"))
     });
-    ["coordinator-1", "coordinator-2", "coordinator-3"]
-        .iter()
-        .for_each(|it| cluster.destroy(it));
+    for it in ["coordinator-1", "coordinator-2", "coordinator-3"].iter() {
+        cluster.destroy(it);
+    }
     let restore = |data| {
         cluster
             .project
@@ -146,12 +146,15 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
     back_up(&|| run("c"));
     back_up(&|| assert_eq!(cluster.dagmar(&["pause", "c"], &first).code, Some(0)));
     let all = ["coordinator-1", "coordinator-2", "coordinator-3"];
-    all.iter().for_each(|name| cluster.destroy(name));
+    for name in all.iter() {
+        cluster.destroy(name);
+    }
     cluster.project.write("ran", "");
     // If started by mistake, they must not bootstrap an empty cluster, which would overwrite the
     // backups.
-    all.iter()
-        .for_each(|name| _ = cluster.dev(&["start", name]));
+    for name in all.iter() {
+        cluster.dev(&["start", name]);
+    }
     let log = || cluster.project.read("d/coordinator-1.log");
     wait_until("they are warned", || {
         log()
@@ -177,15 +180,18 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
             .contains("a coordinator is running in this data directory"),
         "{refused:?}"
     );
-    all.iter().for_each(|name| cluster.destroy(name));
+    for name in all.iter() {
+        cluster.destroy(name);
+    }
     let output = cluster.project.dagmar(&restore);
     assert_eq!(output.code, Some(0), "{output:?}");
     assert!(
         output.out.contains("only changes made after 20"),
         "{output:?}"
     );
-    all.iter()
-        .for_each(|name| _ = cluster.dev(&["start", name]));
+    for name in all.iter() {
+        cluster.dev(&["start", name]);
+    }
     wait_until("the second step runs again", || {
         markers().contains("b two").then_some(())
     });
@@ -216,7 +222,9 @@ fn a_survivor_can_be_forced_to_continue_without_a_quorum() {
             .code,
         Some(0)
     );
-    lost.iter().for_each(|name| cluster.destroy(name));
+    for name in lost.iter() {
+        cluster.destroy(name);
+    }
     // A call that reaches a leader before it notices that the others are gone does not wait for
     // them.
     let output = cluster.dagmar(&["cluster", "status"], &third);
@@ -261,7 +269,8 @@ fn a_survivor_can_be_forced_to_continue_without_a_quorum() {
         1,
         "a finished step ran again"
     );
-    lost.iter()
-        .for_each(|name| _ = cluster.dev(&["start", name]));
+    for name in lost.iter() {
+        cluster.dev(&["start", name]);
+    }
     cluster.wait_for_voters(&third);
 }

@@ -220,10 +220,8 @@ fn unread_downloads_of_a_viewer_block_no_other_client() {
 fn stalled_uploads_and_idle_followers_neither_exhaust_nor_leak_threads() {
     let cluster = Cluster::with(IDLE_PIPELINE);
     assert_success(cluster.dagmar(&["run", "--detach", "--run-id", "r"]));
-    let (grpc, token) = (
-        GrpcClient::new(&cluster.address),
-        cluster.project.read("c/token"),
-    );
+    let grpc = GrpcClient::new(&cluster.address);
+    let token = cluster.project.read("c/token");
     let connections = [(); 4].map(|()| with_token(&grpc.connect(), &token));
     let threads = |name: &str| {
         let tasks = coordinator_proc_entries(&cluster.project, "task").into_iter();
@@ -262,16 +260,12 @@ fn stalled_streams_time_out_and_idle_ones_do_not() {
     };
     let cluster = Cluster::with_settings(TestProject::with(IDLE_PIPELINE), settings);
     assert_success(cluster.dagmar(&["run", "--detach", "--run-id", "r"]));
-    let (grpc, token) = (
-        GrpcClient::new(&cluster.address),
-        cluster.project.read("c/token"),
-    );
+    let grpc = GrpcClient::new(&cluster.address);
+    let token = cluster.project.read("c/token");
     let connection = with_token(&grpc.connect(), &token);
     grpc.put_blob(connection.clone());
-    let (changes, logs) = (
-        grpc.watch(connection.clone()),
-        grpc.logs(connection.clone()),
-    );
+    let changes = grpc.watch(connection.clone());
+    let logs = grpc.logs(connection.clone());
     let download = grpc.download(connection.clone()).expect("it starts");
     // The hash of the blob in base64.
     let digests = json!({ "digests": vec!["B9y20RoDYkgxUTZy/9uE1rFzD1TpCqrORE/jqOqbIWM="; 2_000] })

@@ -33,7 +33,8 @@ fn systemd_is_notified_when_a_daemon_is_ready_and_when_it_stops() {
         command.env("NOTIFY_SOCKET", project.path(name));
         command.spawn().expect("the program starts")
     };
-    let (coordinator_socket, worker_socket) = (socket("over"), socket("under"));
+    let coordinator_socket = socket("over");
+    let worker_socket = socket("under");
     let mut coordinator = start(
         "over",
         &["coordinator", "--data", "c", "--listen", "127.0.0.1:0"],

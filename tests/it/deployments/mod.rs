@@ -28,7 +28,8 @@ impl Deployer {
 
     /// Writes `NAME.yaml`, and deploys it. `DIR` in the text stands for the cluster's directory.
     fn try_deploy(&self, name: &str, text: &str, flags: &[&str]) -> CommandOutput {
-        let (file, dir) = (format!("{name}.yaml"), self.cluster.project.path(""));
+        let file = format!("{name}.yaml");
+        let dir = self.cluster.project.path("");
         self.checkout
             .write(&file, &text.replace("DIR/", &dir.display().to_string()));
         self.in_checkout(&[&["deploy", &file], flags].concat())

@@ -56,9 +56,9 @@ fn check(cases: &[Case], options: &[&str]) {
     let mut failures = Vec::new();
     for (pipeline, files, change, kind, subject) in cases {
         let project = TestProject::with(pipeline);
-        files
-            .iter()
-            .for_each(|(name, text)| write(&project, name, text));
+        for (name, text) in files.iter() {
+            write(&project, name, text);
+        }
         run(&project, "one", "test", options);
         match change {
             Write(name, text) => write(&project, name, text),
@@ -76,9 +76,9 @@ fn check(cases: &[Case], options: &[&str]) {
             },
             options,
         );
-        files
-            .iter()
-            .for_each(|(name, _)| _ = fs::remove_file(project.path(name)));
+        for (name, _) in files.iter() {
+            fs::remove_file(project.path(name));
+        }
         if let Write(name, _) = change {
             project.write(name, "written afterwards");
         }
@@ -369,7 +369,8 @@ a
 #[test]
 fn files_and_programs_outside_the_project_are_causes() {
     let outside = TestProject::new();
-    let (tool, data) = (outside.path("tool"), outside.path("data.csv"));
+    let tool = outside.path("tool");
+    let data = outside.path("data.csv");
     let command = format!(
         "echo x=$({} {}) >> $DAGMAR_OUTPUT",
         tool.display(),

@@ -229,10 +229,8 @@ steps:
     export(&project);
     let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
-    let (laptop, store) = (
-        TestProject::new(),
-        format!("file://{}", project.path(".store").display()),
-    );
+    let laptop = TestProject::new();
+    let store = format!("file://{}", project.path(".store").display());
     assert_eq!(laptop.dagmar(&["import", &store]).out, "r\n");
     drop(project);
     let mut retry = laptop.command(&["retry", "r"]);

@@ -16,7 +16,8 @@ fn silent_server() -> (TcpListener, String) {
 
 #[test]
 fn silent_destinations_delay_no_other() {
-    let (server, (_listener, silent)) = (RecordingServer::start(), silent_server());
+    let server = RecordingServer::start();
+    let (_listener, silent) = silent_server();
     let config = format!(
         "allow-url = ['http://{silent}', 'postgres://{silent}']\nnotify = '{}'",
         server.url
@@ -38,7 +39,8 @@ fn silent_destinations_delay_no_other() {
 
 #[test]
 fn a_write_to_a_silent_postgres_has_a_deadline() {
-    let ((_listener, silent), project) = (silent_server(), TestProject::with(SUCCEEDS));
+    let (_listener, silent) = silent_server();
+    let project = TestProject::with(SUCCEEDS);
     let services = format!("run_log_store: {{type: database, url: 'postgres://me@{silent}/runs'}}");
     project.write("services.yaml", &services);
     let output = project.dagmar(&["run", "-c", "services.yaml"]);
@@ -50,10 +52,8 @@ fn a_write_to_a_silent_postgres_has_a_deadline() {
 
 #[test]
 fn a_failure_is_announced_while_the_store_is_down() {
-    let (server, cluster) = (
-        RecordingServer::start(),
-        DevCluster::with("steps: {gate: {type: approval}}"),
-    );
+    let server = RecordingServer::start();
+    let cluster = DevCluster::with("steps: {gate: {type: approval}}");
     let (on, _) = cluster.coordinator("coordinator-1");
     let services = format!(
         "notifier: {{type: webhook, url: '{}', when: failure}}",

@@ -58,7 +58,8 @@ impl RecordingServer {
 }
 
 fn serve(connection: TcpStream, recorded: &Mutex<Vec<String>>) -> std::io::Result<()> {
-    let (mut connection, mut head) = (BufReader::new(connection), String::new());
+    let mut connection = BufReader::new(connection);
+    let mut head = String::new();
     while !head.ends_with("\r\n\r\n") && connection.read_line(&mut head)? > 0 {}
     let length = head
         .lines()
@@ -85,7 +86,8 @@ fn serve(connection: TcpStream, recorded: &Mutex<Vec<String>>) -> std::io::Resul
 
 /// Calls a method as JSON, without the checks of our client, and returns the whole answer.
 pub fn call(cluster: &Cluster, method: &str, request: &Json) -> String {
-    let (token, body) = (cluster.project.read("c/token"), request.to_string());
+    let token = cluster.project.read("c/token");
+    let body = request.to_string();
     let mut connection = TcpStream::connect(&cluster.address).expect("the coordinator listens");
     let request = format!(
         "POST /dagmar.v1.{method} HTTP/1.1\r\nhost: {}\r\nauthorization: Bearer {}\r\n\
@@ -255,7 +257,8 @@ fn a_local_run_that_is_sent_to_a_cluster_is_checked_too() {
 
 #[test]
 fn a_run_selects_what_the_operator_has_defined() {
-    let (server, project) = (RecordingServer::start(), TestProject::with(SUCCEEDS));
+    let server = RecordingServer::start();
+    let project = TestProject::with(SUCCEEDS);
     project.write(
         "dagmar-mail",
         "#!/bin/sh\ncat > mail\necho '{\"protocol\": 1, \"result\": {}}'",

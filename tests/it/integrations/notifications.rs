@@ -26,7 +26,8 @@ fn webhook(statuses: &'static [&str]) -> (String, Receiver<Json>) {
     std::thread::spawn(move || {
         for (index, connection) in listener.incoming().flatten().enumerate() {
             let mut connection = BufReader::new(connection);
-            let (mut line, mut length) = (String::new(), 0);
+            let mut line = String::new();
+            let mut length = 0;
             while connection
                 .read_line(&mut line)
                 .is_ok_and(|_| line != "\r\n")
@@ -172,7 +173,8 @@ fn a_collector_gets_the_trace_of_a_run() {
     assert_eq!(named("each[0].work")["status"]["code"], 1);
     assert_eq!(named("each[1].work")["status"]["message"], "exit 1");
     let say = named("say");
-    let (trace, span) = (say["traceId"].as_str(), say["spanId"].as_str());
+    let trace = say["traceId"].as_str();
+    let span = say["spanId"].as_str();
     let expected = format!("00-{}-{}-01\n", trace.unwrap_or(""), span.unwrap_or(""));
     assert_eq!(project.dagmar(&["logs", "r/say"]).out, expected);
     assert_eq!(project.dagmar(&["rm", "r"]).code, Some(0));

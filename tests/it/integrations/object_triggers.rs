@@ -15,7 +15,8 @@ fn cluster() -> (Cluster, tempfile::TempDir) {
 
 /// The file appears at once, and is old enough to count as complete.
 fn put(inbox: &tempfile::TempDir, name: &str) {
-    let (partial, path) = (inbox.path().join(".partial"), inbox.path().join(name));
+    let partial = inbox.path().join(".partial");
+    let path = inbox.path().join(name);
     let modified = std::time::SystemTime::now() - std::time::Duration::from_secs(5);
     std::fs::File::create(&partial)
         .unwrap()
@@ -130,7 +131,8 @@ fn a_queued_run_names_the_run_that_it_waits_for() {
             .trim()
             .to_owned()
     };
-    let (first, second) = (start(), start());
+    let first = start();
+    let second = start();
     assert_eq!(
         cluster
             .dagmar(&["ls", "-q", "--state", "queued"])

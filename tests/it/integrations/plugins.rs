@@ -151,7 +151,8 @@ if __name__ == "__main__":
 #[test]
 fn a_cluster_runs_only_the_sinks_that_its_operator_defines() {
     let project = example_project();
-    let (path, definitions) = (search_path(&project), block("plugin-definitions"));
+    let path = search_path(&project);
+    let definitions = block("plugin-definitions");
     let cluster = cluster_with_config(project, &definitions, &[("PATH", &path)]);
     let services = example_file("services.yaml");
     let services: Vec<&str> = services.lines().collect();

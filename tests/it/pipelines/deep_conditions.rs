@@ -36,7 +36,8 @@ fn graph(when: &str) -> Vec<u8> {
 
 /// Calls a method as JSON over HTTP, and returns the whole response.
 fn post(cluster: &Cluster, method: &str, request: &serde_json::Value) -> String {
-    let (body, token) = (request.to_string(), cluster.project.read("c/token"));
+    let body = request.to_string();
+    let token = cluster.project.read("c/token");
     let head = format!(
         "POST /dagmar.v1.{method} HTTP/1.1\r\nhost: {}\r\nauthorization: Bearer {}\r\n\
          content-type: application/json\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",

@@ -168,13 +168,11 @@ fn disjoint_and_undeclared_paths_do_not_wait() {
         !project.path(".dagmar/path-locks").exists(),
         "such a step pays nothing"
     );
-    let (a, b) = (
-        start(&project, "a", &put("a/*.csv")),
-        start(&project, "b", &put("b/*.csv")),
-    );
-    ["a", "b"]
-        .iter()
-        .for_each(|run| wait_for_start(&project, run));
+    let a = start(&project, "a", &put("a/*.csv"));
+    let b = start(&project, "b", &put("b/*.csv"));
+    for run in ["a", "b"].iter() {
+        wait_for_start(&project, run);
+    }
     for (run, process) in [("plain", plain), ("a", a), ("b", b)] {
         finish(&project, run, process);
     }
@@ -311,9 +309,9 @@ fn of_two_nested_runs_that_wait_for_each_other_one_fails() {
         wait_for_start(&project, own);
         process
     });
-    ["go-a", "go-b"]
-        .iter()
-        .for_each(|name| project.write(name, ""));
+    for name in ["go-a", "go-b"].iter() {
+        project.write(name, "");
+    }
     let mut ended = runs.map(RunningCommand::wait);
     ended.sort_by_key(|it| it.code);
     assert_eq!(

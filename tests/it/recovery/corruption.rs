@@ -84,7 +84,8 @@ impl FileCorruption {
             FileCorruption::Truncated { to } => bytes.truncate(to),
             FileCorruption::Extended { by } => bytes.resize(length + by, b'x'),
             FileCorruption::Swapped { one, other } => {
-                let (low, high) = (one.min(other), one.max(other) * PAGE);
+                let low = one.min(other);
+                let high = one.max(other) * PAGE;
                 let (front, back) = bytes.split_at_mut(high);
                 if low < high / PAGE {
                     front[low * PAGE..][..PAGE].swap_with_slice(&mut back[..PAGE]);
@@ -107,7 +108,8 @@ fn corrupt_each_file(
     dir: &str,
     check: impl Fn(FileCorruption, &str, &Path),
 ) {
-    let (dagmar, backup) = (project.path(".dagmar"), project.path("kept"));
+    let dagmar = project.path(".dagmar");
+    let backup = project.path("kept");
     copy(&dagmar, &backup);
     let mut random = SEED;
     for file in files(&project.path(dir)) {
@@ -211,7 +213,8 @@ fn damage_to_an_interrupted_run_is_reported_and_affects_no_other() {
 fn damaged_records_are_reported_by_every_command() {
     let project =
         TestProject::interrupted(&TWO_STEPS.replace("two: {", "two: {idempotent: false, "));
-    let (dagmar, backup) = (project.path(".dagmar"), project.path("kept"));
+    let dagmar = project.path(".dagmar");
+    let backup = project.path("kept");
     copy(&dagmar, &backup);
     let file = project.path(".dagmar/live/r/records");
     let truncations = [0, 100, 150].map(|to| FileCorruption::Truncated { to });

@@ -86,7 +86,8 @@ fn check_end(project: &TestProject, round: u64, code: Option<i32>, err: &str) {
     }
     let record = project.run_log("r").expect("it has ended");
     assert_eq!(record["status"], "SUCCESS", "round {round}: {err}");
-    let (starts_log, finished) = (project.read("ran"), project.read("finished"));
+    let starts_log = project.read("ran");
+    let finished = project.read("finished");
     for name in STEP_NAMES {
         let starts = count_starts(&starts_log, name);
         assert!(starts >= 1, "round {round}: {name} never ran");

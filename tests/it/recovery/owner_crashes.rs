@@ -81,7 +81,8 @@ fn interrupted_finalization_is_completed_from_every_step() {
     );
     project.wait_until_idle();
     fs::remove_file(dagmar.join("runs/r")).expect("it exists");
-    let (ended, finalized) = (project.path("ended"), project.path("done"));
+    let ended = project.path("ended");
+    let finalized = project.path("done");
     copy(&dagmar, &ended);
     check(&project, "nothing was in the way any more");
     copy(&dagmar, &finalized);

@@ -45,7 +45,8 @@ fn missing_data_is_named_unless_its_stored_copy_is_found() {
         (&outside.sibling_path("data"), SAME),
         (&absolute, NOT_VERIFIED),
     ] {
-        let (project, other) = (reading(file), TestProject::new());
+        let project = reading(file);
+        let other = TestProject::new();
         outside.write("data", "outside data");
         dagmar(&project, "run --trace --run-id r", 0);
         let bundle = other.path("r.tar").display().to_string();

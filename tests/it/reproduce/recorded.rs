@@ -174,10 +174,8 @@ fn a_file_of_an_interrupted_attempt_is_never_certified() {
 
 #[test]
 fn an_editable_package_is_imported_from_the_recorded_code() {
-    let (project, environment) = (
-        TestProject::with("steps: {a: {command: sh a.sh}}"),
-        TestProject::new(),
-    );
+    let project = TestProject::with("steps: {a: {command: sh a.sh}}");
+    let environment = TestProject::new();
     let mut create = std::process::Command::new("python3");
     let created = create
         .args(["-m", "venv", "--without-pip"])
@@ -293,7 +291,8 @@ steps:
 #[test]
 fn an_interrupted_reproduction_resumes_in_its_own_directory() {
     let outside = TestProject::new();
-    let (go, started) = (outside.path("go"), outside.path("started"));
+    let go = outside.path("go");
+    let started = outside.path("started");
     let project = TestProject::with(&format!(
         "steps: {{a: {{command: ': > {}; until [ -e {} ]; do sleep 0.01; done; echo > made'}}}}",
         started.display(),
@@ -303,9 +302,9 @@ fn an_interrupted_reproduction_resumes_in_its_own_directory() {
     outside.write("go", "");
     dagmar(&project, "run --run-id r", 0);
     project.remove("made");
-    ["go", "started"]
-        .iter()
-        .for_each(|name| outside.remove(name));
+    for name in ["go", "started"].iter() {
+        outside.remove(name);
+    }
 
     let owner = project.start(&["reproduce", "r", "--run-id", "s"]);
     wait_until("the step runs", || started.exists().then_some(()));

@@ -91,7 +91,8 @@ fn a_cached_step_runs_again() {
 
 #[test]
 fn reading_the_result_of_the_original_is_reported() {
-    let (project, outside) = (TestProject::new(), TestProject::new());
+    let project = TestProject::new();
+    let outside = TestProject::new();
     for (run, file, expected) in [
         ("inside", project.path("memo"), "used the working tree"),
         (

@@ -52,7 +52,8 @@ fn only_affected_cached_steps_run_and_the_others_are_flagged() {
 
 #[test]
 fn a_new_step_without_cache_does_not_run() {
-    let (project, outside) = (TestProject::with(STEPS), TestProject::new());
+    let project = TestProject::with(STEPS);
+    let outside = TestProject::new();
     project.write("score.sh", "echo score=1");
     dagmar(&project, "run --run-id r", 0);
     let step = format!(

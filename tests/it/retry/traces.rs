@@ -74,9 +74,9 @@ steps:
   show: {needs: [each], command: 'echo $text'}
 ";
     in_each_mode(pipeline, |project, dagmar| {
-        ["a", "b", "c"]
-            .iter()
-            .for_each(|name| project.write(&format!("{name}.csv"), name));
+        for name in ["a", "b", "c"].iter() {
+            project.write(&format!("{name}.csv"), name);
+        }
         dagmar("run", 0);
         project.write("b.csv", "new");
         let expected = [

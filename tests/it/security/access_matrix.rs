@@ -118,7 +118,8 @@ fn every_method_admits_exactly_its_callers() {
     for rule in METHODS {
         let name = rule.path.trim_start_matches("/dagmar.v1.");
         let (service, method) = name.split_once("Service/").unwrap();
-        let (mut own, mut other) = (String::new(), String::new());
+        let mut own = String::new();
+        let mut other = String::new();
         for (letter, connection) in &callers {
             let [in_own, in_other, in_missing] = ["own", "foreign", "missing"]
                 .map(|namespace| grpc.block_on(refusal(connection.clone(), rule.path, namespace)));

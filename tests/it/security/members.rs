@@ -186,7 +186,8 @@ fn a_fleet_token_bounds_its_workers_and_ends_with_a_revoked_one() {
     );
     cluster.project.write(".join", &token);
     let start = |name: &str, label: &str| {
-        let (address, user) = (&cluster.address, rustix::process::geteuid().as_raw());
+        let address = &cluster.address;
+        let user = rustix::process::geteuid().as_raw();
         let line = format!(
             "worker --join {address} --token-file .join --task-user {user} --data .{name} \
              --name {name} --label {label}"

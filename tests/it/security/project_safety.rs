@@ -37,7 +37,8 @@ fn links_in_the_state_directory_are_not_followed() {
         "catalog/new-1",
     ];
     for link in links {
-        let (project, neighbour) = (TestProject::with(ONE_STEP), TestProject::new());
+        let project = TestProject::with(ONE_STEP);
+        let neighbour = TestProject::new();
         write(&neighbour.path("thesis/chapter.tex"), "precious");
         let link = project.path(".dagmar").join(link);
         fs::create_dir_all(link.parent().unwrap()).unwrap();
@@ -70,7 +71,8 @@ fn an_export_includes_no_file_behind_a_link_in_the_archive() {
 
 #[test]
 fn the_state_directory_itself_may_link_to_an_empty_directory() {
-    let (project, disk) = (TestProject::with(ONE_STEP), TestProject::new());
+    let project = TestProject::with(ONE_STEP);
+    let disk = TestProject::new();
     write(&disk.path("live/thesis/chapter.tex"), "precious");
     symlink(disk.path(""), project.path(".dagmar")).unwrap();
     assert_refused(&project.dagmar(&["run"]), "other than a state directory");

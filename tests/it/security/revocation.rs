@@ -43,7 +43,8 @@ fn revocation_ends_exactly_the_streams_of_its_token_on_a_shared_connection() {
     assert_success(dagmar(&["run", "--detach", "--run-id", "r"]));
     let [anna, eve] = ["anna", "eve"].map(|name| create_viewer_token(dagmar, name));
     let clients = [&leader, &follower].map(|address| GrpcClient::new(address));
-    let (mut unaffected, mut revoked) = (Vec::new(), Vec::new());
+    let mut unaffected = Vec::new();
+    let mut revoked = Vec::new();
     for grpc in &clients {
         for order in [[&anna, &eve], [&eve, &anna]] {
             let channel = grpc.connect();

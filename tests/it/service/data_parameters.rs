@@ -180,10 +180,12 @@ fn the_upload_of_a_large_file_continues_even_after_a_corrupt_part() {
     const SIZE: u64 = 17 << 20;
     const SENT: u64 = 1_000;
     for (byte, sent_byte, expected_bytes) in [(1, 1, SIZE), (2, 3, 2 * SIZE)] {
-        let (content, path) = (vec![byte; SIZE as usize], cluster.project.path("large"));
+        let content = vec![byte; SIZE as usize];
+        let path = cluster.project.path("large");
         std::fs::write(&path, &content).unwrap();
         let blob = Digest::of(&content);
-        let (digest, data) = (blob.0.to_vec(), vec![sent_byte; SENT as usize]);
+        let digest = blob.0.to_vec();
+        let data = vec![sent_byte; SENT as usize];
         let parts = tokio_stream::iter([v1::BlobPart {
             digest,
             offset: 0,
@@ -193,7 +195,8 @@ fn the_upload_of_a_large_file_continues_even_after_a_corrupt_part() {
         let mut service = BlobServiceClient::new(client.connection());
         assert!(runtime.block_on(service.put_blob_parts(parts)).is_err());
 
-        let (total, skipped) = (AtomicU64::new(0), AtomicU64::new(0));
+        let total = AtomicU64::new(0);
+        let skipped = AtomicU64::new(0);
         let on_progress = |bytes| {
             total.fetch_add(bytes, Ordering::Relaxed);
             skipped.fetch_add(u64::from(bytes == SENT), Ordering::Relaxed);

@@ -94,7 +94,8 @@ fn an_environment_outlives_another_run_that_had_it_and_is_exported() {
         assert!(environment(&log, "a")["architecture"].is_string(), "{log}");
 
         assert_success(target.dagmar(&["export", "r"]));
-        let (other, file) = (TestProject::new(), target.project.path("r.tar"));
+        let other = TestProject::new();
+        let file = target.project.path("r.tar");
         assert_success(other.dagmar(&["import", file.to_str().unwrap()]));
         let imported = run_log(other.dagmar(&["show", "r", "-o", "json"]));
         assert_eq!(imported["environments"], log["environments"]);

@@ -79,7 +79,8 @@ fn runs_are_compared() {
             run(target, id, rate);
         }
         let diff = |right: &str, max_steps| {
-            let (left_run_id, right_run_id) = ("a".into(), right.into());
+            let left_run_id = "a".into();
+            let right_run_id = right.into();
             target.service.diff(v1::DiffRunsRequest {
                 left_run_id,
                 right_run_id,
@@ -92,7 +93,8 @@ fn runs_are_compared() {
             (changed.steps[0].path.as_str(), changed.omitted_step_count),
             ("load", 1)
         );
-        let (left, right) = (Some("1".into()), Some("2".into()));
+        let left = Some("1".into());
+        let right = Some("2".into());
         let cause = &changed.causes[0];
         assert_eq!(
             (cause.kind(), &*cause.name),

@@ -83,7 +83,8 @@ fn runs_are_resolved_and_listed() {
 #[test]
 fn a_watcher_sees_the_end_and_the_output_stays_readable() {
     on_each_backend(NEEDS_APPROVAL, |target| {
-        let (service, run) = (&target.service, target.start("r", &[]));
+        let service = &target.service;
+        let run = target.start("r", &[]);
         let changes = service.watch(&run, WatchDetail::Steps).unwrap();
         approve(target, &run);
         for changes in [changes, service.watch(&run, WatchDetail::Steps).unwrap()] {
@@ -109,7 +110,8 @@ fn a_watcher_sees_the_end_and_the_output_stays_readable() {
 #[test]
 fn only_a_paused_run_resumes() {
     on_each_backend(NEEDS_APPROVAL, |target| {
-        let (service, run) = (&target.service, target.start("r", &[]));
+        let service = &target.service;
+        let run = target.start("r", &[]);
         let resume = || service.resume(&run, new_request_id().unwrap(), StartMode::Detached);
         assert_eq!(code(resume()), Some(Code::StillRunning));
         service
@@ -125,7 +127,8 @@ fn only_a_paused_run_resumes() {
 #[test]
 fn a_cancellation_keeps_its_reason_and_is_refused_after_the_end() {
     on_each_backend(NEEDS_APPROVAL, |target| {
-        let (service, run) = (&target.service, target.start("r", &[]));
+        let service = &target.service;
+        let run = target.start("r", &[]);
         let reason = Cancellation::by(dagmar_daemon::user::name(), "not needed");
         let cancel = || service.cancel(&run, new_request_id().unwrap(), &reason);
         cancel().unwrap();

@@ -153,7 +153,8 @@ fn a_long_series_stays_out_of_the_run_log_and_is_downsampled_on_request() {
             let run = target.start("r", &[]);
             target.wait(&run);
             let read = |path: &str, max_points| {
-                let (run_id, path) = ("r".to_owned(), path.to_owned());
+                let run_id = "r".to_owned();
+                let path = path.to_owned();
                 let request = v1::GetMetricsRequest {
                     run_id,
                     path,
@@ -211,7 +212,8 @@ fn a_cache_hit_has_the_series_of_its_result() {
 
 #[test]
 fn series_are_imported_and_exported() {
-    let (cluster, project) = (Cluster::with(CURVE), TestProject::new());
+    let cluster = Cluster::with(CURVE);
+    let project = TestProject::new();
     let expected = json!([[1, 1], [2, 2], [3, 3]]);
     let read = |run| ["metrics", run, "--series", "-o", "json"];
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));

@@ -139,7 +139,8 @@ fn garbage_collection_deletes_only_unreferenced_blobs() {
         };
         assert_eq!(collect(None, false).unwrap_err().code, Code::Usage);
         // A blob that is never submitted.
-        let (blob, content) = (dagmar_common::ids::Digest::of(b"orphan"), b"orphan");
+        let blob = dagmar_common::ids::Digest::of(b"orphan");
+        let content = b"orphan";
         target
             .service
             .upload(&|_| {}, &mut |sink| sink.put_bytes(blob, content.to_vec()))

@@ -28,9 +28,9 @@ fn dagmar(target: &Target<'_>, command: &str, code: i32) -> CommandOutput {
 #[track_caller]
 fn assert_contains(text: &str, parts: &[&str]) {
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    parts
-        .iter()
-        .for_each(|part| assert!(text.contains(part), "no {part:?} in {text}"));
+    for part in parts.iter() {
+        assert!(text.contains(part), "no {part:?} in {text}");
+    }
 }
 
 /// Runs [`SCRIPTS`] as `r`, in which `b` fails.
@@ -211,7 +211,8 @@ fn the_service_plans_a_retry_with_the_recorded_code() {
         };
         let plan =
             |run, steps| plan(run, steps).map_err(|error: dagmar_common::error::Error| error.code);
-        let (keep, run) = (StepAction::Reuse, StepAction::Run);
+        let keep = StepAction::Reuse;
+        let run = StepAction::Run;
         assert_eq!(plan("r", &[]), Ok(vec![keep, run, keep]));
         assert_eq!(plan("r", &["a"]), Ok(vec![run, run, keep]));
         assert_eq!(plan("r", &["none"]), Err(Code::NotFound));

@@ -30,7 +30,8 @@ steps:
 #[test]
 fn an_ended_run_has_a_diagram_failures_and_items() {
     on_each_backend(SWEEP, |target| {
-        let (run, run_id) = (target.start("r", &[]), || "r".to_owned());
+        let run = target.start("r", &[]);
+        let run_id = || "r".to_owned();
         target.wait(&run);
 
         let diagram = |folded: &[&str]| {
@@ -82,7 +83,8 @@ fn an_ended_run_has_a_diagram_failures_and_items() {
         assert_eq!(failures.collect::<Vec<_>>(), expected);
 
         let items = |path: &str, order_by: &str, offset| {
-            let (path, order_by) = (path.to_owned(), order_by.to_owned());
+            let path = path.to_owned();
+            let order_by = order_by.to_owned();
             let request = v1::ListItemsRequest {
                 run_id: run_id(),
                 path,

@@ -150,7 +150,8 @@ steps:
         assert_success(target.dagmar(&["approve", "r/ask"]));
         target.wait(&run);
         assert!(step("ask").approval.unwrap().approved);
-        let (map, item) = (step("each").row.unwrap(), step("each[1]").row.unwrap());
+        let map = step("each").row.unwrap();
+        let item = step("each[1]").row.unwrap();
         assert_eq!((map.frame_count, map.counts.unwrap().succeeded), (2, 2));
         assert!(
             item.label.contains('b') && item.end_time.is_some(),

@@ -56,7 +56,8 @@ impl<'a> FakeArgoController<'a> {
             parameters.insert(text(&parameter["name"]), value);
         }
         let run = run.to_owned();
-        let (pods, failing_pods) = (Vec::new(), Vec::new());
+        let pods = Vec::new();
+        let failing_pods = Vec::new();
         FakeArgoController {
             project,
             workflow,
@@ -142,7 +143,8 @@ impl<'a> FakeArgoController<'a> {
                 .position(is_due)
                 .expect("the tasks have an order");
             let task = pending.remove(index);
-            let (name, depends) = (text(&task["name"]), task["depends"].as_str());
+            let name = text(&task["name"]);
+            let depends = task["depends"].as_str();
             let should_run = depends.is_none_or(|depends| eval_depends(depends, &ended));
             let (phase, outputs) = if should_run {
                 self.run_task(task, &scope)
@@ -208,7 +210,8 @@ impl<'a> FakeArgoController<'a> {
     fn run_pod(&mut self, template: &Json, inputs: &Values) -> (Phase, Values) {
         let copy_binary = json!(["cp", "/usr/bin/dagmar", "/dagmar/dagmar"]);
         assert_eq!(template["initContainers"][0]["command"], copy_binary);
-        let (container, scope) = (&template["container"], self.scope(inputs));
+        let container = &template["container"];
+        let scope = self.scope(inputs);
         let argv = list(&container["command"])
             .into_iter()
             .chain(list(&container["args"]));
@@ -297,7 +300,8 @@ fn text(json: &Json) -> String {
 
 /// Replaces each `{{name}}` by its value.
 fn substitute(text: &str, scope: &Values) -> String {
-    let (mut out, mut rest) = (String::new(), text);
+    let mut out = String::new();
+    let mut rest = text;
     while let Some((before, tail)) = rest.split_once("{{") {
         let (name, after) = tail.split_once("}}").expect("the name ends");
         out += before;
@@ -318,7 +322,8 @@ fn tokenize(expression: &str) -> Vec<String> {
 /// Evaluates `depends`, such as `a.Succeeded && (b.Failed || b.Errored)`.
 fn eval_depends(depends: &str, ended: &BTreeMap<String, Phase>) -> bool {
     fn eval(tokens: &mut std::vec::IntoIter<String>, ended: &BTreeMap<String, Phase>) -> bool {
-        let (mut all, mut any) = (true, false);
+        let mut all = true;
+        let mut any = false;
         loop {
             let token = tokens.next().expect("an operand follows");
             let value = match token.split_once('.') {

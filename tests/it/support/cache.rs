@@ -68,10 +68,8 @@ impl<'a> EditedProject<'a> {
                 .iter()
                 .flat_map(|cluster| ["--on", &cluster.address]),
         );
-        let (outside, path) = (
-            directory_of(&self.outside),
-            std::env::var("PATH").expect("it is set"),
-        );
+        let outside = directory_of(&self.outside);
+        let path = std::env::var("PATH").expect("it is set");
         command.env("PATH", format!("{outside}/bin:{outside}/usr/bin:{path}"));
         let variables = self.outside.read("variables");
         command.envs(
@@ -85,10 +83,8 @@ impl<'a> EditedProject<'a> {
     #[track_caller]
     pub fn run(&self) -> CachedRun {
         self.run_count.set(self.run_count.get() + 1);
-        let (id, flags) = (
-            format!("r{}", self.run_count.get()),
-            self.outside.read("flags"),
-        );
+        let id = format!("r{}", self.run_count.get());
+        let flags = self.outside.read("flags");
         let arguments = ["run", "-o", "json", "--run-id", &id]
             .into_iter()
             .chain(flags.split_whitespace());
@@ -125,7 +121,8 @@ impl<'a> EditedProject<'a> {
 impl CachedRun {
     /// The records of the steps that have attempts, including cache hits.
     pub fn tasks(&self) -> Vec<&Json> {
-        let (mut tasks, mut sections) = (Vec::new(), vec![&self.log]);
+        let mut tasks = Vec::new();
+        let mut sections = vec![&self.log];
         while let Some(section) = sections.pop() {
             for step in values(&section["steps"]) {
                 sections.extend(values(&step["branches"]));

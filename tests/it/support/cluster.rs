@@ -127,7 +127,8 @@ pub fn cluster_with_config(
     let variables = variables
         .iter()
         .map(|(name, value)| (name.to_string(), value.to_string()));
-    let (config, variables) = (Some("coordinator.toml".to_owned()), variables.collect());
+    let config = Some("coordinator.toml".to_owned());
+    let variables = variables.collect();
     Cluster::with_settings(
         project,
         ClusterSettings {

@@ -79,7 +79,8 @@ pub fn block(name: &str) -> String {
 }
 
 pub fn blocks(page: &str, text: &str) -> Vec<Block> {
-    let (mut blocks, mut tested_by) = (Vec::new(), TestedBy::Page);
+    let mut blocks = Vec::new();
+    let mut tested_by = TestedBy::Page;
     let mut lines = (1..).zip(text.lines());
     while let Some((number, line)) = lines.next() {
         let content = line.trim_start();

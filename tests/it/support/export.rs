@@ -67,10 +67,8 @@ pub fn normalize_run_log(mut record: Json) -> Json {
 pub fn compare_run_logs(project: &TestProject, last: usize, pods: &str) {
     let exported = run_log_of_pod(project, last, pods);
     let local = project.run_log("here").expect("the local run has a log");
-    let (exported, local) = (
-        format!("{:#}", normalize_run_log(exported)),
-        format!("{:#}", normalize_run_log(local)),
-    );
+    let exported = format!("{:#}", normalize_run_log(exported));
+    let local = format!("{:#}", normalize_run_log(local));
     assert!(
         exported == local,
         "{pods}\n{}",

@@ -114,7 +114,8 @@ pub fn monitored_worker(
 
 /// A coordinator with the store `store`, and no worker.
 pub fn cluster_with_store(pipeline: &str) -> Cluster {
-    let (project, address) = (TestProject::with(pipeline), "127.0.0.1:0".to_owned());
+    let project = TestProject::with(pipeline);
+    let address = "127.0.0.1:0".to_owned();
     let store = project.path("store");
     std::fs::create_dir(&store).expect("the project is writable");
     project.write(".gitignore", "store\n*.log\n");
@@ -137,8 +138,8 @@ pub fn cluster_with_store(pipeline: &str) -> Cluster {
 /// The scrapes of a coordinator and of a worker that have run a step.
 pub fn scrapes_after_a_run() -> [String; 2] {
     let cluster = cluster_with_store("steps: {a: {command: 'true'}}");
-    let (coordinator, (_worker, worker)) =
-        (Endpoint::of(&cluster), monitored_worker(&cluster, "w", &[]));
+    let coordinator = Endpoint::of(&cluster);
+    let (_worker, worker) = monitored_worker(&cluster, "w", &[]);
     assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
     [coordinator, worker].map(|endpoint| {
         endpoint.wait_for("dagmar_ready", 1.0);

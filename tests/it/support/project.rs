@@ -216,9 +216,9 @@ impl Drop for TestProject {
             if remaining.is_empty() {
                 break;
             }
-            remaining
-                .into_iter()
-                .for_each(|pid| signal(pid, Signal::KILL));
+            for pid in remaining {
+                signal(pid, Signal::KILL);
+            }
             sleep(POLL_INTERVAL);
         }
     }
@@ -230,7 +230,8 @@ impl RunningCommand {
     }
 
     pub fn from_child(mut child: Child) -> RunningCommand {
-        let (out, err) = (child.stdout.take(), child.stderr.take());
+        let out = child.stdout.take();
+        let err = child.stderr.take();
         RunningCommand {
             child,
             out: out.map(spawn_reader),
@@ -260,7 +261,8 @@ impl RunningCommand {
         let text = |reader: Option<JoinHandle<String>>| {
             reader.map_or_else(String::new, |reader| reader.join().expect("a reader reads"))
         };
-        let (out, err) = (text(self.out.take()), text(self.err.take()));
+        let out = text(self.out.take());
+        let err = text(self.err.take());
         CommandOutput {
             code: status.code(),
             out,

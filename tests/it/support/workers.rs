@@ -6,7 +6,8 @@ use crate::support::cluster::{Cluster, ClusterSettings};
 use crate::support::project::{RunningCommand, TestProject, wait_until};
 
 pub fn without_workers(pipeline: &str) -> Cluster {
-    let (project, address) = (TestProject::with(pipeline), "127.0.0.1:0".to_owned());
+    let project = TestProject::with(pipeline);
+    let address = "127.0.0.1:0".to_owned();
     let settings = ClusterSettings::default();
     let mut cluster = Cluster {
         project,

@@ -93,10 +93,8 @@ fn the_admin_of_a_namespace_pages_through_its_records_only() {
     for (pool, namespace) in [("a", "ml"), ("b", "default"), ("c", "ml")] {
         assert_success(cluster.dagmar(&["pool", "set", pool, "1", "--namespace", namespace]));
     }
-    let (grpc, token) = (
-        GrpcClient::new(&cluster.address),
-        api_token(&cluster, "admin", "mia", "ml"),
-    );
+    let grpc = GrpcClient::new(&cluster.address);
+    let token = api_token(&cluster, "admin", "mia", "ml");
     let mut service = AuditServiceClient::new(with_token(&grpc.connect(), &token));
     let mut page_token = String::new();
     for name in ["mia", "c", "a"] {
@@ -172,7 +170,9 @@ fn records_survive_a_failover_and_a_restore_from_an_older_backup() {
         let files = cluster.project.list("d/store/audit");
         (is_stored && !files.iter().any(|name| name.contains('#'))).then_some(())
     });
-    others.iter().for_each(|name| cluster.destroy(name));
+    for name in others.iter() {
+        cluster.destroy(name);
+    }
     let restore = [
         "coordinator",
         "restore",

@@ -42,9 +42,9 @@ fn roles_and_revocations_apply_on_a_follower_and_after_a_restore() {
     assert_eq!(who_sees_the_run(&follower), [true, false, false]);
 
     succeed("cluster backup file");
-    ["coordinator-1", "coordinator-2", "coordinator-3"]
-        .iter()
-        .for_each(|it| cluster.destroy(it));
+    for it in ["coordinator-1", "coordinator-2", "coordinator-3"].iter() {
+        cluster.destroy(it);
+    }
     let restore = [
         "coordinator",
         "restore",

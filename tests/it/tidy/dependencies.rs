@@ -173,7 +173,8 @@ fn resolved(selection: &[&str]) -> BTreeSet<String> {
 /// Otherwise `cargo test` would compile dependencies again that `cargo run` has just compiled.
 #[test]
 fn tests_enable_no_other_features_than_the_binary() {
-    let (binary, tests) = (resolved(&["--edges=no-dev"]), resolved(&["--workspace"]));
+    let binary = resolved(&["--edges=no-dev"]);
+    let tests = resolved(&["--workspace"]);
     assert_none(
         binary
             .difference(&tests)

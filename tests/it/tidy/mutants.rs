@@ -14,7 +14,8 @@ use crate::support::repository;
 #[test]
 fn every_mutant_matches_the_code() {
     let mutants = table::read(&repository::path("tests/mutants")).unwrap();
-    let (mut violations, mut names) = (Vec::new(), BTreeSet::new());
+    let mut violations = Vec::new();
+    let mut names = BTreeSet::new();
     for mutant in &mutants {
         let mut report = |error: &str| violations.push(format!("mutant {}: {error}", mutant.name));
         if !names.insert(&mutant.name) {

@@ -52,7 +52,8 @@ fn the_browser_gets_the_token_through_a_private_file() {
     let arguments = wait_until("a browser starts", || {
         Some(project.read("arguments")).filter(|it| it.ends_with('\n'))
     });
-    let (link, file) = (project.read("address"), arguments.trim());
+    let link = project.read("address");
+    let file = arguments.trim();
     let (_, token) = link.split_once("#token=").expect("the link has a token");
     assert!(!arguments.contains(&token[..32]), "{arguments}");
     assert!(

@@ -79,7 +79,8 @@ fn check(project: &TestProject, flags: &[&str], dagmar: &dyn Fn(&[&str]) -> Comm
         let step = explanations
             .find(|it| it["path"] == "each[1].review")
             .expect("it waits");
-        let (prompt, shown) = (&step["approval"], &step["approval"]["artifacts"][0]);
+        let prompt = &step["approval"];
+        let shown = &step["approval"]["artifacts"][0];
         assert_eq!(prompt["message"], "Publish Rome?");
         assert_eq!(prompt["missing"], json!(["maps/Rome.png"]));
         assert_eq!(

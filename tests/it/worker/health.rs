@@ -58,7 +58,8 @@ fn a_worker_low_on_disk_space_accepts_no_steps_and_reports_why() {
 #[test]
 fn a_staging_failure_costs_no_attempt_and_the_step_moves() {
     let cluster = without_workers(ONE_STEP);
-    let (_broken, _healthy) = (broken_worker(&cluster), ready_worker(&cluster, "healthy"));
+    let _broken = broken_worker(&cluster);
+    let _healthy = ready_worker(&cluster, "healthy");
     assert_eq!(
         cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code,
         Some(0)

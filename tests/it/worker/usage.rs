@@ -55,7 +55,8 @@ steps:
     resources: {cpus: 0.5, memory: 20MB}
   light: {command: 'true'}
 ");
-    let (heavy, light) = (used(&steps["heavy"]), used(&steps["light"]));
+    let heavy = used(&steps["heavy"]);
+    let light = used(&steps["light"]);
     assert!(heavy.0 >= 0.2 && (64..128).contains(&heavy.1), "{heavy:?}");
     assert!(light.0 < heavy.0 && light.1 < 64, "{light:?}");
     let usage = &steps["heavy"]["attempts"][0]["usage"];
@@ -80,7 +81,8 @@ steps:
   third: {needs: [second], command_type: python, command: work.heavy}
   last: {needs: [third], command_type: python, command: work.light}
 ");
-    let (heavy, light) = (used(&steps["third"]), used(&steps["last"]));
+    let heavy = used(&steps["third"]);
+    let light = used(&steps["last"]);
     assert!(heavy.0 >= 0.2 && heavy.1 >= 64, "{heavy:?}");
     assert!(
         light.0 > 0.0 && light.0 < heavy.0 && (1..64).contains(&light.1),
@@ -97,7 +99,8 @@ steps:
 ");
     let pid = |step| project.dagmar(&["logs", step]).out;
     assert_eq!(pid("r/first"), pid("r/second"));
-    let (first, second) = (used(&steps["first"]), used(&steps["second"]));
+    let first = used(&steps["first"]);
+    let second = used(&steps["second"]);
     assert!(first.0 >= 0.3 && first.1 >= 64, "{first:?}");
     assert!(
         second.0 > 0.0 && second.0 < first.0 && second.1 >= 64,

@@ -38,13 +38,11 @@ struct CheckerFixture {
 
 impl CheckerFixture {
     fn new() -> Self {
-        let (position, bytes) = (
-            LogPosition {
-                index: BOOTSTRAP.0,
-                term: Term(1),
-            },
-            None,
-        );
+        let position = LogPosition {
+            index: BOOTSTRAP.0,
+            term: Term(1),
+        };
+        let bytes = None;
         let batch = CommandBatch {
             term: Term(1),
             at: LogTime(0),
@@ -236,7 +234,9 @@ fn detects_a_wrongly_restored_state() {
 fn detects_diverging_states_with_equal_effects() {
     let mut fixture = CheckerFixture::new();
     fixture.replication_checker.is_exhaustive = true;
-    (0..6).for_each(|_| fixture.apply(vec![Command::Continue]));
+    for _ in (0..6) {
+        fixture.apply(vec![Command::Continue]);
+    }
     fixture
         .replication_checker
         .compare_state(fixture.entry.position.index, &fixture.state.freeze());
@@ -293,7 +293,8 @@ fn detects_conflicting_responses_to_a_request() {
 
 /// Checks the response to a client that queries an acknowledged run.
 fn check_query(state: &State, fixture: &CheckerFixture) {
-    let (run, mut history) = (RunId::new("run"), linearizability::History::default());
+    let run = RunId::new("run");
+    let mut history = linearizability::History::default();
     let invocation = history.invoke_submit(&run);
     history.complete(invocation, &run, ObservedResult::Created);
     let invocation = history.invoke();
@@ -523,7 +524,8 @@ fn a_cloned_worker_may_stop_trials_of_another_incarnation() {
 fn a_worker_may_stop_a_cancelled_trial() {
     let mut fixture = CheckerFixture::new();
     fixture.submit();
-    let (request, run) = (RequestId(7), RunId::new("run"));
+    let request = RequestId(7);
+    let run = RunId::new("run");
     fixture.apply(vec![Command::Cancel {
         namespace: Namespace::DEFAULT,
         request,

@@ -197,7 +197,8 @@ impl Client {
         let Some(pending) = &mut self.pending else {
             return;
         };
-        let (client, serial) = (self.index, pending.serial);
+        let client = self.index;
+        let serial = pending.serial;
         let is_staged = pending.first_ticket.is_some() && pending.unconfirmed_chunks == 0;
         let mut first = None;
         let mut send = |part, request, request_body| {
@@ -376,7 +377,8 @@ impl Client {
 
 fn draw_query(env: &mut SimEnvironment) -> StatusQuery {
     // Prefers runs that were acknowledged just now.
-    let (count, age) = (env.guarantee_checker.accepted_count(), env.random.below(4));
+    let count = env.guarantee_checker.accepted_count();
+    let age = env.random.below(4);
     let index = if env.random.chance(1, 2) {
         count.saturating_sub(1 + age)
     } else {

@@ -64,7 +64,8 @@ fn pipelines() -> BTreeMap<&'static str, Graph> {
             .graph
             .expect("it is valid")
     };
-    let (plain, pooled) = (compile("steps: {work: {command: [work]}}"), compile(POOLED));
+    let plain = compile("steps: {work: {command: [work]}}");
+    let pooled = compile(POOLED);
     let pipeline = |period: Option<Period>, is_scheduled: bool, upstream: &[&str], max_runs| {
         let partition = period.map(|period| Partitioning {
             name: "part".into(),
@@ -72,7 +73,8 @@ fn pipelines() -> BTreeMap<&'static str, Graph> {
             first: PartitionNo(0),
             time_zone: "UTC".into(),
         });
-        let (cron, catch_up) = ("* * * * *".into(), Some(CATCH_UP));
+        let cron = "* * * * *".into();
+        let catch_up = Some(CATCH_UP);
         let triggers = Triggers {
             schedule: is_scheduled.then_some(ScheduleTrigger {
                 cron,
@@ -323,7 +325,8 @@ impl DeployedWorkload {
                     met: MetConditions::default(),
                     backfill: None,
                 };
-                let (version, template) = (pipeline.current, pipeline.current_version().template);
+                let version = pipeline.current;
+                let template = pipeline.current_version().template;
                 let launch = Launch {
                     name: name.clone(),
                     version,
@@ -463,7 +466,8 @@ fn resume_all(state: &State) -> Vec<Command> {
 
 #[test]
 fn each_event_starts_one_run() {
-    let (replayed, first) = (env_number("DAGMAR_SEED"), env_number("DAGMAR_FIRST_SEED"));
+    let replayed = env_number("DAGMAR_SEED");
+    let first = env_number("DAGMAR_FIRST_SEED");
     let first = first.unwrap_or(0);
     let seeds = replayed.map_or(first..first + (seed_count() / 3).max(3), |seed| {
         seed..seed + 1
@@ -488,9 +492,9 @@ fn each_event_starts_one_run() {
             );
             panic::resume_unwind(payload)
         });
-        counts
-            .into_iter()
-            .for_each(|(kind, count)| *total.entry(kind).or_default() += count);
+        for (kind, count) in counts {
+            *total.entry(kind).or_default() += count;
+        }
     }
     println!("{total:?}");
     // Four kinds of events, and two of stale proposals.

@@ -120,7 +120,8 @@ impl SimEnvironment {
     }
 
     pub fn cut_stream(&mut self, stream: StreamNo) {
-        let (leader, worker) = (self.random.below(4), self.random.below(4));
+        let leader = self.random.below(4);
+        let worker = self.random.below(4);
         self.streams.cut(stream, leader, worker);
         self.schedule_delivery(stream, Span(0));
     }
@@ -130,7 +131,8 @@ impl SimEnvironment {
         let Some(stream) = self.streams.all.get_mut(&number) else {
             return;
         };
-        let (network, random) = (&self.network, &mut self.random);
+        let network = &self.network;
+        let random = &mut self.random;
         let now = self.now + detection_delay;
         if stream.has_for_leader() && stream.leader_delivery_at.is_none() {
             stream.leader_delivery_at = Some(now + network.delay(random));
@@ -157,7 +159,8 @@ impl SimEnvironment {
     pub fn due_streams(&mut self) -> Vec<(StreamNo, Endpoint)> {
         let mut due = Vec::new();
         for (number, stream) in &mut self.streams.all {
-            let (node, worker) = (Endpoint::Node(stream.node), Endpoint::Worker(stream.worker));
+            let node = Endpoint::Node(stream.node);
+            let worker = Endpoint::Worker(stream.worker);
             let now = self.now;
             let mut poll = |at: &mut Option<BootTime>, from, to| {
                 if at.is_none_or(|at| at > now) {

@@ -309,7 +309,8 @@ mod tests {
         pipeline.on_condition(WallTime(1), None);
         pipeline.on_condition(WallTime(2), None);
         for (number, time) in (1..).zip(times) {
-            let (pipeline, trigger) = ("p".into(), TriggerKind::Schedule.into());
+            let pipeline = "p".into();
+            let trigger = TriggerKind::Schedule.into();
             let context = RunContext {
                 deployment: Some(RunDeployment {
                     pipeline,

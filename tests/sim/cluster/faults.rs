@@ -121,9 +121,12 @@ impl Simulation {
         self.next_fault = self.env.now + interval;
         let fault = self.fault_profile.draw_fault(&mut self.env.random);
         self.env.log(|| format!("-- {fault:?} --"));
-        let (now, nodes, workers) = (self.env.now, self.nodes.len(), self.workers.len());
+        let now = self.env.now;
+        let nodes = self.nodes.len();
+        let workers = self.workers.len();
         let random = &mut self.env.random;
-        let (node, worker_index) = (random.below(nodes), random.below(workers));
+        let node = random.below(nodes);
+        let worker_index = random.below(workers);
         let needs_peers = nodes == 1
             && matches!(
                 fault,
@@ -137,7 +140,8 @@ impl Simulation {
             Fault::Crash => self.plan_crash(node),
             Fault::Blackout => {
                 for node in &mut self.nodes {
-                    (node.crashes_at, node.next_wake) = (Some((now, Crashed(Crash::Power))), now);
+                    node.crashes_at = Some((now, Crashed(Crash::Power)));
+                    node.next_wake = now;
                 }
             }
             Fault::Straggler => self.make_straggler(node),
@@ -169,7 +173,9 @@ impl Simulation {
                     .nodes
                     .iter_mut()
                     .filter_map(|node| node.process.as_mut());
-                processes.for_each(|process| process.transfer_leadership(to));
+                for process in processes {
+                    process.transfer_leadership(to);
+                }
             }
             Fault::ReplaceReplica => self.operator.replace(node, now),
             worker_fault => self.inject_worker_fault(worker_fault, worker_index),
@@ -177,7 +183,8 @@ impl Simulation {
     }
 
     fn inject_worker_fault(&mut self, fault: Fault, index: usize) {
-        let (now, random) = (self.env.now, &mut self.env.random);
+        let now = self.env.now;
+        let random = &mut self.env.random;
         let machine = &mut self.workers[index];
         let id = machine.worker.id;
         match fault {
@@ -214,7 +221,8 @@ impl Simulation {
     }
 
     fn plan_crash(&mut self, node: usize) {
-        let (now, random) = (self.env.now, &mut self.env.random);
+        let now = self.env.now;
+        let random = &mut self.env.random;
         let point = random.pick(&CRASH_POINTS);
         // A snapshot here has one or two chunks, and the next one is far away.
         let skips = match point {
@@ -240,7 +248,8 @@ impl Simulation {
     }
 
     fn make_straggler(&mut self, straggler: usize) {
-        let (now, env) = (self.env.now, &mut self.env);
+        let now = self.env.now;
+        let env = &mut self.env;
         self.nodes[straggler].stop_until(now + Span::from_secs(60), env);
         if env.random.chance(1, 2) {
             let points = [
@@ -248,7 +257,8 @@ impl Simulation {
                 CrashPoint::BeforeInstall,
                 CrashPoint::Installed,
             ];
-            let (point, crash) = (env.random.pick(&points), env.random.pick(&CRASHES));
+            let point = env.random.pick(&points);
+            let crash = env.random.pick(&CRASHES);
             self.nodes[straggler]
                 .machine
                 .crash_plan
@@ -274,7 +284,8 @@ impl Simulation {
     }
 
     fn crash_worker(&mut self, machine: usize) {
-        let (env, machine) = (&mut self.env, &mut self.workers[machine]);
+        let env = &mut self.env;
+        let machine = &mut self.workers[machine];
         let failures = [
             WorkerFailure::Daemon,
             WorkerFailure::Supervisor,
@@ -353,8 +364,9 @@ impl Simulation {
                     .stream(stream)
                     .map(|stream| (stream.node, stream.worker));
                 let Some((node, worker)) = ends else { continue };
-                let (node, worker, now) =
-                    (Endpoint::Node(node), Endpoint::Worker(worker), self.env.now);
+                let node = Endpoint::Node(node);
+                let worker = Endpoint::Worker(worker);
+                let now = self.env.now;
                 let network = &self.env.network;
                 let is_blocked = |from, to| network.partitioned_until(from, to, now).is_some();
                 if (is_blocked(node, worker) || is_blocked(worker, node))

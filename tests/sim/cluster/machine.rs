@@ -76,9 +76,9 @@ impl ReplicaMachine {
         env: &mut SimEnvironment,
     ) {
         if let ToWorker::Start(starts) = &message.message {
-            starts
-                .iter()
-                .for_each(|start| env.lease_checker.on_start_sent(start));
+            for start in starts.iter() {
+                env.lease_checker.on_start_sent(start);
+            }
         }
         match &mut self.local_worker {
             Some(local_worker) => {
@@ -124,7 +124,8 @@ impl ReplicaMachine {
         let mut outputs = Vec::new();
         local_worker.step(boot, &mut env.random, &mut outputs);
         env.observe_worker(local_worker);
-        let (id, incarnation) = (local_worker.id, local_worker.incarnation);
+        let id = local_worker.id;
+        let incarnation = local_worker.incarnation;
         for output in outputs {
             match output {
                 AgentOutput::Send { stream, message } => {

@@ -70,10 +70,8 @@ fn simulate_seed(seed: u64) -> thread::Result<Simulation> {
 
 /// Simulates all seeds, with one thread per CPU. Simulations are independent of each other.
 fn simulate_all(seeds: Range<u64>) -> Statistics {
-    let (next, total) = (
-        AtomicU64::new(seeds.start),
-        Mutex::new(Statistics::default()),
-    );
+    let next = AtomicU64::new(seeds.start);
+    let total = Mutex::new(Statistics::default());
     let run_seeds = || {
         while let seed = next.fetch_add(1, Ordering::Relaxed)
             && seed < seeds.end
@@ -92,9 +90,9 @@ fn simulate_all(seeds: Range<u64>) -> Statistics {
     };
     thread::scope(|scope| {
         let threads = thread::available_parallelism().map_or(1, usize::from);
-        (0..threads).for_each(|_| {
+        for _ in (0..threads) {
             scope.spawn(run_seeds);
-        });
+        }
     });
     total.into_inner().expect("the lock is not poisoned")
 }
@@ -208,10 +206,9 @@ impl Statistics {
         }
         for node in nodes {
             let crashes_by_point = node.machine.crash_plan.crashes;
-            self.crashes_by_point
-                .iter_mut()
-                .zip(crashes_by_point)
-                .for_each(|(total, count)| *total += count);
+            for (total, count) in self.crashes_by_point.iter_mut().zip(crashes_by_point) {
+                *total += count;
+            }
         }
     }
 
@@ -249,7 +246,8 @@ impl Statistics {
             checked_operations,
             ..
         } = self;
-        let (hours, seconds) = (self.time as f64 / 3.6e9, self.time as f64 / 1e6);
+        let hours = self.time as f64 / 3.6e9;
+        let seconds = self.time as f64 / 1e6;
         println!(
             "-- {seeds} seeds, {hours:.2} simulated hours, {:.0} x real time per core, {:.1} \
              commands a second, a fault every {:.1} s",

@@ -120,11 +120,9 @@ impl Network {
     /// Ends all partitions, losses and delays.
     pub fn heal(&mut self) {
         self.blocked_until.fill(BootTime(0));
-        (
-            self.loss_per_mille,
-            self.duplicates_per_mille,
-            self.delayed_per_mille,
-        ) = (0, 0, 0);
+        self.loss_per_mille = 0;
+        self.duplicates_per_mille = 0;
+        self.delayed_per_mille = 0;
     }
 
     pub fn delay(&self, random: &mut Random) -> Span {

@@ -187,7 +187,8 @@ impl Node {
                 {
                     local_worker.start();
                 }
-                let (node, number) = (machine.index, self.incarnation);
+                let node = machine.index;
+                let number = self.incarnation;
                 let id = ProcessId {
                     node,
                     incarnation: number,

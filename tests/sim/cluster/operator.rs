@@ -58,7 +58,8 @@ impl Operator {
     pub fn replace(&mut self, index: usize, now: BootTime) {
         if self.replacing.is_none() {
             self.last_replica_id.0 += 1;
-            (self.replacing, self.next_poll) = (Some((index, self.last_replica_id)), now);
+            self.replacing = Some((index, self.last_replica_id));
+            self.next_poll = now;
         }
     }
 
@@ -109,7 +110,8 @@ impl Operator {
 
     /// Drops operations that the state shows as done, and those on unknown workers.
     fn reconcile_workers(&mut self, state: &State) {
-        let (drained, removed) = (&mut self.drained, &mut self.removed);
+        let drained = &mut self.drained;
+        let removed = &mut self.removed;
         self.pending.retain(|(id, operation)| {
             let Some(worker) = state.workers().find(|worker| worker.id == *id) else {
                 return false;
@@ -151,7 +153,8 @@ impl Operator {
         else {
             return;
         };
-        let (old, members) = (env.members[index], process.membership().clone());
+        let old = env.members[index];
+        let members = process.membership().clone();
         if members.voters.contains(&successor) {
             self.replacing = None;
             self.replaced += 1;
@@ -170,9 +173,9 @@ impl Operator {
                 process.change_membership(MembershipChange::Remove(old))
             {
                 let other = members.voters.iter().find(|voter| **voter != old);
-                other
-                    .into_iter()
-                    .for_each(|other| process.transfer_leadership(*other));
+                for other in other {
+                    process.transfer_leadership(*other);
+                }
             }
         } else {
             env.members[index] = successor;

@@ -57,7 +57,8 @@ impl ReplicaProcess {
         env: &mut SimEnvironment,
     ) -> ReplicaProcess {
         let (recovered, chunks) = machine.disk.recover();
-        let (base, last) = (recovered.base.index, recovered.last_index());
+        let base = recovered.base.index;
+        let last = recovered.last_index();
         env.replication_checker
             .check_recovery(machine.max_applied, last);
         env.log(|| format!("n{} starts from snapshot {base} and log {last}", id.node));
@@ -530,7 +531,8 @@ impl ReplicaProcess {
         {
             env.replication_checker.compare_checksum(*check);
         }
-        let (replies, effects) = (self.member.replies(), self.member.effects());
+        let replies = self.member.replies();
+        let effects = self.member.effects();
         if let Some(batch) = env.replication_checker.on_applied(entry, replies, effects) {
             env.replication_checker
                 .check_log_time(self.member.state().log_time(), env.now);

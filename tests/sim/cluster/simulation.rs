@@ -184,7 +184,8 @@ impl Simulation {
             let Some(process) = &mut node.process else {
                 panic!("n{} is down", node.machine.index)
             };
-            let (applied_index, state) = (process.applied_index(), process.freeze());
+            let applied_index = process.applied_index();
+            let state = process.freeze();
             self.env.replication_checker.finish(applied_index, &state);
         }
         self.env
@@ -454,17 +455,15 @@ impl Simulation {
             machine.crash(crate::worker::WorkerFailure::Power, &mut self.env);
             machine.worker.is_gone = true;
         }
-        self.clients
-            .iter_mut()
-            .for_each(|client| client.faults_stopped = true);
+        for client in self.clients.iter_mut() {
+            client.faults_stopped = true;
+        }
     }
 
     /// True when nothing is left to do.
     fn is_quiescent(&self) -> bool {
-        let (last, shadow) = (
-            self.env.replication_checker.last_index(),
-            &self.env.replication_checker.state,
-        );
+        let last = self.env.replication_checker.last_index();
+        let shadow = &self.env.replication_checker.state;
         shadow.runs().next().is_none()
             && self.clients.iter().all(Client::is_done)
             && self.operator.is_idle()

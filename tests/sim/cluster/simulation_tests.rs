@@ -30,9 +30,9 @@ fn detects_a_busy_loop() {
 fn detects_disks_that_lose_durable_entries() {
     for seed in 0..50 {
         let mut sim = Simulation::new(seed);
-        sim.nodes
-            .iter_mut()
-            .for_each(|node| node.machine.disk.loses_entries = true);
+        for node in sim.nodes.iter_mut() {
+            node.machine.disk.loses_entries = true;
+        }
         sim.run(Span::from_secs(60));
     }
 }
@@ -53,8 +53,8 @@ fn detects_a_stream_that_closes_in_the_fault_free_phase() {
     sim.run(Span::from_secs(10));
     sim.assert_stays_quiescent(|sim| {
         let until = sim.env.now + Span::from_secs(60);
-        sim.workers
-            .iter_mut()
-            .for_each(|machine| machine.paused_until = until);
+        for machine in sim.workers.iter_mut() {
+            machine.paused_until = until;
+        }
     });
 }

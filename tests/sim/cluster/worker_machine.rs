@@ -107,7 +107,8 @@ impl WorkerMachine {
         }
         self.schedule_connect(env);
         let target = env.random.below(nodes.len());
-        let (source, destination) = (Endpoint::Worker(self.index), Endpoint::Node(target));
+        let source = Endpoint::Worker(self.index);
+        let destination = Endpoint::Node(target);
         let is_blocked = |from, to| env.network.partitioned_until(from, to, env.now).is_some();
         let is_reachable = !is_blocked(source, destination) && !is_blocked(destination, source);
         let node = &mut nodes[target];
@@ -145,7 +146,8 @@ impl WorkerMachine {
         let mut outputs = Vec::new();
         self.worker
             .step(self.clock.to_local(env.now), &mut env.random, &mut outputs);
-        let (id, incarnation) = (self.worker.id, self.worker.incarnation);
+        let id = self.worker.id;
+        let incarnation = self.worker.incarnation;
         for output in outputs {
             match output {
                 AgentOutput::Send { stream, message } => env.send_to_leader(stream, message),

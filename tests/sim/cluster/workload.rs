@@ -133,11 +133,13 @@ pub fn draw_submit(id: RequestId, graphs: &mut GraphPool, random: &mut Random) -
 }
 
 fn stage_commands(bytes: &[u8], chunk_count: usize) -> Vec<Command> {
-    let (digest, total) = (Digest::of(bytes), bytes.len() as u64);
+    let digest = Digest::of(bytes);
+    let total = bytes.len() as u64;
     let length = bytes.len().div_ceil(chunk_count);
     let chunks = bytes.chunks(length).zip(0_u64..);
     let stage = |(chunk, index): (&[u8], u64)| {
-        let (offset, bytes) = (index * length as u64, chunk.to_vec());
+        let offset = index * length as u64;
+        let bytes = chunk.to_vec();
         let part = command::StagedPart::Graph;
         Command::Stage {
             namespace: Namespace::DEFAULT,

@@ -10,7 +10,8 @@ use crate::worker::Worker;
 
 #[test]
 fn the_batch_of_a_deposed_leader_is_dropped() {
-    let (mut state, mut applied) = (State::new(), ApplyOutput::default());
+    let mut state = State::new();
+    let mut applied = ApplyOutput::default();
     let hello = Worker::new(0, 1_000).hello(Span::from_secs(60));
     let batch = CommandBatch {
         term: Term(1),

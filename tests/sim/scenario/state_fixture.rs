@@ -32,7 +32,8 @@ pub struct StateFixture {
 
 impl StateFixture {
     pub fn new() -> Self {
-        let (state, applied) = (State::new(), ApplyOutput::default());
+        let state = State::new();
+        let applied = ApplyOutput::default();
         let mut fixture = StateFixture {
             state,
             now: LogTime(1),

@@ -49,7 +49,9 @@ impl LeaderFixture {
         let member = Member::new(config, recovered, State::new(), now_at(NOW));
         let mut member = member.expect("a new log is consistent");
         member.campaign();
-        let (sent, closed, committed) = (Vec::new(), Vec::new(), Vec::new());
+        let sent = Vec::new();
+        let closed = Vec::new();
+        let committed = Vec::new();
         let mut fixture = LeaderFixture {
             member,
             sent,
@@ -271,7 +273,8 @@ fn a_lost_worker_does_not_get_returned_leases_back() {
     fixture.settle();
     fixture.member.on_stream_event(STREAM, StreamEvent::Closed);
     fixture.run_for(Span(LOST_AFTER.0 + 20_000_000));
-    let (first, second) = (Fence(1), Fence(2));
+    let first = Fence(1);
+    let second = Fence(2);
     fixture.connect_holding(
         SECOND,
         1,

@@ -96,13 +96,11 @@ fn an_older_incarnation_cannot_return_leases() {
             state: LeaseState::Running,
         }],
     );
-    let (incarnation, returned) = (
-        Incarnation {
-            number: 1,
-            nonce: 1,
-        },
-        vec![ReturnedLease::new(fence, true)],
-    );
+    let incarnation = Incarnation {
+        number: 1,
+        nonce: 1,
+    };
+    let returned = vec![ReturnedLease::new(fence, true)];
     let granted = fixture.apply(vec![Command::Returned {
         worker: ONE,
         incarnation,
@@ -185,7 +183,8 @@ fn an_at_most_once_trial_of_a_lost_worker_counts_as_started() {
         session: Session(1),
     }]);
     fixture.now = fixture.now + LOST_AFTER;
-    let (started, unsent) = (Vec::new(), Vec::new());
+    let started = Vec::new();
+    let unsent = Vec::new();
     let granted = fixture.apply(vec![Command::WorkerLost {
         worker: ONE,
         started,
@@ -198,7 +197,8 @@ fn an_at_most_once_trial_of_a_lost_worker_counts_as_started() {
 
 #[test]
 fn no_lease_is_recalled_for_a_reserved_worker() {
-    let (mut fixture, guarantees) = (StateFixture::new(), ExecutionGuarantees::default());
+    let mut fixture = StateFixture::new();
+    let guarantees = ExecutionGuarantees::default();
     fixture.register(ONE, 1, Vec::new());
     fixture.register_with_cpus(TWO, 1, Vec::new(), 2_000);
     let granted = fixture.submit_steps(3, guarantees);
@@ -236,7 +236,8 @@ fn a_reassigned_trial_is_killed_on_its_old_worker() {
         session: Session(1),
     }]);
     fixture.now = fixture.now + LOST_AFTER;
-    let (started, unsent) = (vec![fence], Vec::new());
+    let started = vec![fence];
+    let unsent = Vec::new();
     fixture.apply(vec![Command::WorkerLost {
         worker: ONE,
         started,
@@ -247,14 +248,12 @@ fn a_reassigned_trial_is_killed_on_its_old_worker() {
         1,
         "the waiting trial is granted"
     );
-    let (incarnation, session, regains) = (
-        Incarnation {
-            number: 1,
-            nonce: 1,
-        },
-        Session(9),
-        vec![fence],
-    );
+    let incarnation = Incarnation {
+        number: 1,
+        nonce: 1,
+    };
+    let session = Session(9);
+    let regains = vec![fence];
     fixture.apply(vec![Command::WorkerReady {
         worker: ONE,
         incarnation,

@@ -111,7 +111,8 @@ impl Bucket {
         };
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                let (proxy, upstream) = (proxy.clone(), upstream.clone());
+                let proxy = proxy.clone();
+                let upstream = upstream.clone();
                 // A client that has gone needs no answer.
                 std::thread::spawn(move || _ = serve(client, &upstream, &proxy));
             }
@@ -138,7 +139,8 @@ impl Bucket {
     ) -> (A, B) {
         let _closed = self.proxy.gate.lock().expect("not poisoned");
         let held = || self.proxy.held.lock().expect("not poisoned").len();
-        let (before, upload) = (held(), start_upload());
+        let before = held();
+        let upload = start_upload();
         wait_until("the blob is on its way", || (held() > before).then_some(()));
         (upload, work())
     }
@@ -196,7 +198,8 @@ fn deletes_history(head: &str, body: &[u8]) -> bool {
 
 /// Serves one request, and closes the connection.
 fn serve(mut client: TcpStream, upstream: &str, proxy: &Proxy) -> std::io::Result<()> {
-    let (mut request, mut byte) = (Vec::new(), [0]);
+    let mut request = Vec::new();
+    let mut byte = [0];
     while !request.ends_with(b"\r\n\r\n") {
         if client.read(&mut byte)? == 0 {
             return Ok(());

@@ -101,9 +101,9 @@ impl Autoscaler {
                 false
             });
         let last = errors.pop();
-        errors
-            .iter()
-            .for_each(|error| self.notices.info(error.report()));
+        for error in errors.iter() {
+            self.notices.info(error.report());
+        }
         last.map_or(Ok(()), Err)
     }
 
@@ -114,7 +114,8 @@ impl Autoscaler {
             ..Observation::default()
         };
         self.review(&observed);
-        let (mut commands, arguments) = (Vec::new(), &self.scheduler_arguments);
+        let mut commands = Vec::new();
+        let arguments = &self.scheduler_arguments;
         self.policy
             .scale_up(clock::boot(), &observed, random_suffix()?, &mut |job| {
                 commands.push(

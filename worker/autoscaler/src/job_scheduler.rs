@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn the_workers_of_a_namespace_grant_it_what_they_offer() {
-        let (namespace, writable_paths) = ("ml".parse().unwrap(), vec!["/mnt".to_owned()]);
+        let namespace = "ml".parse().unwrap();
+        let writable_paths = vec!["/mnt".to_owned()];
         let line = WorkerTemplate {
             namespace,
             writable_paths,

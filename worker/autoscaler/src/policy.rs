@@ -320,7 +320,8 @@ impl JoinedWorker {
             .ends_in
             .zip(demand.time_limit)
             .filter(|(remaining, limit)| remaining < limit)?;
-        let (remaining, limit) = (format_span_short(remaining), format_span_short(limit));
+        let remaining = format_span_short(remaining);
+        let limit = format_span_short(limit);
         Some(format!(
             "the job ends in {remaining}, and the steps have a `timeout` of {limit}"
         ))

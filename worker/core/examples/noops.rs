@@ -31,13 +31,17 @@ fn main() {
         labels: Vec::new(),
         ..WorkerIdentity::default()
     });
-    let (stream, task) = (StreamNo(1), task());
-    let (mut inputs, mut out) = (Vec::new(), Vec::new());
+    let stream = StreamNo(1);
+    let task = task();
+    let mut inputs = Vec::new();
+    let mut out = Vec::new();
     inputs.push(AgentInput::Connected {
         stream,
         local_session: Some(Session(1)),
     });
-    let (mut elapsed, mut number, mut outcomes) = (Duration::ZERO, 0, 0);
+    let mut elapsed = Duration::ZERO;
+    let mut number = 0;
+    let mut outcomes = 0;
     let mut receive = |message| {
         number += 1;
         AgentInput::Received {
@@ -83,7 +87,9 @@ fn main() {
 
 fn task() -> Arc<Task> {
     let resources = Resources::default();
-    let (function, backoff, time_limit) = (Function::Noop, None, None);
+    let function = Function::Noop;
+    let backoff = None;
+    let time_limit = None;
     Arc::new(Task {
         function,
         max_attempts: 1,

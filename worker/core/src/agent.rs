@@ -248,18 +248,23 @@ impl Agent {
             ToWorker::HelloResponse(response) => self.on_hello_response(response, out),
             ToWorker::HeartbeatAck { number } => {
                 let sent = stream.on_heartbeat_ack(number, now);
-                sent.into_iter()
-                    .for_each(|sent| self.extend_exclusive_deadline(sent, out));
+                for sent in sent {
+                    self.extend_exclusive_deadline(sent, out);
+                }
             }
             ToWorker::Start(starts) => {
                 self.outbox.outcomes.reserve(starts.len());
-                starts.into_iter().for_each(|start| self.start(start));
+                for start in starts {
+                    self.start(start);
+                }
             }
             ToWorker::Recorded(fences) | ToWorker::Rejected(fences) => {
                 self.on_acknowledged(fences, out)
             }
             ToWorker::Cancel(fences) => {
-                fences.into_iter().for_each(|fence| self.cancel(fence, out));
+                for fence in fences {
+                    self.cancel(fence, out);
+                }
             }
             ToWorker::Kill(fences) => fences.into_iter().for_each(|fence| self.kill(fence, out)),
             ToWorker::Recall(fences) => self.recall(fences, out),
@@ -319,11 +324,14 @@ impl Agent {
                 _ => ended.push(fence),
             }
         }
-        ended.into_iter().for_each(|fence| self.report(fence));
+        for fence in ended {
+            self.report(fence);
+        }
     }
 
     fn start(&mut self, start: StartTrial) {
-        let (fence, cpu_millis) = (start.fence, start.task.resources.cpu_millis);
+        let fence = start.fence;
+        let cpu_millis = start.task.resources.cpu_millis;
         if self.fences.get(fence).is_some() {
             // A repeated start is answered with the state of the first one (lease rule L10).
             self.report(fence);

@@ -141,7 +141,8 @@ mod tests {
     #[test]
     fn only_a_step_that_explains_a_shortage_is_blamed() {
         let culprit = |(before_mb, free_mb), written_mb: &[u64]| {
-            let (before, disk) = (disk(before_mb, 1_000_000), disk(free_mb, 1_000_000));
+            let before = disk(before_mb, 1_000_000);
+            let disk = disk(free_mb, 1_000_000);
             let steps = written_mb.iter().map(|mb| DiskUse {
                 bytes: mb * MB,
                 files: 1,

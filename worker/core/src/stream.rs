@@ -27,7 +27,8 @@ pub(crate) struct Stream {
 
 impl Stream {
     pub fn open(number: StreamNo, local_session: Option<Session>, now: BootTime) -> Self {
-        let (session, next_heartbeat) = (local_session, now + WORKER_HEARTBEAT_INTERVAL);
+        let session = local_session;
+        let next_heartbeat = now + WORKER_HEARTBEAT_INTERVAL;
         Stream {
             number,
             session,
@@ -101,8 +102,9 @@ impl Stream {
     pub fn send_heartbeat_if_due(&mut self, now: BootTime, out: &mut Vec<AgentOutput>) {
         if self.is_established() && now >= self.next_heartbeat {
             self.next_heartbeat = now + WORKER_HEARTBEAT_INTERVAL;
-            let (received, sent, started_checksum) =
-                (self.received, self.sent, self.started_checksum);
+            let received = self.received;
+            let sent = self.sent;
+            let started_checksum = self.started_checksum;
             self.send(
                 FromWorker::Heartbeat(Heartbeat {
                     received,

@@ -72,17 +72,18 @@ impl Harness {
     }
 
     fn stop_fillers(&mut self) {
-        FILLER_FENCES.for_each(|fence| {
+        for fence in FILLER_FENCES {
             self.feed(AgentInput::ProcessStopped {
                 fence: Fence(fence),
-            })
-        });
+            });
+        }
         self.message_count(ToWorker::Recorded(FILLER_FENCES.map(Fence).collect()));
         self.actions.clear();
     }
 
     fn connect(&mut self, local_session: Option<Session>) {
-        (self.stream, self.message_count) = (self.stream + 1, 0);
+        self.stream = self.stream + 1;
+        self.message_count = 0;
         self.feed(AgentInput::Connected {
             stream: StreamNo(self.stream),
             local_session,

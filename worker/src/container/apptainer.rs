@@ -143,7 +143,8 @@ impl PrivateFiles {
         };
         // The option is a line of CSV.
         let quoted = |path: &Path| path.to_string_lossy().replace('"', "\"\"");
-        let (source, target) = (quoted(source), quoted(&mount.target));
+        let source = quoted(source);
+        let target = quoted(&mount.target);
         let access = if mount.is_read_only { ",ro" } else { "" };
         Ok(format!(
             "type=bind,\"src={source}\",\"dst={target}\"{access}"

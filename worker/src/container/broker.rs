@@ -226,7 +226,8 @@ pub async fn request(
     let mut next_interrupt = client::supervisor_interrupts()?;
     let reaper = Reaper::for_broker(&connection).map_err(to_message)?;
     request.send(&connection).map_err(to_message)?;
-    let (mut connection, mut reply) = (into_async(connection).map_err(to_message)?, Vec::new());
+    let mut connection = into_async(connection).map_err(to_message)?;
+    let mut reply = Vec::new();
     loop {
         tokio::select! {
             read = connection.read_buf(&mut reply) => if !matches!(read, Ok(1..)) { break },
@@ -325,7 +326,8 @@ impl Request {
     /// Also makes the client's stdout and stderr those of this process.
     fn receive(connection: &UnixStream) -> io::Result<Request> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
-        let (mut control, mut length) = (RecvAncillaryBuffer::new(&mut space), [0; 4]);
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        let mut length = [0; 4];
         recvmsg(
             connection,
             &mut [IoSliceMut::new(&mut length)],

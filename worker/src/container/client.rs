@@ -94,10 +94,8 @@ impl ContainerExit {
 pub fn supervisor_interrupts() -> Result<impl AsyncFnMut() -> Interrupt, String> {
     let signal_error = |error| format!("cannot install a signal handler: {error}");
     let mut sigterm = signal(SignalKind::terminate()).map_err(signal_error)?;
-    let (parent, mut ticks) = (
-        rustix::process::getppid(),
-        tokio::time::interval(POLL_INTERVAL),
-    );
+    let parent = rustix::process::getppid();
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     Ok(async move || {
         while rustix::process::getppid() == parent {
             tokio::select! {
@@ -169,7 +167,8 @@ pub async fn execute(
     }
     let mut size = None;
     let mut exited = Box::pin(engine.follow(name, attached.output));
-    let (mut samples, mut usage) = (Box::pin(engine.usage(name)), None::<Usage>);
+    let mut samples = Box::pin(engine.usage(name));
+    let mut usage = None::<Usage>;
     let code = loop {
         let current_size = terminal.as_ref().and_then(|_| terminal::size());
         if let Some(current_size) = current_size.filter(|_| size != current_size) {
@@ -266,7 +265,8 @@ fn engine_mount(
         Source::EmptyDirectory => (MountType::TMPFS, None),
         Source::EmptyFile => (MountType::BIND, Some("/dev/null".to_owned())),
     };
-    let (typ, target) = (Some(typ), Some(target.to_string_lossy().into_owned()));
+    let typ = Some(typ);
+    let target = Some(target.to_string_lossy().into_owned());
     Mount {
         typ,
         source,

@@ -63,7 +63,8 @@ impl ClusterStore {
     ) -> Result<Self, Error> {
         // One thread is enough: the threads of the stages wait for their own calls.
         let runtime = dagmar_client::runtime()?;
-        let (endpoints, credentials) = (endpoints.clone(), credentials.clone());
+        let endpoints = endpoints.clone();
+        let credentials = credentials.clone();
         let (connection, cached) = Default::default();
         Ok(ClusterStore {
             endpoints,
@@ -173,7 +174,8 @@ impl ClusterStore {
         };
         warn_fallback(error);
         let mut cached = lock(&self.cached);
-        (cached.store, cached.bypassed_at) = (None, Some(Instant::now()));
+        cached.store = None;
+        cached.bypassed_at = Some(Instant::now());
         true
     }
 }
@@ -270,10 +272,8 @@ impl RemoteStore for ClusterStore {
         (run, fence): (&str, Fence),
         file_list: Option<Digest>,
     ) -> Result<(), Error> {
-        let (key, digest) = (
-            key.0.to_vec(),
-            file_list.map_or_else(Vec::new, |file_list| file_list.0.to_vec()),
-        );
+        let key = key.0.to_vec();
+        let digest = file_list.map_or_else(Vec::new, |file_list| file_list.0.to_vec());
         let request = v1::PutCheckpointRequest {
             key,
             fence: fence.0,
@@ -343,7 +343,7 @@ async fn find_missing(service: &mut Service, blobs: &[Digest]) -> Result<Vec<Dig
     };
     let missing = service.find_missing_blobs(request).await;
     let missing = missing.map_err(|status| from_status(&status))?.into_inner();
-    digests(&missing.digests).map_err(|it| protocol_error(&it.to_string()))
+    digests(&missing.digests).map_err(|error| protocol_error(&error.to_string()))
 }
 
 async fn fetch(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
@@ -355,14 +355,15 @@ async fn fetch(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Res
             .get_blobs(request)
             .await
             .map_err(|status| from_status(&status))?;
-        let (mut chunks, mut writer) = (chunks.into_inner(), store.writer()?);
+        let mut chunks = chunks.into_inner();
+        let mut writer = store.writer()?;
         while let Some(chunk) = chunks
             .message()
             .await
             .map_err(|status| from_status(&status))?
         {
             let (blob, bytes, is_last) =
-                blob_chunk_from_wire(chunk).map_err(|it| protocol_error(&it.to_string()))?;
+                blob_chunk_from_wire(chunk).map_err(|error| protocol_error(&error.to_string()))?;
             writer.append(blob, &bytes, is_last)?;
         }
         writer.commit()?;
@@ -373,7 +374,8 @@ async fn fetch(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Res
 async fn send(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
     for blobs in blobs.chunks(BATCH_BLOBS_MAX) {
         let missing = find_missing(&mut service, blobs).await?;
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         for (index, blob) in missing.iter().enumerate() {
             let path = store.path(*blob);
             bytes += path

@@ -32,7 +32,8 @@ pub fn next_incarnation(
         Err(error) if error.kind() == io::ErrorKind::NotFound => (random()?, 0),
         Err(error) => return Err(Error::storage("read", &path, &error)),
     };
-    let (id, number) = (certified.map_or(previous.0, |id| id.0), previous.1 + 1);
+    let id = certified.map_or(previous.0, |id| id.0);
+    let number = previous.1 + 1;
     let mut bytes = Vec::new();
     let body = [&id.to_be_bytes()[..], &number.to_be_bytes()].concat();
     envelope::seal_into(EnvelopeKind::WorkerIdentity, VERSION, &body, &mut bytes);
@@ -47,7 +48,8 @@ pub fn next_incarnation(
 /// host reboots, when the records are deleted, and in a copy of the directory, whose `lock` is a
 /// different file.
 fn records_epoch(data_dir: &Path, lock: &File, worker: u128) -> io::Result<u32> {
-    let (path, lock) = (data_dir.join(EPOCH_FILE), lock.metadata()?);
+    let path = data_dir.join(EPOCH_FILE);
+    let lock = lock.metadata()?;
     let prefix = format!(
         "{worker:032x} {} {}:{} ",
         trial_records::boot_id()?,
@@ -121,12 +123,14 @@ mod tests {
 
     #[test]
     fn the_records_epoch_lasts_until_the_records_are_deleted_or_copied() {
-        let (directory, copy) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let directory = TempDir::new().unwrap();
+        let copy = TempDir::new().unwrap();
         let next = |directory: &TempDir| start_worker(directory, None).1;
         let records = directory.path().join(trial_records::FILE);
         let first = next(&directory);
         fs::write(&records, "").unwrap();
-        let (second, third) = (next(&directory), next(&directory));
+        let second = next(&directory);
+        let third = next(&directory);
         assert!(
             second.has_records_of(first)
                 && third.has_records_of(first)
@@ -151,7 +155,7 @@ mod tests {
         fs::write(&path, bytes).unwrap();
         let lock = File::open(directory.path().join("lock")).unwrap();
         let result = next_incarnation(directory.path(), &lock, None);
-        assert_eq!(result.map_err(|it| it.code), Err(Code::Damaged));
+        assert_eq!(result.map_err(|error| error.code), Err(Code::Damaged));
     }
 
     #[test]

@@ -117,7 +117,8 @@ async fn stay_connected(join: JoinConfig, events: Sender<DaemonEvent>) {
         match run_stream(&join, stream, &events).await {
             Ok(()) => {
                 tracing::info!(coordinator = %join.endpoints, "disconnected");
-                (backoff, last_message) = (BACKOFF_MIN, String::new());
+                backoff = BACKOFF_MIN;
+                last_message = String::new();
             }
             Err(error) => {
                 if error.code == Code::Forbidden {

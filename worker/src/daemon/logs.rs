@@ -138,7 +138,8 @@ impl Upload {
 
     async fn run(mut self, join: &JoinConfig, removals: &mut Removals) -> io::Result<()> {
         let directory = join.segments.directory();
-        let (mut written, mut reported) = (None, None);
+        let mut written = None;
+        let mut reported = None;
         loop {
             // First, so that no output of a removed run is sent.
             if std::mem::take(&mut self.has_removals) || removals.is_retry_due() {

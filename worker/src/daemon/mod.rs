@@ -368,7 +368,8 @@ impl Daemon {
                 }
             }
             self.tick(&mut outputs)?;
-            let (is_idle, has_session) = (self.driver.is_idle(), self.driver.has_session());
+            let is_idle = self.driver.is_idle();
+            let has_session = self.driver.has_session();
             match self.retirement.next_action(now.boot, is_idle, has_session) {
                 RetirementAction::Continue => {}
                 RetirementAction::Retire => {

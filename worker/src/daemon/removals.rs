@@ -49,7 +49,8 @@ impl Removals {
     ) -> Removals {
         let service = WorkerServiceClient::new(connection.clone());
         let service = service.max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let (worker, segments) = (join.worker, join.segments.clone());
+        let worker = join.worker;
+        let segments = join.segments.clone();
         Removals {
             service,
             worker,
@@ -87,7 +88,8 @@ impl Removals {
             let blobs = digests(&removal.digests)
                 .map_err(|malformed| Error::new(Code::Newer, malformed.to_string()))?;
             let namespace = Namespace::from_field(&removal.namespace)?;
-            let (segments, number) = (self.segments.clone(), removal.sequence);
+            let segments = self.segments.clone();
+            let number = removal.sequence;
             let cleaned =
                 tokio::task::spawn_blocking(move || purge_output(&segments, &removal)).await;
             cleaned.map_err(|error| Error::new(Code::Internal, error.to_string()))??;

@@ -108,7 +108,8 @@ impl Tenants {
     }
 
     fn parts(&self, id: &TenantId) -> Result<TenantParts, Error> {
-        let (arguments, namespace) = (&self.arguments, id.namespace());
+        let arguments = &self.arguments;
+        let namespace = id.namespace();
         let root = directory(&self.data_dir, id);
         create_private_dir(&root.join(WORK_DIR))?;
         let mut user = self.users.of(id, &root)?;
@@ -138,7 +139,8 @@ impl Tenants {
             grants: arguments.secrets.clone(),
             namespace: namespace.clone(),
         };
-        let (max_processes, min_free_bytes) = (arguments.max_processes, arguments.min_free_space);
+        let max_processes = arguments.max_processes;
+        let min_free_bytes = arguments.min_free_space;
         let mut limits = StepLimits::set_up(!arguments.no_cgroups, max_processes, min_free_bytes);
         let mut broker = None;
         if id.is_confined() {

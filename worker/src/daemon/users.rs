@@ -61,7 +61,8 @@ impl TaskUsers {
             .map(|user| (Namespace::DEFAULT, user))
             .into_iter()
             .collect();
-        let (uids, data_dir) = (arguments.namespace_uids.clone(), data_dir.into());
+        let uids = arguments.namespace_uids.clone();
+        let data_dir = data_dir.into();
         let mut users = TaskUsers {
             named,
             uids,
@@ -142,7 +143,8 @@ impl TaskUsers {
         if self.named.contains_key(&id.namespace()) {
             return Ok(Vec::new());
         }
-        let (RunAs { name, uid, gid, .. }, home) = (user, root.join(HOMES_DIR));
+        let RunAs { name, uid, gid, .. } = user;
+        let home = root.join(HOMES_DIR);
         let entries = [
             (
                 "passwd",
@@ -156,10 +158,8 @@ impl TaskUsers {
             let Ok(text) = fs::read_to_string(original) else {
                 continue;
             };
-            let (copy, text) = (
-                root.join(ACCOUNTS_DIR).join(file),
-                format!("{entry}\n{text}"),
-            );
+            let copy = root.join(ACCOUNTS_DIR).join(file);
+            let text = format!("{entry}\n{text}");
             // Adopted steps keep the version that they have mounted.
             AtomicFile::write(&copy, text.as_bytes(), Durability::None)?;
             set_mode(&copy, 0o644)?;
@@ -221,7 +221,8 @@ fn claim(
         .and_then(|text| text.parse().ok());
     // Starting at a hash also keeps workers apart that do not see each other's claims.
     let [a, b, c, d, ..] = Digest::of(root.as_os_str().as_encoded_bytes()).0;
-    let (first, last) = (*range.start(), *range.end());
+    let first = *range.start();
+    let last = *range.end();
     let start = first + u32::from_le_bytes([a, b, c, d]) % (last - first + 1);
     let candidates = earlier.into_iter().chain(start..=last).chain(first..start);
     for uid in candidates.filter(|uid| !taken.contains(uid)) {

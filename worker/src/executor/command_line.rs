@@ -190,7 +190,8 @@ fn pack(argv: &[impl AsRef<str>], program: &str, collects_exports: bool) -> Opti
     let is_valid = argv
         .iter()
         .all(|word| packed.push(word.as_ref().as_bytes()));
-    let (argv, program) = (packed, program.to_owned());
+    let argv = packed;
+    let program = program.to_owned();
     is_valid.then_some(CommandLine {
         argv,
         program,

@@ -77,16 +77,12 @@ fn find_culprit<'a>(
     trials: impl Iterator<Item = &'a TrialFiles>,
 ) -> Option<(usize, String)> {
     let disk = measure(directory)?;
-    let (shortage, device) = (
-        disk.shortage(min_free_bytes)?,
-        fs::metadata(directory).ok()?.dev(),
-    );
+    let shortage = disk.shortage(min_free_bytes)?;
+    let device = fs::metadata(directory).ok()?.dev();
     let uses: Vec<DiskUse> = trials.map(|trial| trial.written(device)).collect();
     let index = disk.culprit(shortage, &uses)?;
-    let (bytes, files) = (
-        format_bytes(uses[index].bytes),
-        format_count(uses[index].files, "file"),
-    );
+    let bytes = format_bytes(uses[index].bytes);
+    let files = format_count(uses[index].files, "file");
     let message = format!(
         "dagmar: the step filled the worker's disk, with {bytes} in {files}; write less, or \
          require a worker with a larger disk"

@@ -46,7 +46,8 @@ pub fn recover(
     listener: &mut Listener,
 ) {
     let path = config.root.join(FILE);
-    let (mut started_fences, mut exited_fences) = (BTreeSet::new(), BTreeSet::new());
+    let mut started_fences = BTreeSet::new();
+    let mut exited_fences = BTreeSet::new();
     for_each_event(&path, |event| match event {
         Event::Started(started) => {
             started_fences.insert(Fence(started.fence));

@@ -52,8 +52,9 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         Err(error) => return Err(error),
     };
-    let (mut entries, mut decoder, mut rest) =
-        (BTreeMap::new(), StartDecoder::default(), &bytes[..]);
+    let mut entries = BTreeMap::new();
+    let mut decoder = StartDecoder::default();
+    let mut rest = &bytes[..];
     while !rest.is_empty() {
         let (body, remainder) =
             match envelope::open_first(EnvelopeKind::PersistedStart, VERSION, rest) {
@@ -119,7 +120,8 @@ fn words_after<'a>(lines: &'a str, first: &str) -> impl Iterator<Item = &'a str>
 impl Journal {
     /// Replaces the journal of an earlier daemon. `running` holds the adopted trials.
     pub fn create(path: &Path, running: BTreeMap<Fence, JournalEntry>) -> io::Result<Journal> {
-        let (mut encoder, mut bytes) = (StartEncoder::default(), Vec::new());
+        let mut encoder = StartEncoder::default();
+        let mut bytes = Vec::new();
         for entry in running.values() {
             seal(&mut encoder, std::slice::from_ref(entry), &mut bytes);
         }
@@ -272,7 +274,8 @@ mod tests {
             ..entry(2, 3)
         };
         written.start.name.namespace = "ml".parse().unwrap();
-        let (file, mut bytes) = (tempfile::NamedTempFile::new().unwrap(), Vec::new());
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut bytes = Vec::new();
         seal(
             &mut StartEncoder::default(),
             std::slice::from_ref(&written),

@@ -153,16 +153,17 @@ impl Listener {
     /// never received them.
     fn on_task_list(&mut self, tasks: &[ListedTask]) {
         let mut unconfirmed = std::mem::take(&mut self.shared.trials().unconfirmed);
-        tasks.iter().for_each(|task| {
+        for task in tasks.iter() {
             unconfirmed.remove(&Fence(task.fence));
-        });
-        unconfirmed
-            .into_iter()
-            .for_each(|fence| self.return_trial(fence, false));
+        }
+        for fence in unconfirmed {
+            self.return_trial(fence, false);
+        }
     }
 
     fn on_started(&mut self, started: &Started) {
-        let (fence, at) = (Fence(started.fence), WallTime(started.wall_us));
+        let fence = Fence(started.fence);
+        let at = WallTime(started.wall_us);
         let mut trials = self.shared.trials();
         let Some(running) = trials.running.get_mut(&fence) else {
             return;
@@ -201,7 +202,8 @@ impl Listener {
         }
         let has_output_files = exit_status == Some(TrialStatus::Succeeded);
         let report = |bytes: &[u8]| {
-            let (stream, at) = (LogStream::Stderr, Some(clock::wall()));
+            let stream = LogStream::Stderr;
+            let at = Some(clock::wall());
             self.shared.logs.append(
                 fence,
                 LogText {
@@ -294,7 +296,8 @@ impl Listener {
         }
         let report = if publishes && status != TrialStatus::Cancelled {
             let (task, directory) = running.task_and_dir;
-            let (output, workspace) = (running.output, running.workspace);
+            let output = running.output;
+            let workspace = running.workspace;
             let masks = running.masks.map(Box::new);
             let ended = EndedTrial {
                 task,
@@ -350,7 +353,8 @@ impl Listener {
             return;
         };
         self.shared.logs.finish(fence, 0, false);
-        let (program, error) = (&running.program, Errno::from_raw_os_error(errno));
+        let program = &running.program;
+        let error = Errno::from_raw_os_error(errno);
         let text = match (stage, error) {
             (SpawnStage::Program, Errno::NOENT) => format!(
                 "cannot start `{program}`: program not found; check that it is installed and in \

@@ -63,8 +63,9 @@ impl OomDetector {
     pub fn sample(&self, now: Instant) {
         let mut counts = lock(&self.counts);
         if now.duration_since(counts.sampled_at) >= ATTRIBUTION_WINDOW {
-            (counts.older, counts.recent, counts.sampled_at) =
-                (counts.recent, read_counter(&self.file), now);
+            counts.older = counts.recent;
+            counts.recent = read_counter(&self.file);
+            counts.sampled_at = now;
         }
     }
 
@@ -92,10 +93,8 @@ mod tests {
     #[test]
     fn an_oom_kill_is_attributed_to_a_recent_exit() {
         let directory = TempDir::new().unwrap();
-        let (cgroups, proc) = (
-            directory.path().join("cgroup"),
-            directory.path().join("proc"),
-        );
+        let cgroups = directory.path().join("cgroup");
+        let proc = directory.path().join("proc");
         let cgroup = cgroups.join("system.slice/dagmar.service");
         fs::create_dir_all(&cgroup).unwrap();
         fs::create_dir_all(proc.join("self")).unwrap();

@@ -57,7 +57,8 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
     let [plugin, worker_path, params, command @ ..] = arguments else {
         return Err("too few arguments".into());
     };
-    let (plugin, mut params): (Plugin, Json) = (plugin.parse()?, serde_json::from_str(params)?);
+    let plugin: Plugin = plugin.parse()?;
+    let mut params: Json = serde_json::from_str(params)?;
     let declared: BTreeSet<String> = serde_json::from_value(params["variables"].take())?;
     params["variables"] = variables::of_step(&declared)
         .map(|(name, _)| name)

@@ -143,7 +143,8 @@ impl TrialRunner {
         let shared = Shared::new(trials, logs, config.limits.clone());
         let mut listener = Listener::new(shared.clone());
         exit_recovery::recover(config, &starts, &mut leftovers.open, &shared, &mut listener);
-        let (program, on_disconnect) = (&config.supervisor_binary, &config.on_disconnect);
+        let program = &config.supervisor_binary;
+        let on_disconnect = &config.on_disconnect;
         let listen = listener.forward_to(report);
         let supervisor = SupervisorClient::start(program, mark, cpu_millis, on_disconnect, listen)?;
         if !config.outlives_daemon() {
@@ -174,10 +175,9 @@ impl TrialRunner {
         }
         let project = config.directory.clone();
         let python = config.install_python()?;
-        shared
-            .limits
-            .iter()
-            .for_each(|limits| limits.share_with(&supervisor));
+        for limits in shared.limits.iter() {
+            limits.share_with(&supervisor);
+        }
         Ok(TrialRunner {
             _backlog: BacklogGuard(shared.backlog.clone()),
             supervisor,
@@ -310,9 +310,9 @@ impl TrialRunner {
             }
             spawns.clear();
         } else {
-            requested
-                .iter()
-                .for_each(|fence| self.shared.logs.start(*fence));
+            for fence in requested.iter() {
+                self.shared.logs.start(*fence);
+            }
         }
         debug!(
             trials = requested_count,
@@ -346,10 +346,8 @@ impl TrialRunner {
         let project = self.base_dir(workspace.as_ref());
         let report = self.tracer_report(trials, start);
         let line = self.command_line_for(start, command, workspace.as_ref(), report.as_deref())?;
-        let (roots, secret_cache) = (
-            [project, &self.project],
-            self.secret_caches.for_trial(start),
-        );
+        let roots = [project, &self.project];
+        let secret_cache = self.secret_caches.for_trial(start);
         let secrets = secrets::look_up(&start.task, &self.environment, &secret_cache, roots)
             .map_err(|reason| StartRefusal::permanent(fence, &reason, Errno::NOKEY))?;
         if !self.secret_caches.has_room_for_masks(&secrets) {
@@ -374,10 +372,8 @@ impl TrialRunner {
         let home_variables = Vec::from_iter(home.iter().flat_map(|it| it.variables(&start.task)));
         let found = [&home_variables[..], &secrets.variables].concat();
         let variables = &line.variables(&start.task, &self.environment, &found);
-        let (pool, pending) = (
-            self.residents().pool_of(fence),
-            &mut trials.pending_requests,
-        );
+        let pool = self.residents().pool_of(fence);
+        let pending = &mut trials.pending_requests;
         let prepared = match pool {
             Some(_) => trials
                 .environments
@@ -393,10 +389,9 @@ impl TrialRunner {
             mut additions,
             output,
         } = prepared;
-        own_variables
-            .view()
-            .iter()
-            .for_each(|entry| _ = additions.push(entry.to_bytes()));
+        for entry in own_variables.view().iter() {
+            additions.push(entry.to_bytes());
+        }
         trials.gpus.add_variable(start, &mut additions);
         if let Some(report) = &report {
             additions.push_entry(TRACED, b"1");
@@ -503,8 +498,10 @@ impl TrialRunner {
         workspace: Option<&Workspace>,
         report: Option<&Path>,
     ) -> Result<CommandLine, StartRefusal> {
-        let (task, python) = (&start.task, &self.python);
-        let (project, terminal) = (self.base_dir(workspace), self.terminal.as_deref());
+        let task = &start.task;
+        let python = &self.python;
+        let project = self.base_dir(workspace);
+        let terminal = self.terminal.as_deref();
         let environment = workspace.map_or_else(|| python.environment(task), Workspace::python);
         let launch = TaskLaunch {
             task,
@@ -631,9 +628,9 @@ impl TrialRunner {
 
     fn send_all<'a>(&self, requests: impl IntoIterator<Item = Request<'a>>) {
         let mut batch = RequestBatch::default();
-        requests
-            .into_iter()
-            .for_each(|request| batch.push(&request));
+        for request in requests {
+            batch.push(&request);
+        }
         self.send(&batch);
     }
 

@@ -86,7 +86,8 @@ impl Residents {
         function: &PythonFunction,
     ) -> Option<Assignment> {
         let has_directories = stages.uses_workspace(&start);
-        let (key, task) = (self.key_of(&start, function, has_directories), &start.task);
+        let key = self.key_of(&start, function, has_directories);
+        let task = &start.task;
         let pools_max = self.cpu_millis.checked_div(task.resources.cpu_millis);
         let group = self.groups.entry(key).or_insert_with(|| Group {
             function: function.path.clone(),
@@ -245,9 +246,11 @@ impl Residents {
             }
             None => return None,
         };
-        let (start, pool) = (group.waiting.pop_front()?, &mut group.pools[index]);
+        let start = group.waiting.pop_front()?;
+        let pool = &mut group.pools[index];
         self.clock += 1;
-        (pool.trials, pool.last_used) = (pool.trials + 1, self.clock);
+        pool.trials = pool.trials + 1;
+        pool.last_used = self.clock;
         self.assigned.insert(start.fence, (key, pool.files.pool));
         Some((start, pool.files.clone()))
     }
@@ -292,7 +295,8 @@ impl Residents {
 
     /// Everything that a process takes from its first trial, and cannot change for the next.
     fn key_of(&mut self, start: &StartTrial, function: &PythonFunction, is_copy: bool) -> GroupKey {
-        let (task, mut hasher) = (&*start.task, DefaultHasher::new());
+        let task = &*start.task;
+        let mut hasher = DefaultHasher::new();
         let environment = &task.environment;
         let PythonFunction {
             path,

@@ -80,7 +80,8 @@ impl StepLimits {
     /// Lets a supervisor use the cgroups. Call it before the first spawn.
     pub(super) fn share_with(&self, supervisor: &SupervisorClient) {
         let Some(cgroups) = &self.cgroups else { return };
-        let (parents, mut directories) = (cgroups.parents(), PackedStrings::new());
+        let parents = cgroups.parents();
+        let mut directories = PackedStrings::new();
         for directory in [&parents.pids, &parents.memory] {
             directories.push(directory.as_os_str().as_bytes());
         }

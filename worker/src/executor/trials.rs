@@ -162,7 +162,8 @@ impl Shared {
             oom,
             limits,
         });
-        let (weak, logs) = (Arc::downgrade(&shared), shared.logs.clone());
+        let weak = Arc::downgrade(&shared);
+        let logs = shared.logs.clone();
         let work = run_as::inherit(move || follow_metrics(&weak, &logs));
         if let Err(error) = spawn_thread("metrics", work) {
             tracing::warn!("metrics will appear only when their steps end: {error}");
@@ -189,7 +190,9 @@ fn follow_metrics(shared: &Weak<Shared>, logs: &LogStore) {
         let Some(files) = shared.upgrade().and_then(|it| it.trials().metric_files()) else {
             return;
         };
-        files.iter().for_each(|file| file.poll(logs));
+        for file in files.iter() {
+            file.poll(logs);
+        }
     }
 }
 

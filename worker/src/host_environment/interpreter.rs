@@ -119,7 +119,9 @@ impl Interpreter {
             .chain(probe.site_dirs.into_iter().take(DIRS_MAX))
             .collect();
         let packages = run_as::impersonate(|| {
-            dirs.iter().for_each(|dir| watched.add(dir));
+            for dir in dirs.iter() {
+                watched.add(dir);
+            }
             packages::installed(&dirs)
         });
         Some(PythonInstallation {

@@ -98,9 +98,9 @@ impl EnvironmentSource {
         let python = match self {
             EnvironmentSource::Host(interpreter) => interpreter.describe(location, watched),
             EnvironmentSource::Managed(dir) => run_as::impersonate(|| {
-                packages::site_dirs(dir)
-                    .iter()
-                    .for_each(|dir| watched.add(dir));
+                for dir in packages::site_dirs(dir).iter() {
+                    watched.add(dir);
+                }
                 VirtualEnvironment::installation(dir)
             }),
             EnvironmentSource::Reported { is_container } => {

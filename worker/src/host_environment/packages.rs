@@ -58,7 +58,8 @@ pub(super) fn parse_entry(entry: &str) -> Option<(String, String)> {
         .strip_suffix(".dist-info")
         .or_else(|| entry.strip_suffix(".egg-info"))?;
     let mut parts = stem.split('-');
-    let (name, version) = (parts.next()?, parts.next()?);
+    let name = parts.next()?;
+    let version = parts.next()?;
     // pip renames a package to `~andas` while it removes it.
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
         .then(|| (normalize(name), version.to_owned()))

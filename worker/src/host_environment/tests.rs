@@ -26,7 +26,8 @@ impl Host {
     }
 
     fn install(&self, name: &str, version: &str) {
-        let (root, program) = (self.root.path().display(), self.path(name));
+        let root = self.root.path().display();
+        let program = self.path(name);
         let script =
             format!("#!/bin/sh\necho >>{root}/ran\necho {version}; echo $0; echo {root}/site");
         fs::create_dir_all(program.parent().unwrap()).unwrap();

@@ -118,7 +118,9 @@ impl MetricFile {
         if !follower.line.is_empty() && !follower.line.starts_with(&[MARK as u8]) {
             follower.push(b"\n", clock::wall());
         }
-        exported.into_iter().for_each(|record| follower.add(record));
+        for record in exported {
+            follower.add(record);
+        }
         follower.store(logs);
     }
 
@@ -154,7 +156,8 @@ impl MetricFile {
     pub fn report_losses(&self, logs: &LogStore) {
         let (follower, mut text) = (lock(&self.0), String::new());
         if let Some((count, reason)) = follower.ignored {
-            let (lines, reason) = (format_count(count, "line"), reason.describe());
+            let lines = format_count(count, "line");
+            let reason = reason.describe();
             text += &format!("dagmar: ignored {lines} of $DAGMAR_METRICS: {reason}\n");
         }
         if !follower.overflow.is_empty() {
@@ -165,7 +168,9 @@ impl MetricFile {
             );
         }
         if !text.is_empty() {
-            let (stream, at, bytes) = (LogStream::Stderr, Some(clock::wall()), text.as_bytes());
+            let stream = LogStream::Stderr;
+            let at = Some(clock::wall());
+            let bytes = text.as_bytes();
             logs.append(
                 follower.fence,
                 LogText {
@@ -189,14 +194,13 @@ impl Follower {
         let Ok(file) = untrusted_files::open(&self.path) else {
             return;
         };
-        let (end, now) = (
-            file.metadata().map_or(0, |metadata| metadata.len()),
-            clock::wall(),
-        );
+        let end = file.metadata().map_or(0, |metadata| metadata.len());
+        let now = clock::wall();
         let mut buffer = Vec::new();
         while self.offset < end {
             if self.is_full() && end - self.offset > TAIL_BYTES {
-                (self.offset, self.is_skipping) = (end - TAIL_BYTES, true);
+                self.offset = end - TAIL_BYTES;
+                self.is_skipping = true;
                 self.line.clear();
             }
             buffer.resize((end - self.offset).min(READ_BYTES) as usize, 0);
@@ -412,7 +416,8 @@ mod tests {
             self.file.report_losses(&self.logs);
             let finished = self.logs.finish(FENCE, 0, true);
             self.logs.flush();
-            let (mut stored, location) = (Vec::new(), finished.location.unwrap());
+            let mut stored = Vec::new();
+            let location = finished.location.unwrap();
             let read = log_segments::read(&self.logs.directory(), FENCE, &location, &mut |text| {
                 if text.stream == LogStream::Metrics {
                     stored.extend_from_slice(text.bytes);

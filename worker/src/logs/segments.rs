@@ -313,7 +313,8 @@ impl LogStore {
 
 impl Attempt {
     fn new(fence: Fence) -> Self {
-        let (body, chunks) = (ChunkBuilder::new(fence), Vec::new());
+        let body = ChunkBuilder::new(fence);
+        let chunks = Vec::new();
         Attempt {
             body,
             segment: None,
@@ -381,7 +382,8 @@ impl Inner {
                     .filter(|_| fences.contains(&fence));
                 let Some(attempt) = attempt else { return };
                 attempt.segment = Some(number);
-                let (offset, length) = (range.start, (range.end - range.start) as u32);
+                let offset = range.start;
+                let length = (range.end - range.start) as u32;
                 attempt.chunks.push(StoredChunk {
                     offset,
                     length,
@@ -509,7 +511,8 @@ impl Inner {
         let Some(attempt) = self.attempts.get(&fence) else {
             return tail;
         };
-        let (mut needed, mut output) = (Vec::new(), attempt.body.payload.output);
+        let mut needed = Vec::new();
+        let mut output = attempt.body.payload.output;
         for chunk in attempt.chunks.iter().rev().filter(|chunk| chunk.output > 0) {
             if output >= RETAINED_BYTES as u64 {
                 break;
@@ -521,13 +524,14 @@ impl Inner {
             if let Ok(bytes) = self.read_chunk(attempt.segment.unwrap_or(0), chunk)
                 && let Ok((_, texts, _)) = chunk::open_first(&bytes)
             {
-                texts.for_each(|text| tail.push(text.stream, text.bytes));
+                for text in texts {
+                    tail.push(text.stream, text.bytes);
+                }
             }
         }
-        attempt
-            .body
-            .records()
-            .for_each(|text| tail.push(text.stream, text.bytes));
+        for text in attempt.body.records() {
+            tail.push(text.stream, text.bytes);
+        }
         tail
     }
 
@@ -555,17 +559,18 @@ impl Inner {
                 let bytes = self.read_chunk(segment, *chunk)?;
                 let (_, texts, _) = chunk::open_first(&bytes)
                     .map_err(|error| LogSegmentError::Damaged(segment, error))?;
-                texts.for_each(|text| live.push_unread(text, &mut position));
+                for text in texts {
+                    live.push_unread(text, &mut position);
+                }
                 if live.next - from >= max_bytes as u64 {
                     return Ok(Some(live));
                 }
             }
         }
         position = attempt.stored;
-        attempt
-            .body
-            .records()
-            .for_each(|text| live.push_unread(text, &mut position));
+        for text in attempt.body.records() {
+            live.push_unread(text, &mut position);
+        }
         Ok(Some(live))
     }
 

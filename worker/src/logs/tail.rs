@@ -39,7 +39,8 @@ impl Tail {
     /// removed, since these lines end up in summaries and notifications. A progress bar has its
     /// final state.
     pub fn lines(&self) -> String {
-        let (mut filter, mut bytes) = (RedrawFilter::default(), Vec::new());
+        let mut filter = RedrawFilter::default();
+        let mut bytes = Vec::new();
         filter.push(&self.bytes, &mut bytes);
         filter.finish(&mut bytes);
         // Line by line, so that an unterminated sequence cannot hide the error after it.

@@ -66,11 +66,10 @@ impl PathSet {
         let is_deep_enough = glob.contains("**")
             || glob.contains('[')
             || glob.matches('/').count() >= between.iter().count();
-        let (start, inner_start) = (
-            literal_prefix(glob),
-            dir_prefix + literal_prefix(inner_glob),
-        );
-        let (end, inner_end) = (literal_suffix(glob), literal_suffix(inner_glob));
+        let start = literal_prefix(glob);
+        let inner_start = dir_prefix + literal_prefix(inner_glob);
+        let end = literal_suffix(glob);
+        let inner_end = literal_suffix(inner_glob);
         let matches_inside = is_deep_enough
             && (start.starts_with(&inner_start) || inner_start.starts_with(start))
             && (end.ends_with(inner_end) || inner_end.ends_with(end));
@@ -89,10 +88,8 @@ fn literal_suffix(glob: &str) -> &str {
 /// Follows symbolic links in the part of a path that exists.
 fn resolve(path: &Path) -> PathBuf {
     let resolved = path.ancestors().find_map(|ancestor| {
-        let (real, rest) = (
-            ancestor.canonicalize().ok()?,
-            path.strip_prefix(ancestor).ok()?,
-        );
+        let real = ancestor.canonicalize().ok()?;
+        let rest = path.strip_prefix(ancestor).ok()?;
         Some(real.components().chain(rest.components()).collect())
     });
     resolved.unwrap_or_else(|| path.to_owned())
@@ -106,10 +103,8 @@ mod tests {
 
     #[track_caller]
     fn overlap(left: (&Path, &str), right: (&Path, &str)) -> bool {
-        let (left, right) = (
-            PathSet::from_pattern(left.0, left.1),
-            PathSet::from_pattern(right.0, right.1),
-        );
+        let left = PathSet::from_pattern(left.0, left.1);
+        let right = PathSet::from_pattern(right.0, right.1);
         let any = |a: &[PathSet], b: &[PathSet]| a.iter().any(|a| b.iter().any(|b| a.overlaps(b)));
         assert_eq!(
             any(&left, &right),
@@ -153,12 +148,12 @@ mod tests {
             "data/*.csv data/raw",
             "data/** m.bin",
         ];
-        overlapping
-            .iter()
-            .for_each(|pair| assert!(check(pair), "{pair}"));
-        disjoint
-            .iter()
-            .for_each(|pair| assert!(!check(pair), "{pair}"));
+        for pair in overlapping.iter() {
+            assert!(check(pair), "{pair}");
+        }
+        for pair in disjoint.iter() {
+            assert!(!check(pair), "{pair}");
+        }
     }
 
     #[test]

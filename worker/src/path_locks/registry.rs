@@ -103,7 +103,8 @@ impl Drop for PathLock {
 }
 
 fn read(path: &Path) -> io::Result<Option<Claim>> {
-    let (mut file, mut text) = (open(path, OFlags::RDONLY)?, Vec::new());
+    let mut file = open(path, OFlags::RDONLY)?;
+    let mut text = Vec::new();
     file.read_to_end(&mut text)?;
     let entry = serde_json::from_slice::<Entry>(&text);
     match file.try_lock_shared() {

@@ -191,7 +191,8 @@ impl AttemptTable {
     pub(super) fn register(&self, start: &StartTrial) -> Arc<Attempt> {
         let new = || {
             let (inputs, substituted, requests, cache_miss, staging_failure) = Default::default();
-            let (start, environment) = (start.clone(), OnceLock::new());
+            let start = start.clone();
+            let environment = OnceLock::new();
             Arc::new(Attempt {
                 scratch: self.scratch_dir(start.fence),
                 start,
@@ -277,7 +278,8 @@ impl Attempts {
         variables: &mut PackedStrings,
     ) -> io::Result<Arc<Attempt>> {
         let table = &self.0.attempts;
-        let (attempt, scratch) = (table.register(start), table.scratch_dir(start.fence));
+        let attempt = table.register(start);
+        let scratch = table.scratch_dir(start.fence);
         table.create_scratch(&scratch)?;
         variables.push_entry(SCRATCH, scratch.as_os_str().as_bytes());
         if let Some(socket) = self.socket() {
@@ -300,7 +302,8 @@ impl Attempts {
 
     /// Takes over a trial of an earlier daemon, with all inputs that it may have asked for.
     pub fn adopt(&self, start: &StartTrial) -> Arc<Attempt> {
-        let (workspaces, attempt) = (&self.0, self.0.attempts.register(start));
+        let workspaces = &self.0;
+        let attempt = self.0.attempts.register(start);
         let values = if gets_paths(&start.task) {
             given(start)
         } else {

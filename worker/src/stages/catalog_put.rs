@@ -176,7 +176,8 @@ impl<'a> OutputWriter<'a> {
                 is_executable,
                 ..
             } = self.put_file(&step.directory.join(path), step, is_hash_only)?;
-            let (path, is_stored) = (name.into(), !is_hash_only);
+            let path = name.into();
+            let is_stored = !is_hash_only;
             return Ok(Some(
                 ArtifactFile {
                     path,
@@ -288,7 +289,8 @@ impl<'a> OutputWriter<'a> {
         step: &PutSource<'_>,
         is_hash_only: bool,
     ) -> Result<StoredTree, Error> {
-        let (store, root) = (self.store, step.directory.join(base));
+        let store = self.store;
+        let root = step.directory.join(base);
         let mut sink = StepSink {
             writer: self.blobs()?,
             disposable: step.disposable,
@@ -300,7 +302,8 @@ impl<'a> OutputWriter<'a> {
         for found in matches {
             let Match { path, found } = found?;
             let path = path.strip_prefix(base).unwrap_or(&path);
-            let (location, name) = (root.join(path), mask_path(step.masks, path));
+            let location = root.join(path);
+            let name = mask_path(step.masks, path);
             if name != path {
                 masked.insert(name.clone(), path.to_owned());
             }
@@ -333,7 +336,8 @@ impl<'a> OutputWriter<'a> {
 fn hash_only(location: &Path) -> io::Result<FileContent> {
     let file = untrusted_files::open(location)?;
     let metadata = file.metadata()?;
-    let (size, is_executable) = (metadata.len(), metadata.mode() & 0o100 != 0);
+    let size = metadata.len();
+    let is_executable = metadata.mode() & 0o100 != 0;
     Ok(FileContent {
         hash: hash(file)?,
         size,
@@ -394,10 +398,9 @@ impl<'a> PreviousTree<'a> {
             .and_then(|text| Digest::from_hex(&text));
         let Some(root) = root else { return };
         let _ = tree::for_each_entry(self.store, root, Path::new(""), &mut |entry| {
-            entry
-                .content()
-                .into_iter()
-                .for_each(|content| writer.reuse(content));
+            for content in entry.content() {
+                writer.reuse(content);
+            }
             Ok(())
         });
     }

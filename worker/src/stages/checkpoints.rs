@@ -85,7 +85,8 @@ impl Workspaces {
             return Ok(());
         }
         let directory = task_directory(&start.task, workspace);
-        let (key, patterns) = (checkpoint_key(start).to_string(), start.task.keep.clone());
+        let key = checkpoint_key(start).to_string();
+        let patterns = start.task.keep.clone();
         let run = start.name.run_id.to_string();
         self.write_state(
             start.fence,

@@ -108,15 +108,16 @@ impl Workspaces {
 
     /// Removes one expired copy.
     pub fn remove_surplus(&self, now: Instant) {
-        self.copy_pool
-            .take_surplus(now)
-            .iter()
-            .for_each(|copy| self.remove(&copy.path));
+        for copy in self.copy_pool.take_surplus(now).iter() {
+            self.remove(&copy.path);
+        }
     }
 
     pub(super) fn clear_pool(&self) {
         let copies = std::mem::take(&mut *lock(&self.copy_pool.copies));
-        copies.iter().for_each(|(copy, _)| self.remove(&copy.path));
+        for (copy, _) in copies.iter() {
+            self.remove(&copy.path);
+        }
     }
 
     fn next_pool_path(&self) -> PathBuf {

@@ -124,7 +124,8 @@ impl Key {
         if let Some(key) = stored.ok().and_then(|bytes| bytes.try_into().ok()) {
             return Ok(Key(key));
         }
-        let (mut key, file) = ([0; 32], AtomicFile::create_private(path)?);
+        let mut key = [0; 32];
+        let file = AtomicFile::create_private(path)?;
         getrandom::fill(&mut key).map_err(|error| io::Error::other(error.to_string()))?;
         file.as_file().write_all(&key)?;
         file.commit(Durability::None).map(|_| Key(key))

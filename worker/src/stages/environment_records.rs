@@ -88,7 +88,8 @@ impl Attempts {
         project: &Path,
         variables: &mut PackedStrings,
     ) {
-        let (workspaces, start) = (&self.0, &attempt.start);
+        let workspaces = &self.0;
+        let start = &attempt.start;
         let source = EnvironmentSource::of(&start.task, program, managed);
         let new = |source: &EnvironmentSource| {
             Arc::new(Recording {
@@ -111,10 +112,8 @@ impl Attempts {
             }
             return;
         }
-        let (key, mut recordings) = (
-            (start.name.run, source),
-            lock(&workspaces.recordings.shared),
-        );
+        let key = (start.name.run, source);
+        let mut recordings = lock(&workspaces.recordings.shared);
         if let Some(shared) = recordings.get(&key).filter(|it| it.can_be_shared()) {
             attempt.environment.get_or_init(|| shared.clone());
             return;
@@ -181,10 +180,8 @@ impl Workspaces {
     }
 
     fn store_environment(&self, environment: &HostEnvironment) -> Result<Digest, Error> {
-        let (store, bytes) = (
-            self.store()?,
-            environment.to_json().to_string().into_bytes(),
-        );
+        let store = self.store()?;
+        let bytes = environment.to_json().to_string().into_bytes();
         let blob = Digest::of(&bytes);
         if store.read(blob).is_err() || !store.renew(blob) {
             let mut writer = store.writer()?;

@@ -60,7 +60,8 @@ impl OverflowThreads {
         if self.threads.len() >= THREADS_MAX {
             return;
         }
-        let (jobs, results) = (self.jobs.clone(), self.results.clone());
+        let jobs = self.jobs.clone();
+        let results = self.results.clone();
         let work = move || {
             while let Ok(job) = jobs.recv_timeout(IDLE_TIMEOUT) {
                 if run_job(&workspaces, job).is_some_and(|result| results.send(result).is_ok()) {

@@ -87,7 +87,9 @@ impl Fetches {
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
         let mut active = lock(&self.fetches.active);
-        self.blobs.iter().for_each(|blob| _ = active.remove(blob));
+        for blob in self.blobs.iter() {
+            active.remove(blob);
+        }
         self.fetches.ended.notify_all();
     }
 }
@@ -105,9 +107,12 @@ impl Workspaces {
         if self.remote.is_none() {
             return target.check(files);
         }
-        let (store, mut cached) = (self.store()?, Footprint::default());
+        let store = self.store()?;
+        let mut cached = Footprint::default();
         let missing = blobs.iter().filter(|(blob, _)| !store.contains(**blob));
-        missing.for_each(|(_, size)| cached.add_entry(*size));
+        for (_, size) in missing {
+            cached.add_entry(*size);
+        }
         let cache_disk = self.usable_disk(store.root())?;
         if cache_disk.is_same(&target) {
             cached.add(std::mem::take(&mut files));
@@ -148,11 +153,13 @@ mod tests {
 
     #[test]
     fn concurrent_steps_fetch_each_blob_once() {
-        let (fetches, fetched) = (Fetches::default(), Mutex::new(Vec::new()));
+        let fetches = Fetches::default();
+        let fetched = Mutex::new(Vec::new());
         let [shared, own] = [b"one", b"two"].map(|bytes| Digest::of(bytes));
         let is_missing = |blob: &Digest| !lock(&fetched).contains(blob);
         // The first download lasts until the second step has started one of its own.
-        let (first_started, second_started) = (Barrier::new(2), Barrier::new(2));
+        let first_started = Barrier::new(2);
+        let second_started = Barrier::new(2);
         let finish = |blobs: &[Digest]| {
             second_started.wait();
             lock(&fetched).extend(blobs);
@@ -177,7 +184,8 @@ mod tests {
 
     #[test]
     fn a_failed_download_can_be_repeated() {
-        let (fetches, blob) = (Fetches::default(), Digest::of(b"one"));
+        let fetches = Fetches::default();
+        let blob = Digest::of(b"one");
         let outage = Error::new(Code::Unreachable, "outage");
         assert_eq!(
             fetches.fetch_missing([blob], |_| true, |_| Err(outage.clone())),

@@ -173,10 +173,9 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
             }
             drop(lock);
             let is_reusable = has_succeeded && crate::executor::for_task(&ended.task).is_direct();
-            ended
-                .workspace
-                .iter_mut()
-                .for_each(|workspace| workspace.is_reusable &= is_reusable);
+            for workspace in ended.workspace.iter_mut() {
+                workspace.is_reusable &= is_reusable;
+            }
             Some(JobResult::Published(outcome, ended))
         }
     }

@@ -53,7 +53,7 @@ impl<'a> Matches<'a> {
         run_as::impersonate(|| {
             let root = directory
                 .canonicalize()
-                .map_err(|it| Error::storage("read", directory, &it))?;
+                .map_err(|error| Error::storage("read", directory, &error))?;
             let state = Self::start(pattern, &root, inputs)?;
             Ok(Matches {
                 pattern,

@@ -329,7 +329,8 @@ impl Stages {
     }
 
     fn new(workspaces: Workspaces) -> Stages {
-        let ((jobs, job_queue), (sender, results)) = (unbounded(), unbounded());
+        let (jobs, job_queue) = unbounded();
+        let (sender, results) = unbounded();
         Stages {
             workspaces: Arc::new(workspaces),
             jobs,
@@ -460,7 +461,8 @@ impl Stages {
     /// Stores the files that a trial publishes, and adds them to its outcome.
     pub fn publish(&mut self, outcome: Outcome, ended: EndedTrial) -> io::Result<()> {
         let is_awaited = Arc::new(AtomicBool::new(true));
-        let (started_at, awaited) = (Instant::now(), is_awaited.clone());
+        let started_at = Instant::now();
+        let awaited = is_awaited.clone();
         let publishing = PendingPublish {
             outcome: outcome.clone(),
             is_awaited: awaited,
@@ -484,8 +486,10 @@ impl Stages {
     fn start_threads(&mut self) -> io::Result<()> {
         if let Some((job_queue, results)) = self.unstarted_channels.take() {
             for _ in 0..THREADS {
-                let (workspaces, wake) = (self.workspaces.clone(), self.wake.clone());
-                let (job_queue, results) = (job_queue.clone(), results.clone());
+                let workspaces = self.workspaces.clone();
+                let wake = self.wake.clone();
+                let job_queue = job_queue.clone();
+                let results = results.clone();
                 let work = move || serve(&workspaces, &job_queue, &results, &*wake);
                 spawn_stage_thread("stages", work)?;
             }
@@ -496,7 +500,9 @@ impl Stages {
 
     /// Abandons a trial that is being prepared, and returns the input for the agent.
     pub fn cancel_preparation(&mut self, fence: Fence) -> Option<AgentInput> {
-        self.locks.iter().for_each(|locks| locks.withdraw(fence));
+        for locks in self.locks.iter() {
+            locks.withdraw(fence);
+        }
         let was_preparing = self.preparing.remove(&fence);
         if was_preparing {
             self.abandon_resident(fence);
@@ -506,10 +512,9 @@ impl Stages {
 
     /// A thread may still be working in the directory of an abandoned trial.
     fn abandon_resident(&self, fence: Fence) {
-        self.workspaces
-            .resident_with_directory(fence)
-            .iter()
-            .for_each(|files| files.abandon());
+        for files in self.workspaces.resident_with_directory(fence).iter() {
+            files.abandon();
+        }
     }
 
     /// Abandons a trial in either stage, and returns the input for the agent; None if it is in

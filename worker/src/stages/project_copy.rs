@@ -160,7 +160,8 @@ mod tests {
         let store = BlobStore::open(&directory.join("blobs")).unwrap();
         let mut writer = store.writer().unwrap();
         let entries = [("a/f", b"1\n"), ("b/f", b"2\n")].map(|(path, text)| {
-            let (hash, location) = (Digest::of(text), FileLocation::Blob);
+            let hash = Digest::of(text);
+            let location = FileLocation::Blob;
             writer.append(hash, text, true).unwrap();
             Entry::file(
                 path,

@@ -249,7 +249,9 @@ impl Workspaces {
                 .iter()
                 .flat_map(Tree::files)
                 .filter(|(path, _)| is_source(path));
-            sources.for_each(|(path, _)| self.record_write(&directory.join(path)));
+            for (path, _) in sources {
+                self.record_write(&directory.join(path));
+            }
         }
     }
 
@@ -278,7 +280,8 @@ impl Workspaces {
         {
             return Writer::Step;
         }
-        let (step, path) = (wildcard_path(&start.name.path), TracedPath::new(relative));
+        let step = wildcard_path(&start.name.path);
+        let path = TracedPath::new(relative);
         let mut is_unknown = false;
         for time in times {
             let suspects =

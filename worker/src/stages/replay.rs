@@ -70,7 +70,9 @@ impl Workspaces {
         let Some(replayed) = replayed.transpose() else {
             return ControlFlow::Continue(prepared);
         };
-        workspace.iter().for_each(|path| self.remove(path));
+        for path in workspace.iter() {
+            self.remove(path);
+        }
         replayed.map_or_else(
             |error| ControlFlow::Continue(Err(error)),
             ControlFlow::Break,
@@ -85,7 +87,8 @@ impl Workspaces {
         project: Result<&Path, &Error>,
     ) -> Result<Option<Outcome>, Error> {
         let recording = self.recording(results)?;
-        let (run, path) = (&recording.results.run, &start.name.path);
+        let run = &recording.results.run;
+        let path = &start.name.path;
         let not_run =
             |text: &str| spawn_failure_outcome(start.fence, text, Errno::PERM.raw_os_error());
         let succeeded = |mut outputs: Vec<OutputValue>, status: ReplayStatus| {
@@ -109,7 +112,8 @@ impl Workspaces {
         };
         if let Some(reason) = step.failure {
             let outcome = not_run(&format!("not run; this step failed in {run}"));
-            let (status, outputs) = (TrialStatus::Failed(reason), step.outputs.clone());
+            let status = TrialStatus::Failed(reason);
+            let outputs = step.outputs.clone();
             let failed = Outcome {
                 status,
                 outputs,
@@ -158,7 +162,8 @@ impl Workspaces {
         if let Some((_, recording)) = latest.as_ref().filter(|(known, _)| *known == blob) {
             return Ok(recording.clone());
         }
-        let (results, (hashes, shared)) = (RecordedResults::load(self, blob)?, Default::default());
+        let results = RecordedResults::load(self, blob)?;
+        let (hashes, shared) = Default::default();
         Ok(latest
             .insert((
                 blob,
@@ -291,7 +296,8 @@ fn changed_values(
     step: &RecordedStep,
     trace: Option<&Trace>,
 ) -> Vec<String> {
-    let (task, maps) = (&start.task, &start.name.maps);
+    let task = &start.task;
+    let maps = &start.name.maps;
     let is_known =
         |key: &str, value: &Value| results.known_values.contains(&fingerprint(key, value));
     let key = trace.map(|trace| &trace.key.parts);

@@ -151,10 +151,8 @@ impl Stages {
         let files = self.resident_files(pool, true);
         self.assign_resident(start, &files);
         self.resume_checkpoints(start.fence);
-        let (path, python) = (
-            self.workspaces.workspace_of(start.fence),
-            Box::new(Ok(None)),
-        );
+        let path = self.workspaces.workspace_of(start.fence);
+        let python = Box::new(Ok(None));
         let prepared = PreparedWorkspace {
             path,
             copy: None,
@@ -246,7 +244,8 @@ fn replace_matches(patterns: &[PathPattern], from: &Path, to: &Path) -> Result<(
     }
     for pattern in patterns {
         for Match { path, found } in matches(pattern, from)? {
-            let (source, target) = (from.join(&path), to.join(&path));
+            let source = from.join(&path);
+            let target = to.join(&path);
             change(&target, &|| {
                 if matches!(found, Found::EmptyDir) {
                     return fs::create_dir_all(&target);

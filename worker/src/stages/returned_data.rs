@@ -280,7 +280,8 @@ impl Returner<'_> {
             let content = stored.map_or_else(|| writer.put_file(&location, &step, false), Ok)?;
             return Ok(DataRef::File { name, content });
         }
-        let (mut walk, allowed) = (Walk::new(&location), self.allowed.to_vec());
+        let mut walk = Walk::new(&location);
+        let allowed = self.allowed.to_vec();
         walk.excluded = &[".dagmar"];
         walk.may_follow = Box::new(move |target| allowed.iter().any(|it| target.starts_with(it)));
         let base = Path::new(location.file_name().unwrap_or_default());

@@ -168,7 +168,8 @@ impl SharedInputs {
             .map(|(key, input)| (lock(&input.state).last_used, key.clone()))
             .collect();
         unused.sort_unstable();
-        let (mut freed, mut trash) = (0, Vec::new());
+        let mut freed = 0;
+        let mut trash = Vec::new();
         for (_, key) in unused {
             if !is_needed(&index, freed) {
                 break;
@@ -189,12 +190,11 @@ impl SharedInputs {
     }
 
     fn read_index(&self) -> Index {
-        let (mut index, mut trash) = (Index::default(), Vec::new());
+        let mut index = Index::default();
+        let mut trash = Vec::new();
         for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
-            let (key, directory) = (
-                entry.file_name().to_string_lossy().into_owned(),
-                entry.path(),
-            );
+            let key = entry.file_name().to_string_lossy().into_owned();
+            let directory = entry.path();
             if key.starts_with('.') {
                 trash.push(directory);
             } else if let Some(bytes) = key.split_once('-').and_then(|(_, it)| it.parse().ok()) {
@@ -223,11 +223,13 @@ impl SharedInputs {
 
     /// The entry of an input. Older inputs make room for a new one.
     fn reserve(&self, reference: &DataRef) -> Arc<Input> {
-        let (key, mut index) = (key_of(reference), self.index());
+        let key = key_of(reference);
+        let mut index = self.index();
         if let Some(input) = index.inputs.get(&key) {
             return input.clone();
         }
-        let (directory, bytes) = (self.root.join(&key), disk_bytes(reference));
+        let directory = self.root.join(&key);
+        let bytes = disk_bytes(reference);
         let input = Arc::new(Input {
             directory,
             bytes,
@@ -281,7 +283,7 @@ impl SharedInputs {
             root.metadata()
         });
         read.map(|it| changed_at(&it))
-            .map_err(|it| Error::storage("write to", &self.root, &it))
+            .map_err(|error| Error::storage("write to", &self.root, &error))
     }
 
     /// A time that is later than all changes so far. The clock advances only every few
@@ -380,7 +382,8 @@ impl Workspaces {
             return Ok(true);
         }
         state.watch = None;
-        let (started, since) = (Instant::now(), state.verified_at.unwrap_or_default());
+        let started = Instant::now();
+        let since = state.verified_at.unwrap_or_default();
         let is_large =
             matches!(reference, DataRef::Dir { tree, .. } if tree.files >= WATCHED_FILES_MIN);
         let flags = CreateFlags::CLOEXEC | CreateFlags::NONBLOCK;
@@ -473,10 +476,8 @@ impl Workspaces {
         let tree = self.link_large_files(tree, &into)?;
         Unpacker::new(self, Existing::ReplaceAll).unpack(&tree, &into)?;
         for (path, content) in tree.files() {
-            let (path, mode) = (
-                into.join(path),
-                if content.is_executable { 0o555 } else { 0o444 },
-            );
+            let path = into.join(path);
+            let mode = if content.is_executable { 0o555 } else { 0o444 };
             fs::set_permissions(&path, Permissions::from_mode(mode))
                 .map_err(|error| Error::storage("write", &path, &error))?;
         }
@@ -527,7 +528,7 @@ impl Workspaces {
         else {
             return remove_all(staging)
                 .map(|()| tree)
-                .map_err(|it| Error::storage("remove", staging, &it));
+                .map_err(|error| Error::storage("remove", staging, &error));
         };
         let remaining = spare_inputs::remove_differences(&into, &old, tree);
         Tree::new(remaining.map_err(|error| Error::storage("update", &into, &error))?)

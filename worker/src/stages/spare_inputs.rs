@@ -20,7 +20,8 @@ pub fn spare_inputs_dir(store: &Path) -> PathBuf {
 /// Replaces the spares by the large inputs of a run, if it has any. Call it before the run's
 /// directory is removed. Returns whether the directory of the spares is new.
 pub fn keep_spare_inputs(run_dir: &Path, store: &Path) -> bool {
-    let (records, spares) = (records_in(&run_dir.join("inputs")), spare_inputs_dir(store));
+    let records = records_in(&run_dir.join("inputs"));
+    let spares = spare_inputs_dir(store);
     if records.is_empty() {
         return false;
     }

@@ -201,7 +201,8 @@ fn start(fence: u64, get: &[&str], put: &[&str], upstream: &[OutputValue]) -> St
 
 /// The project with one file.
 fn project(remote: &MemoryStore) -> Digest {
-    let (hash, location) = (remote.add(TEXT), FileLocation::Blob);
+    let hash = remote.add(TEXT);
+    let location = FileLocation::Blob;
     let file = Entry::file(
         "a/b.csv",
         FileContent {
@@ -453,7 +454,8 @@ fn a_step_that_did_not_write_its_files_fails() {
 #[test]
 fn symlinks_cannot_escape_the_step_directory() {
     let mut fixture = Fixture::in_place();
-    let (root, outside) = (fixture.directory.path().to_owned(), TempDir::new().unwrap());
+    let root = fixture.directory.path().to_owned();
+    let outside = TempDir::new().unwrap();
     fs::write(outside.path().join("secret"), "x").unwrap();
     symlink(outside.path(), root.join("link")).unwrap();
     let ended = fixture.publish(

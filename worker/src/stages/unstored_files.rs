@@ -29,7 +29,8 @@ pub fn summary(directory: &Path, stored: &[PathPattern]) -> Option<OutputValue> 
     if unstored.len() > LISTED_MAX {
         text += &format!(" and {} more", unstored.len() - LISTED_MAX);
     }
-    let (key, value) = (OutputKind::UnstoredFiles.key(""), Value::text(&text));
+    let key = OutputKind::UnstoredFiles.key("");
+    let value = Value::text(&text);
     (!unstored.is_empty()).then_some(OutputValue {
         key,
         value,

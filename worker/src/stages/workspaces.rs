@@ -296,7 +296,8 @@ impl Workspaces {
         if self.remote.is_some() {
             self.ensure_local(large_value::references_in_scope(&start.scope))?;
         }
-        let (catalog, is_in_place) = (&start.task.catalog, self.is_in_place(start));
+        let catalog = &start.task.catalog;
+        let is_in_place = self.is_in_place(start);
         if catalog.get.is_empty() {
             return Ok(());
         }
@@ -414,7 +415,8 @@ impl Workspaces {
         let mut writer = OutputWriter::new(self.store()?);
         let artifacts = writer.put(catalog, &step)?;
         if let Some(attempt) = &attempt {
-            let (task, kinds) = (&*ended.task, &*attempt.start.kinds);
+            let task = &*ended.task;
+            let kinds = &*attempt.start.kinds;
             returned_data::restore_references(task, kinds, &inputs, &mut outcome.outputs);
             if returned_data::returns_data(task)
                 || outcome
@@ -470,10 +472,9 @@ impl Workspaces {
             if let Some(mut note) =
                 run_as::impersonate(|| unstored_files::summary(&ended.directory, &stored))
             {
-                ended
-                    .masks
-                    .iter()
-                    .for_each(|masks| mask_value(masks, &mut note));
+                for masks in ended.masks.iter() {
+                    mask_value(masks, &mut note);
+                }
                 outcome.outputs.push(note);
                 if outcome.bytes() + reserved > OUTCOME_BYTES_MAX {
                     outcome.outputs.pop();

@@ -127,7 +127,8 @@ impl Environments {
         batch: &mut RequestBatch,
     ) -> Self {
         let mut entries = PackedStrings::new();
-        let (mut is_buffering_chosen, mut is_traced) = (false, false);
+        let mut is_buffering_chosen = false;
+        let mut is_traced = false;
         let mut python_path = OsString::new();
         let mut thread_counts = ThreadCounts::default();
         for (name, value) in inherited {
@@ -385,9 +386,10 @@ impl Environments {
         // A variable cannot be removed again, so a step that sees another value of a parameter does
         // not extend the environment with the first one.
         let base_id = base_id.filter(|_| !own_values.keys().any(|name| values.contains_key(name)));
-        let (mut entries, from_scratch) = (PackedStrings::new(), (BASE_ID, ENVIRONMENT_BYTES_MAX));
-        let (mut is_extended, (mut base_id, mut budget)) =
-            (base_id.is_some(), base_id.unwrap_or(from_scratch));
+        let mut entries = PackedStrings::new();
+        let from_scratch = (BASE_ID, ENVIRONMENT_BYTES_MAX);
+        let mut is_extended = base_id.is_some();
+        let (mut base_id, mut budget) = base_id.unwrap_or(from_scratch);
         if is_extended {
             // Which variables are dropped must not depend on earlier steps, except for items.
             let fit =
@@ -453,7 +455,8 @@ impl Environments {
     ) -> Option<((u32, usize), Parameters, Parameters)> {
         let key = self.latest.take()?;
         let latest = self.by_key.get_mut(&key)?;
-        let (values, (scope, _)) = (std::mem::take(&mut latest.values), &latest._keep_alive);
+        let values = std::mem::take(&mut latest.values);
+        let (scope, _) = &latest._keep_alive;
         let base = |scope: &Scope| scope.base.as_ref().map(Arc::as_ptr);
         if (key.run, key.gets_paths) != (start.name.run, gets_paths(&start.task))
             || key.gets_variables != gets_variables(&start.task)
@@ -494,12 +497,14 @@ impl Environments {
         let mut values = scope.flatten();
         values.retain(|name, value| !lists.get(name).is_some_and(|list| list.ptr_eq(value)));
         self.insert_paths(start, &mut values);
-        let (mut entries, mut budget) = (PackedStrings::new(), ENVIRONMENT_BYTES_MAX);
+        let mut entries = PackedStrings::new();
+        let mut budget = ENVIRONMENT_BYTES_MAX;
         self.add_parameter_variables(start, &values, &mut budget, &mut entries)?;
         let (file, file_stamp) = self.write_parameters(start, ParameterFile::Lists, &lists)?;
         let id = self.define(BASE_ID, &entries, batch);
         let _keep_alive = (map_scope, None);
-        let (map, preceding) = (None, None);
+        let map = None;
+        let preceding = None;
         let shared = SharedEnvironment {
             id,
             references,
@@ -677,7 +682,9 @@ impl Environments {
                 continue;
             };
             batch.push(&Request::RemoveEnvironment { id: shared.id });
-            shared.map.into_iter().for_each(|map| self.unreference(map));
+            for map in shared.map {
+                self.unreference(map);
+            }
             let failures = shared.preceding.map(|_| failures_path(&shared.file));
             for file in [Some(shared.file), failures].into_iter().flatten() {
                 if let Err(error) = fs::remove_file(&file) {
@@ -745,8 +752,10 @@ fn key_of(start: &StartTrial, scope: &Scope, task: Option<&Arc<Task>>) -> ScopeK
         .as_ref()
         .map_or(0, |base| Arc::as_ptr(base) as usize);
     let task = task.map_or(0, |task| Arc::as_ptr(task) as usize);
-    let (run, overlay) = (start.name.run, scope.overlay.identity());
-    let (gets_paths, gets_variables) = (gets_paths(&start.task), gets_variables(&start.task));
+    let run = start.name.run;
+    let overlay = scope.overlay.identity();
+    let gets_paths = gets_paths(&start.task);
+    let gets_variables = gets_variables(&start.task);
     ScopeKey {
         run,
         overlay,
@@ -842,10 +851,8 @@ fn add_run_variables(start: &StartTrial, is_on_cluster: bool, entries: &mut Pack
     if is_on_cluster {
         entries.push_entry(ON_CLUSTER, b"1");
     }
-    let (run, tag) = (
-        start.name.run_id.as_str().as_bytes(),
-        start.name.tag.as_bytes(),
-    );
+    let run = start.name.run_id.as_str().as_bytes();
+    let tag = start.name.tag.as_bytes();
     for name in ["DAGMAR_RUN", "MAGNUS_RUN_ID", "RUNNABLE_RUN_ID"] {
         entries.push_entry(name, run);
     }

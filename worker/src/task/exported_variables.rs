@@ -220,10 +220,8 @@ pub fn metrics(exports: &[u8]) -> Vec<MetricRecord<'static>> {
     if !String::from_utf8_lossy(exports).contains("_TRACK_") {
         return Vec::new();
     }
-    let (exported, now) = (
-        parse_variables(exports, &[]).unwrap_or_default(),
-        clock::wall(),
-    );
+    let exported = parse_variables(exports, &[]).unwrap_or_default();
+    let now = clock::wall();
     let records = exported.iter().filter_map(|(variable, text)| {
         MetricRecord::from_variable(variable, &String::from_utf8_lossy(text), now)
     });

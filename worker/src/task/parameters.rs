@@ -121,17 +121,17 @@ pub fn of_item(scope: &Scope) -> Parameters {
             values.insert(name.clone(), value.clone());
         }
     };
-    scope
-        .base
-        .iter()
-        .for_each(|item| item.overlay.for_each(&mut add));
+    for item in scope.base.iter() {
+        item.overlay.for_each(&mut add);
+    }
     scope.overlay.for_each(&mut add);
     values
 }
 
 /// Visits the entries of a trial's scope, the outermost first, except for the lists of its maps.
 pub fn for_each_given(start: &StartTrial, visit: &mut dyn FnMut(&Arc<str>, &Value)) {
-    let (scope, maps) = (&start.scope, &start.name.maps);
+    let scope = &start.scope;
+    let maps = &start.name.maps;
     let Some(map) = map_scope(scope, maps) else {
         return scope.for_each(visit);
     };
@@ -385,7 +385,8 @@ mod tests {
         );
 
         let trial = |bytes: &[u8]| {
-            let (hash, location) = (Digest::of(bytes), FileLocation::Blob);
+            let hash = Digest::of(bytes);
+            let location = FileLocation::Blob;
             let content = FileContent {
                 hash,
                 size: 1,

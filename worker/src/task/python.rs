@@ -507,7 +507,8 @@ mod tests {
     #[test]
     fn every_module_of_the_sdk_is_embedded() {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk/python/src/dagmar");
-        let (mut directories, mut modules) = (vec![source.clone()], Vec::new());
+        let mut directories = vec![source.clone()];
+        let mut modules = Vec::new();
         while let Some(directory) = directories.pop() {
             for entry in fs::read_dir(directory).unwrap() {
                 let path = entry.unwrap().path();

@@ -30,10 +30,8 @@ pub fn process_arguments(task: &Task, scope: &Scope) -> Parameters {
             .map(|argument| argument.name())
     };
     let is_loaded_once = |name: &&str| name.starts_with(CONSTRUCTOR_PREFIX) || *name == FUNCTION;
-    let (mut found, mut pending) = (
-        Parameters::new(),
-        Vec::from_iter(names().filter(is_loaded_once)),
-    );
+    let mut found = Parameters::new();
+    let mut pending = Vec::from_iter(names().filter(is_loaded_once));
     while let Some(name) = pending.pop() {
         let Some(value) = scope.get(name) else {
             continue;

@@ -251,7 +251,8 @@ mod tests {
 
     #[track_caller]
     fn check(text: &str, expected: Result<&str, &str>) {
-        let (secret_cache, directory) = (SecretCache::default(), TempDir::new().unwrap());
+        let secret_cache = SecretCache::default();
+        let directory = TempDir::new().unwrap();
         let source = SecretSource::Command {
             text: text.to_owned(),
         };
@@ -280,7 +281,8 @@ mod tests {
 
     #[test]
     fn a_plugin_is_asked_for_all_secrets_at_once() {
-        let (secret_cache, directory) = (SecretCache::default(), TempDir::new().unwrap());
+        let secret_cache = SecretCache::default();
+        let directory = TempDir::new().unwrap();
         let program = directory.path().join("dagmar-test");
         let response = r#"{"protocol": 1, "result": {"secrets": {"A": "a b", "B": 7}}}"#;
         fs::write(

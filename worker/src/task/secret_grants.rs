@@ -131,7 +131,8 @@ impl HostSecrets {
         else {
             return Ok(());
         };
-        let (grants, namespace) = (&self.grants.aws_secrets, &self.namespace);
+        let grants = &self.grants.aws_secrets;
+        let namespace = &self.namespace;
         let id = if location.is_empty() {
             format!("{prefix}{name}")
         } else {
@@ -200,7 +201,8 @@ mod tests {
     }
 
     fn host(namespace: &str, texts: &[&str]) -> HostSecrets {
-        let (secret_file, aws_secrets) = (grants(texts), grants(texts));
+        let secret_file = grants(texts);
+        let aws_secrets = grants(texts);
         let grants = SecretGrants {
             secret_file,
             aws_secrets,
@@ -250,7 +252,8 @@ mod tests {
                 false,
             ),
         ] {
-            let (prefix, location) = (prefix.to_owned(), location.to_owned());
+            let prefix = prefix.to_owned();
+            let location = location.to_owned();
             let source = SecretSource::Aws {
                 region: String::new(),
                 prefix,

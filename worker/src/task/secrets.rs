@@ -115,7 +115,8 @@ pub fn look_up(
     secret_cache: &SecretCache,
     roots: [&Path; 2],
 ) -> Result<TaskSecrets, String> {
-    let (secrets, mut resolved) = (&task.secrets, TaskSecrets::default());
+    let secrets = &task.secrets;
+    let mut resolved = TaskSecrets::default();
     if secrets.is_empty() {
         return Ok(resolved);
     }
@@ -452,7 +453,8 @@ mod tests {
             .unwrap()
             .unwrap();
         let check = |name: &str, value: &str, expected: [&str; 2]| {
-            let (name, value) = (name.into(), Value::infer(value));
+            let name = name.into();
+            let value = Value::infer(value);
             let mut output = OutputValue {
                 key: name,
                 value,

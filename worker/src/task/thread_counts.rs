@@ -54,18 +54,17 @@ impl ThreadCounts {
 
     /// Adds the variables of a task, unless they are those of [`Self::add_base`].
     pub fn add_for_task(&self, task: &Task, entries: &mut PackedStrings) {
-        let (cpus, env) = (
-            task.resources.cpu_millis.div_ceil(1_000),
-            &task.environment.env,
-        );
+        let cpus = task.resources.cpu_millis.div_ceil(1_000);
+        let env = &task.environment.env;
         if cpus > 1
             || env
                 .iter()
                 .any(|(name, _)| VARIABLES.contains(&name.as_str()))
         {
             let mut counts = self.clone();
-            env.iter()
-                .for_each(|(name, value)| counts.observe(name.as_ref(), value.as_ref()));
+            for (name, value) in env.iter() {
+                counts.observe(name.as_ref(), value.as_ref());
+            }
             counts.add(cpus.max(1), entries);
         }
     }

@@ -105,7 +105,8 @@ impl Record {
             }
             (3, 12) => {
                 let (pid, boot_us) = fields.split_first_chunk()?;
-                let (pid, boot_us) = (u32::from_le_bytes(*pid), boot_us.try_into().ok()?);
+                let pid = u32::from_le_bytes(*pid);
+                let boot_us = boot_us.try_into().ok()?;
                 let boot_us = u64::from_le_bytes(boot_us);
                 Some(Record::Started(RecordedProcess {
                     fence,
@@ -150,9 +151,9 @@ mod tests {
         let finished = outcome::tests::full_outcomes().map(Record::Finished);
         let records = Vec::from_iter(records.into_iter().chain(finished));
         let mut bytes = Vec::new();
-        records
-            .iter()
-            .for_each(|record| record.seal_into(&mut bytes));
+        for record in records.iter() {
+            record.seal_into(&mut bytes);
+        }
         let golden = dagmar_golden::frozen("worker-records-v1.bin", &bytes);
         let mut rest = &golden[..];
         for record in records {

@@ -58,7 +58,9 @@ impl Leftovers {
         bytes: &[u8],
         boot_id_now: &str,
     ) -> io::Result<(Self, Option<(SupervisorMark, u64)>)> {
-        let (mut leftovers, mut file_mark, mut rest) = (Leftovers::default(), None, bytes);
+        let mut leftovers = Leftovers::default();
+        let mut file_mark = None;
+        let mut rest = bytes;
         while !rest.is_empty() {
             let (body, remainder) =
                 match envelope::open_first(EnvelopeKind::WorkerRecord, VERSION, rest) {
@@ -110,10 +112,9 @@ impl Leftovers {
         }
         if leftovers.mark.is_none() {
             // The host has restarted, and files that a step wrote may be lost: it runs again.
-            leftovers
-                .open
-                .values_mut()
-                .for_each(|trial| trial.outcome = None);
+            for trial in leftovers.open.values_mut() {
+                trial.outcome = None;
+            }
         }
         let intact_length = (bytes.len() - rest.len()) as u64;
         Ok((
@@ -150,7 +151,9 @@ impl Leftovers {
 pub(super) fn kill_groups<'a>(processes: impl Iterator<Item = &'a RecordedProcess>) -> usize {
     let deadline = Instant::now() + SWEEP_TIMEOUT;
     let killed: Vec<ProcessStat> = processes.flat_map(group_of).collect();
-    killed.iter().for_each(|stat| procfs::kill(stat.pid));
+    for stat in killed.iter() {
+        procfs::kill(stat.pid);
+    }
     let is_alive = |original: &ProcessStat| {
         let now = procfs::stat(original.pid);
         now.is_some_and(|now| now.start_ticks == original.start_ticks && !now.zombie)
@@ -247,8 +250,10 @@ mod tests {
     fn a_sweep_kills_by_mark_and_by_identity_and_nothing_else() {
         let mark = SupervisorMark::random().unwrap();
         let boot_us = dagmar_supervisor::clock::boot_us();
-        let (marked, unmarked) = (Sleeper::new(&mark.0), Sleeper::new(""));
-        let (unrelated, later) = (Sleeper::new("another"), Sleeper::new(""));
+        let marked = Sleeper::new(&mark.0);
+        let unmarked = Sleeper::new("");
+        let unrelated = Sleeper::new("another");
+        let later = Sleeper::new("");
         assert!(leftovers_with(&mark, None).sweep() >= 1);
         assert!(marked.is_gone());
         // The same pid with another start time is not the recorded process.

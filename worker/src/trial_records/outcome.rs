@@ -52,9 +52,9 @@ pub(super) fn encode(outcome: &Outcome, out: &mut Vec<u8>) {
     {
         out.extend(fence.0.to_le_bytes());
         out.extend(segment.to_le_bytes());
-        [offset, length, dropped_bytes]
-            .iter()
-            .for_each(|number| out.extend(number.to_le_bytes()));
+        for number in [offset, length, dropped_bytes].iter() {
+            out.extend(number.to_le_bytes());
+        }
     }
     out.push(u8::from(usage.is_some()));
     if let Some(usage) = usage {
@@ -130,7 +130,8 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
             [1] => OutputSource::Variable,
             _ => return None,
         };
-        let (name, value) = (fields.text()?.into(), Value::from_raw_json(fields.text()?));
+        let name = fields.text()?.into();
+        let value = Value::from_raw_json(fields.text()?);
         outputs.push(OutputValue {
             key: name,
             value,

@@ -25,9 +25,9 @@ impl Fixture {
     }
 
     fn request(&mut self, fences: impl IntoIterator<Item = u64>) {
-        fences
-            .into_iter()
-            .for_each(|fence| self.records.requested(Fence(fence), trial(fence)));
+        for fence in fences {
+            self.records.requested(Fence(fence), trial(fence));
+        }
     }
 
     /// The open trials that a later daemon finds, as text.
@@ -149,7 +149,9 @@ fn a_long_file_is_compacted() {
     let mut fence = 3;
     while fixture.records.length <= FILE_BYTES_MAX {
         fixture.request(fence..fence + 1_000);
-        (fence..fence + 1_000).for_each(|fence| fixture.records.acknowledged(Fence(fence)));
+        for fence in (fence..fence + 1_000) {
+            fixture.records.acknowledged(Fence(fence));
+        }
         fence += 1_000;
         fixture.records.write().unwrap();
     }
@@ -208,7 +210,9 @@ fn truncation_of_durable_records_is_detected() {
 fn compaction_is_not_mistaken_for_truncation() {
     let mut fixture = Fixture::new();
     fixture.request(1..=100);
-    (1..=100).for_each(|fence| fixture.records.acknowledged(Fence(fence)));
+    for fence in (1..=100) {
+        fixture.records.acknowledged(Fence(fence));
+    }
     fixture.records.write().unwrap();
     fixture.records.sync(true).unwrap();
     fixture.records.compact().unwrap();
@@ -219,9 +223,12 @@ fn compaction_is_not_mistaken_for_truncation() {
 #[test]
 fn records_of_a_running_supervisor_can_shrink_repeatedly() {
     let directory = TempDir::new().unwrap();
-    let (path, mark) = (directory.path().join(FILE), mark());
+    let path = directory.path().join(FILE);
+    let mark = mark();
     let mut records = TrialRecords::create(&path, &mark, BTreeMap::new()).unwrap();
-    (1..=20).for_each(|fence| records.requested(Fence(fence), trial(fence)));
+    for fence in (1..=20) {
+        records.requested(Fence(fence), trial(fence));
+    }
     records.write().unwrap();
     records.sync(true).unwrap();
     for _ in 0..2 {

@@ -114,7 +114,8 @@ mod tests {
     #[test]
     fn a_watermark_matches_the_golden_file() {
         let directory = tempfile::tempdir().unwrap();
-        let (records, mark) = (directory.path().join("records"), "m".repeat(UUID_BYTES));
+        let records = directory.path().join("records");
+        let mark = "m".repeat(UUID_BYTES);
         Watermark::new(&records, SupervisorMark(mark.clone()))
             .record(258)
             .unwrap();

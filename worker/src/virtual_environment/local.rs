@@ -88,10 +88,8 @@ fn hash_sources(dir: &Path, is_in_package: bool) -> io::Result<String> {
     entries.sort_by_cached_key(fs::DirEntry::file_name);
     let mut text = String::new();
     for entry in entries {
-        let (path, name) = (
-            entry.path(),
-            entry.file_name().to_string_lossy().into_owned(),
-        );
+        let path = entry.path();
+        let name = entry.file_name().to_string_lossy().into_owned();
         let is_build_output =
             name == "__pycache__" || !is_in_package && BUILD_DIRS.contains(&&*name);
         if name.starts_with('.') || is_build_output {

@@ -148,7 +148,9 @@ impl Cgroup {
 
 impl Drop for Cgroup {
     fn drop(&mut self) {
-        self.directories().for_each(|directory| remove(directory));
+        for directory in self.directories() {
+            remove(directory);
+        }
     }
 }
 

@@ -62,7 +62,8 @@ impl Supervisor {
             return false;
         };
         let until = process.survivor_deadline(leader_exit);
-        let (streams_closed, stopping) = (process.streams_closed(), process.is_stopping());
+        let streams_closed = process.streams_closed();
+        let stopping = process.is_stopping();
         if now < until && (stopping || !streams_closed) {
             let survivors = if stopping {
                 self.survivors(slot)
@@ -156,10 +157,9 @@ impl Supervisor {
                 .is_some_and(|resident| resident.has_unread());
         if !task.is_idle {
             process.meter.observe(usage);
-            process
-                .cgroup_breach()
-                .into_iter()
-                .for_each(|cause| process.blame(cause));
+            for cause in process.cgroup_breach() {
+                process.blame(cause);
+            }
             let flush_by = self.flush_by(now);
             process
                 .output
@@ -190,7 +190,8 @@ impl Supervisor {
         let Some(process) = &task.process else {
             return Vec::new();
         };
-        let (group, in_cgroup) = (pid_of(process), process.cgroup_members());
+        let group = pid_of(process);
+        let in_cgroup = process.cgroup_members();
         let mut survivors = Vec::new();
         for root in roots {
             let owns_tree = self.fence_of(root) == Some(fence);

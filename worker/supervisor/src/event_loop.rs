@@ -324,7 +324,8 @@ impl Supervisor {
 
     fn handle_event(&mut self, event: epoll::Event, now: u64) {
         // The struct is packed, so its fields are copied before use.
-        let (data, flags) = (event.data, event.flags);
+        let data = event.data;
+        let flags = event.flags;
         match data.u64() {
             CONTROL => {
                 if flags.intersects(EventFlags::OUT) && self.can_send() {
@@ -396,7 +397,8 @@ impl Supervisor {
         let Some(task) = self.tasks.get_mut(slot) else {
             return;
         };
-        let (fence, early_output) = (task.fence, std::mem::take(&mut spawned.early_output));
+        let fence = task.fence;
+        let early_output = std::mem::take(&mut spawned.early_output);
         let process = task.start(spawned);
         let event = Event::Started(process.started(fence));
         let flush_by = now + LAZY_FLUSH_US;
@@ -417,7 +419,8 @@ impl Supervisor {
         let Some(task) = self.tasks.get_mut(slot) else {
             return;
         };
-        let (due, stop_request) = (task.due(), task.stop_request.take());
+        let due = task.due();
+        let stop_request = task.stop_request.take();
         self.tasks.set_timer(slot, due);
         self.watch_pipes(slot);
         if let Some(stop_request) = stop_request {
@@ -432,7 +435,8 @@ impl Supervisor {
         if task.stop_request.is_some() {
             return self.report_dequeued(slot);
         }
-        let (fence, SpawnError { stage, errno }) = (task.fence, failure);
+        let fence = task.fence;
+        let SpawnError { stage, errno } = failure;
         self.tasks.remove(slot);
         self.report_end(TaskEnd::SpawnFailed {
             fence,

@@ -54,7 +54,8 @@ mod tests {
 
     #[test]
     fn matches_a_btree_set() {
-        let (mut started, mut model) = (FenceSet::default(), BTreeSet::new());
+        let mut started = FenceSet::default();
+        let mut model = BTreeSet::new();
         let mut seed = 3_u64;
         for _ in 0..5_000 {
             seed = seed

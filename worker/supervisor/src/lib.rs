@@ -64,7 +64,8 @@ pub fn main() -> ExitCode {
     // Steps of the same user could read the secrets of others in our memory. Where that cannot be
     // forbidden, everything else works all the same.
     let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
-    let (listener, unread) = (take_listener(), take_unread());
+    let listener = take_listener();
+    let unread = take_unread();
     match take_control().and_then(|control| event_loop::Supervisor::new(control, listener, unread))
     {
         Ok(supervisor) => {

@@ -97,7 +97,9 @@ fn try_take_slot(pool: &Path) -> Result<Option<OwnedFd>, Errno> {
     let Some(directory) = try_lock(rustix::fs::open(pool, flags, Mode::empty())?)? else {
         return Ok(None);
     };
-    let (mut slots, mut held, mut free) = (0, 0, None);
+    let mut slots = 0;
+    let mut held = 0;
+    let mut free = None;
     while slot_file(pool, slots).exists() {
         match try_lock(open(&slot_file(pool, slots))?)? {
             Some(file) => free = free.or(Some(file)),

@@ -60,7 +60,9 @@ impl Outgoing {
         for mut batch in sent.into_iter().chain([std::mem::take(&mut self.batch)]) {
             self.backlog.append(&batch.take_outputs());
         }
-        (self.sent, self.due, self.blocked) = (0, None, true);
+        self.sent = 0;
+        self.due = None;
+        self.blocked = true;
     }
 
     /// Adds the output that was kept; call it after adding the list of tasks.

@@ -111,8 +111,11 @@ impl Chunk {
 
 impl TaskOutput {
     pub fn new(fence: u64, limit: u64, masks: Option<Masks>) -> Self {
-        let (sent, omitted, position) = ([0; 2], [0; 2], 0);
-        let (tail, tail_bytes) = (VecDeque::new(), 0);
+        let sent = [0; 2];
+        let omitted = [0; 2];
+        let position = 0;
+        let tail = VecDeque::new();
+        let tail_bytes = 0;
         TaskOutput {
             fence,
             limit,
@@ -144,7 +147,8 @@ impl TaskOutput {
     }
 
     fn push_masked(&mut self, stream: Stream, bytes: &[u8], mut send: impl FnMut(&Event<'_>)) {
-        let (fence, at_us) = (self.fence, clock::wall_us());
+        let fence = self.fence;
+        let at_us = clock::wall_us();
         let mut header = OutputHeader {
             fence,
             stream,
@@ -168,7 +172,8 @@ impl TaskOutput {
             && let Some(mut chunk) = self.tail.pop_front()
         {
             self.tail_bytes -= oldest;
-            let (stream, length) = (chunk.header.stream, chunk.bytes.len() as u64);
+            let stream = chunk.header.stream;
+            let length = chunk.bytes.len() as u64;
             if self.fits(stream, &chunk.bytes) {
                 self.sent[stream as usize] += length;
                 self.assign_position(&mut chunk.header, &chunk.bytes);
@@ -205,7 +210,8 @@ impl TaskOutput {
 
     /// Whether these bytes belong to the beginning of their stream.
     fn fits(&self, stream: Stream, bytes: &[u8]) -> bool {
-        let (sent, omitted) = (self.sent[stream as usize], self.omitted[stream as usize]);
+        let sent = self.sent[stream as usize];
+        let omitted = self.omitted[stream as usize];
         omitted == 0 && sent.saturating_add(bytes.len() as u64) <= self.limit
     }
 }
@@ -220,7 +226,8 @@ mod tests {
     /// Sends chunks through an output with a limit of 1,000 bytes a stream. Returns what comes out,
     /// and how many bytes are left out.
     fn sent(chunks: impl Iterator<Item = (Stream, Vec<u8>)>) -> (Vec<Sent>, u64) {
-        let (mut output, mut sent) = (TaskOutput::new(7, 1_000, None), Vec::new());
+        let mut output = TaskOutput::new(7, 1_000, None);
+        let mut sent = Vec::new();
         let mut send = |event: &Event<'_>| {
             let Event::Output {
                 header: head,
@@ -231,7 +238,9 @@ mod tests {
             };
             sent.push((head.stream, head.omitted, bytes.to_vec()));
         };
-        chunks.for_each(|(stream, bytes)| output.push(stream, &bytes, &mut send));
+        for (stream, bytes) in chunks {
+            output.push(stream, &bytes, &mut send);
+        }
         output.finish(&mut send);
         (sent, output.omitted())
     }

@@ -180,10 +180,8 @@ impl Usage {
         let ([cpu_us, peak_memory], []) = bytes.as_chunks() else {
             return None;
         };
-        let (cpu_us, peak_memory) = (
-            u64::from_ne_bytes(*cpu_us),
-            u64::from_ne_bytes(*peak_memory),
-        );
+        let cpu_us = u64::from_ne_bytes(*cpu_us);
+        let peak_memory = u64::from_ne_bytes(*peak_memory);
         Some(Usage {
             cpu_us,
             peak_memory,

@@ -107,7 +107,8 @@ impl Supervisor {
             } => {
                 self.fork_keys
                     .extend(self.environments.get(environment).map(|environment| {
-                        let (changes, argv) = (changes.to_packed(), argv.to_packed());
+                        let changes = changes.to_packed();
+                        let argv = argv.to_packed();
                         (
                             fence,
                             ForkKey {
@@ -175,7 +176,8 @@ impl Supervisor {
         }
         let slot = self.tasks.insert(Task::new(spawn, masks, pool));
         let exit_wait_us = if pool.is_some() { 0 } else { EXIT_WAIT_US };
-        let (fence, limits) = (spawn.fence, spawn.limits);
+        let fence = spawn.fence;
+        let limits = spawn.limits;
         let needs_cgroup = limits.memory.is_some() || limits.processes.is_some();
         let parents = self.cgroups.clone().filter(|_| needs_cgroup);
         let job = Job {

@@ -44,7 +44,8 @@ struct Messages {
 impl Messages {
     /// Reads all that one task can send.
     fn receive(socket: BorrowedFd<'_>) -> Self {
-        let (mut bytes, mut messages) = ([0; 2 * MESSAGE_BYTES], Messages::default());
+        let mut bytes = [0; 2 * MESSAGE_BYTES];
+        let mut messages = Messages::default();
         let received = rustix::net::recv(socket, &mut bytes, RecvFlags::DONTWAIT);
         for message in bytes[..received.map_or(0, |(length, _)| length)].chunks(MESSAGE_BYTES) {
             let [kind, code, usage @ ..] = message else {
@@ -165,10 +166,12 @@ impl Resident {
         let parts = [count.as_bytes(), argv.bytes(), changes.view().bytes()];
         let length: usize = parts.iter().map(|part| part.len()).sum();
         self.unsent.extend((length as u32).to_ne_bytes());
-        parts
-            .iter()
-            .for_each(|part| self.unsent.extend_from_slice(part));
-        (self.environment, self.additions, self.argv) = (job.environment, job.additions, job.argv);
+        for part in parts.iter() {
+            self.unsent.extend_from_slice(part);
+        }
+        self.environment = job.environment;
+        self.additions = job.additions;
+        self.argv = job.argv;
     }
 
     /// Sends as much as the socket takes.
@@ -201,7 +204,9 @@ fn changes(old: [PackedView<'_>; 2], new: [PackedView<'_>; 2]) -> PackedStrings 
             changes.push(entry);
         }
     }
-    old.into_keys().for_each(|name| _ = changes.push(name));
+    for name in old.into_keys() {
+        changes.push(name);
+    }
     changes
 }
 
@@ -281,7 +286,8 @@ impl Supervisor {
         let Some(task) = self.tasks.make_idle(slot) else {
             return;
         };
-        let (fence, cpu_millis) = (task.fence, std::mem::take(&mut task.cpu_millis));
+        let fence = task.fence;
+        let cpu_millis = std::mem::take(&mut task.cpu_millis);
         let Some(process) = &mut task.process else {
             return;
         };
@@ -341,9 +347,9 @@ mod tests {
 
     fn packed(strings: &[&str]) -> PackedStrings {
         let mut packed = PackedStrings::new();
-        strings
-            .iter()
-            .for_each(|text| assert!(packed.push(text.as_bytes())));
+        for text in strings.iter() {
+            assert!(packed.push(text.as_bytes()));
+        }
         packed
     }
 

@@ -135,7 +135,8 @@ impl SpawnContext {
         // Without it the watchdog alone enforces the limits, as while systemd restarts the daemon.
         let cgroup = job.cgroup.as_ref();
         let cgroup = cgroup.and_then(|it| Cgroup::create(&it.parents, it.fence, job.limits).ok());
-        let (wall_us, boot_us) = (clock::wall_us(), clock::boot_us());
+        let wall_us = clock::wall_us();
+        let boot_us = clock::boot_us();
         let fork = server.and_then(|server| {
             self.fork_servers
                 .fork(job, directory, &files, server, cgroup.as_ref())
@@ -162,7 +163,8 @@ impl SpawnContext {
         drop((stdout_end, stderr_end));
         match open_pidfd(pid) {
             Ok(pidfd) => {
-                let (pipes, early_output) = ([stdout, stderr], Default::default());
+                let pipes = [stdout, stderr];
+                let early_output = Default::default();
                 let lock = job.lock.clone();
                 Ok(Spawned {
                     pid,
@@ -196,7 +198,8 @@ impl SpawnContext {
 
     /// The server from which the task can be forked. Waits briefly for one that is starting.
     pub fn fork_server_for(&self, job: &Job) -> Option<Arc<ForkServer>> {
-        let (fork_key, directory) = (job.fork_key.as_ref()?, job.directory.view().iter().next()?);
+        let fork_key = job.fork_key.as_ref()?;
+        let directory = job.directory.view().iter().next()?;
         self.fork_servers.find(fork_key, || {
             self.start_fork_server(job, fork_key, directory)
         })
@@ -225,10 +228,8 @@ impl SpawnContext {
         let pid = sys::spawn(&self.attributes, &spawn)?;
         self.file_limit.restore_for(pid);
         let server = ForkServer::new(pid, control, &environment).map_err(Errno::raw_os_error)?;
-        let (data, once) = (
-            EventData::new_u64(FORK_SERVER),
-            EventFlags::IN | EventFlags::ONESHOT,
-        );
+        let data = EventData::new_u64(FORK_SERVER);
+        let once = EventFlags::IN | EventFlags::ONESHOT;
         epoll::add(&*self.epoll, server.pidfd(), data, once).map_err(Errno::raw_os_error)?;
         Ok(server)
     }

@@ -109,7 +109,8 @@ pub struct CgroupEntry {
 ///
 /// A process that cannot enter the cgroup starts anyway, and is left to the watchdog.
 pub fn spawn_in_cgroup(cgroup: &CgroupEntry, spawn: &SpawnArgs<'_>) -> Result<Pid, i32> {
-    let (argv, environment) = (pointers(&[spawn.argv]), pointers(&spawn.environment));
+    let argv = pointers(&[spawn.argv]);
+    let environment = pointers(&spawn.environment);
     let pipe = rustix::pipe::pipe_with(PipeFlags::CLOEXEC).and_then(|(read, write)| {
         // Above the files of the new process, which would replace it.
         Ok((
@@ -170,10 +171,8 @@ unsafe fn vfork<F: Fn() -> c_int>(child: &F) -> pid_t {
     }
     let mut stack = Box::<[u128]>::new_uninit_slice(STACK_BYTES / size_of::<u128>());
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
-    let (top, child) = (
-        stack.as_mut_ptr_range().end,
-        std::ptr::from_ref(child).cast_mut(),
-    );
+    let top = stack.as_mut_ptr_range().end;
+    let child = std::ptr::from_ref(child).cast_mut();
     // SAFETY: the stack grows down from `top`, and outlives its use.
     unsafe { libc::clone(enter::<F>, top.cast(), flags, child.cast()) }
 }
@@ -238,7 +237,8 @@ pub fn reap(pidfd: &OwnedFd) -> Option<(ProcessExit, Usage)> {
     // `info` are those of SIGCHLD, or still zero.
     let (code, status, usage) = unsafe {
         let (mut info, mut usage): (libc::siginfo_t, libc::rusage) = std::mem::zeroed();
-        let (id, options) = (pidfd.as_raw_fd(), libc::WEXITED | libc::WNOHANG);
+        let id = pidfd.as_raw_fd();
+        let options = libc::WEXITED | libc::WNOHANG;
         libc::syscall(
             libc::SYS_waitid,
             libc::P_PIDFD,

@@ -170,9 +170,9 @@ impl Task {
             return false;
         }
         self.resident_mut().into_iter().for_each(Resident::dismiss);
-        self.process
-            .iter_mut()
-            .for_each(|process| process.kill_at = Some(kill_at));
+        for process in self.process.iter_mut() {
+            process.kill_at = Some(kill_at);
+        }
         true
     }
 
@@ -345,7 +345,8 @@ impl Process {
 
     pub fn exited(&mut self, fence: u64, exit: ProcessExit, at_us: u64) -> Exited {
         let duration_us = at_us.saturating_sub(self.started_at);
-        let (omitted, usage) = (self.output.omitted(), self.meter.end_task());
+        let omitted = self.output.omitted();
+        let usage = self.meter.end_task();
         Exited {
             fence,
             exit,

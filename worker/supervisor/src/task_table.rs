@@ -17,7 +17,8 @@ pub struct TaskTable {
 
 impl TaskTable {
     pub fn insert(&mut self, task: Task) -> u32 {
-        let (fence, exclusive) = (task.fence, task.exclusive);
+        let fence = task.fence;
+        let exclusive = task.exclusive;
         let slot = match self.free.pop() {
             Some(slot) => slot,
             None => {

@@ -116,7 +116,8 @@ pub struct Watchdog {
 
 impl Watchdog {
     pub fn start(waker: Arc<OwnedFd>) -> io::Result<Self> {
-        let ((rounds, requested), (found, findings)) = (channel::<Round>(), channel());
+        let (rounds, requested) = channel::<Round>();
+        let (found, findings) = channel();
         let serve = move || {
             for round in requested {
                 // Without a reader, the supervisor is exiting.
@@ -147,9 +148,9 @@ impl Supervisor {
             let interval = cost_us.saturating_mul(SAMPLE_COST_FACTOR);
             let interval = interval.clamp(SAMPLE_INTERVAL_US, SAMPLE_INTERVAL_MAX_US);
             self.watchdog.next_round = Some(now + interval);
-            samples
-                .iter()
-                .for_each(|(target, sample)| self.apply_sample(target, sample));
+            for (target, sample) in samples.iter() {
+                self.apply_sample(target, sample);
+            }
         }
         if self.tasks.is_empty() || self.watchdog.next_round.is_none_or(|at| now < at) {
             return;
@@ -164,7 +165,8 @@ impl Supervisor {
             self.watchdog.next_round = Some(now + SAMPLE_INTERVAL_US);
             return;
         }
-        let (orphans, mark) = (self.orphan_roots(), self.environments.mark().to_vec());
+        let orphans = self.orphan_roots();
+        let mark = self.environments.mark().to_vec();
         self.watchdog.next_round = None;
         // The thread ends only with this process.
         let _ = self.watchdog.rounds.send(Round {
@@ -239,7 +241,9 @@ impl Round {
 /// reaped meanwhile does not count twice.
 fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
     let mut seen: HashSet<u32> = pids.iter().copied().collect();
-    let (mut sample, mut sizes, mut next) = (Sample::default(), Vec::new(), 0);
+    let mut sample = Sample::default();
+    let mut sizes = Vec::new();
+    let mut next = 0;
     while let Some(&pid) = pids.get(next) {
         next += 1;
         let Some(stat) = procfs::stat(pid) else {
@@ -271,10 +275,8 @@ fn sample(mut pids: Vec<u32>, limits: Limits, known_peak: u64) -> Sample {
     }
     // The truth lies between the largest process and the sum of all. Finding it means walking
     // their page tables, which is done only if it can change the peak or the verdict.
-    let (largest, sum) = (
-        sample.largest_memory,
-        sizes.iter().map(|(_, size)| size).sum::<u64>(),
-    );
+    let largest = sample.largest_memory;
+    let sum = sizes.iter().map(|(_, size)| size).sum::<u64>();
     let affects_peak = sum > known_peak && sum - largest > sum / 16;
     let affects_verdict = limits
         .memory

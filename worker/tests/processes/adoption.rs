@@ -77,18 +77,22 @@ impl Daemon {
 
     fn send(&self, requests: &[Request<'_>]) {
         let mut batch = RequestBatch::default();
-        requests.iter().for_each(|request| batch.push(request));
+        for request in requests.iter() {
+            batch.push(request);
+        }
         self.supervisor.send(&batch).unwrap();
     }
 
     fn spawn(&self, fixture: &SupervisorFixture, fence: u64, exclusive: bool, text: &str) {
-        let (mut environment, mut argv) = (PackedStrings::new(), PackedStrings::new());
-        let (mut additions, mut directory) = (PackedStrings::new(), PackedStrings::new());
+        let mut environment = PackedStrings::new();
+        let mut argv = PackedStrings::new();
+        let mut additions = PackedStrings::new();
+        let mut directory = PackedStrings::new();
         environment.push_entry("PATH", b"/usr/bin:/bin");
         additions.push_entry("DAGMAR_FENCE", fence.to_string().as_bytes());
-        ["/bin/sh", "-c", text]
-            .iter()
-            .for_each(|argument| assert!(argv.push(argument.as_bytes())));
+        for argument in ["/bin/sh", "-c", text].iter() {
+            assert!(argv.push(argument.as_bytes()));
+        }
         directory.push(fixture.root.as_os_str().as_encoded_bytes());
         self.send(&[
             Request::DefineEnvironment {

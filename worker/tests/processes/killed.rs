@@ -45,9 +45,13 @@ pub fn victim(arguments: &[String]) -> ExitCode {
         fence += 1;
         processes.run(&[script(fence, text)]);
     };
-    (0..3).for_each(|_| run(ESCAPING_TREE));
+    for _ in (0..3) {
+        run(ESCAPING_TREE);
+    }
     // Some of these run, the others are queued at the supervisor.
-    (0..12).for_each(|_| run("true"));
+    for _ in (0..12) {
+        run("true");
+    }
     println!("up");
     let _ = std::io::stdout().flush();
     for reports in reports {
@@ -120,14 +124,17 @@ pub fn a_killed_worker_leaves_no_process() {
 
 pub fn a_killed_supervisor_leaves_no_process() {
     let mut fixture = Fixture::new();
-    let (leader, daemon) = (UnmarkedSleep::new(1), UnmarkedSleep::new(2));
+    let leader = UnmarkedSleep::new(1);
+    let daemon = UnmarkedSleep::new(2);
     fixture.run(&[
         script(1, ESCAPING_TREE),
         script(2, ESCAPING_TREE),
         script(3, &format!("exec env -i {leader}")),
         script(4, &format!("(env -i setsid {daemon} &); sleep 1000")),
     ]);
-    (1..=4).for_each(|fence| fixture.wait_until_started(fence));
+    for fence in (1..=4) {
+        fixture.wait_until_started(fence);
+    }
     eventually("the unmarked processes run", || {
         leader.is_running() && daemon.is_running()
     });
@@ -172,12 +179,9 @@ pub fn a_supervisor_survives_every_signal_but_kill() {
     fixture.wait_until_started(1);
     let supervisor = fixture.supervisor();
     let harmless = |signal: &Signal| ![Signal::KILL, Signal::STOP].contains(signal);
-    (1..=31)
-        .filter_map(Signal::from_named_raw)
-        .filter(harmless)
-        .for_each(|number| {
-            signal(supervisor, number);
-        });
+    for number in (1..=31).filter_map(Signal::from_named_raw).filter(harmless) {
+        signal(supervisor, number);
+    }
     std::fs::write(fixture.file("go"), "").unwrap();
     assert_eq!(fixture.outcome(1).status, TrialStatus::Succeeded);
     assert_eq!(fixture.script(2, "true").status, TrialStatus::Succeeded);

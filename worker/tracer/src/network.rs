@@ -44,7 +44,8 @@ impl Address {
     /// Parses a `struct sockaddr`.
     pub fn parse(bytes: &[u8]) -> Option<Address> {
         let (family, data) = bytes.split_first_chunk()?;
-        let (family, port) = (u16::from_ne_bytes(*family), || data.first_chunk().copied());
+        let family = u16::from_ne_bytes(*family);
+        let port = || data.first_chunk().copied();
         let port = || port().map(u16::from_be_bytes);
         Some(match i32::from(family) {
             libc::AF_INET => {

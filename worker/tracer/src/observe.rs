@@ -249,14 +249,16 @@ impl<'a> Observer<'a> {
                 stamp,
                 is_executable,
             } if keeps_old_content || was_consumed => {
-                let (size, is_executable) = (stamp.size, *is_executable);
+                let size = stamp.size;
+                let is_executable = *is_executable;
                 let old = access.hash_before.map(|hash| FileState::File {
                     hash,
                     size,
                     is_executable,
                 });
-                old.iter()
-                    .for_each(|old| self.input(path, Observation::State(old.clone())));
+                for old in old.iter() {
+                    self.input(path, Observation::State(old.clone()));
+                }
                 if old.as_ref() == Some(&current.state) {
                     return;
                 }
@@ -307,7 +309,8 @@ impl<'a> Observer<'a> {
     }
 
     fn add_listing(&mut self, path: &'a TracedPath, access: &Access, current: &Current) {
-        let (directory, is_directory) = (path.as_path(), current.state == FileState::Directory);
+        let directory = path.as_path();
+        let is_directory = current.state == FileState::Directory;
         let is_new = access.before == Found::Absent && access.is_replaced;
         // Had this directory existed, the step might have emptied it.
         let is_fresh = is_new
@@ -332,12 +335,11 @@ impl<'a> Observer<'a> {
             may_be_absent,
             ..Listing::default()
         };
-        let (mut kept, mut is_changed) = (Vec::new(), false);
+        let mut kept = Vec::new();
+        let mut is_changed = false;
         for name in names.iter().chain(&now).collect::<BTreeSet<&EntryName>>() {
-            let (was_listed, exists) = (
-                names.binary_search(name).is_ok(),
-                now.binary_search(name).is_ok(),
-            );
+            let was_listed = names.binary_search(name).is_ok();
+            let exists = now.binary_search(name).is_ok();
             match self.role_of(&path.join(name), exists) {
                 _ if !listing.records(name) => {}
                 _ if !listing.counts(name) => kept.extend(was_listed.then(|| name.clone())),

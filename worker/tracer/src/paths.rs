@@ -59,7 +59,9 @@ impl Paths {
         follow: bool,
     ) -> Option<PathBuf> {
         let follow = follow || path.as_os_str().as_bytes().ends_with(b"/");
-        let (mut resolved, mut rest, mut links) = (base.to_owned(), path.to_owned(), 0);
+        let mut resolved = base.to_owned();
+        let mut rest = path.to_owned();
+        let mut links = 0;
         'links: loop {
             let mut components = rest.components();
             while let Some(component) = components.next() {
@@ -321,7 +323,8 @@ impl Paths {
 
     /// Reads everything at and below `from`, and pairs each path with its new one.
     fn moves(&mut self, from: &Path, to: &Path) -> Vec<(PathBuf, PathBuf)> {
-        let (mut pending, mut moves) = (vec![(from.to_owned(), to.to_owned())], Vec::new());
+        let mut pending = vec![(from.to_owned(), to.to_owned())];
+        let mut moves = Vec::new();
         while let Some((from, to)) = pending.pop() {
             self.see(&from, Seen::Content);
             match self.found(&from) {
@@ -404,10 +407,8 @@ impl Paths {
 
 /// What later items inherit from one that may have changed a path, and has left it as `now`.
 fn inherit(access: &Access, now: Found, is_still_open: impl FnOnce() -> bool) -> Access {
-    let (is_file, was_absent) = (
-        matches!(now, Found::File { .. }),
-        access.before == Found::Absent,
-    );
+    let is_file = matches!(now, Found::File { .. });
+    let was_absent = access.before == Found::Absent;
     let was_read = access.seen == Seen::Content || access.module.is_some();
     if was_read && !was_absent || access.listing.is_some() && now == Found::Directory {
         // If the path has changed, the process holds something that no later run will find there.

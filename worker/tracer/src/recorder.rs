@@ -91,10 +91,9 @@ impl Recorder {
     pub fn on_exec(&mut self, thread: Tracee) {
         self.hints.remove(&thread);
         let mapped = thread.mapped_files().map(|files| {
-            files
-                .into_iter()
-                .filter_map(real_target)
-                .for_each(|it| self.paths.see(&it, Seen::Content));
+            for it in files.into_iter().filter_map(real_target) {
+                self.paths.see(&it, Seen::Content);
+            }
         });
         self.check(mapped);
     }
@@ -117,7 +116,8 @@ impl Recorder {
         if !self.has_seen_call {
             self.note_gap("this system does not allow seccomp filters".to_owned());
         }
-        let (accesses, connections) = (self.paths.accesses(), self.network.connections());
+        let accesses = self.paths.accesses();
+        let connections = self.network.connections();
         // The step's result is still valid. Without a report it is only not cached.
         if let Err(error) = (Report {
             accesses,
@@ -178,8 +178,9 @@ impl Recorder {
                     None if path.as_os_str().is_empty() => {}
                     None => {
                         let path = self.resolve(stop, argument, &path)?;
-                        path.into_iter()
-                            .for_each(|path| self.paths.look_up(thread, path));
+                        for path in path {
+                            self.paths.look_up(thread, path);
+                        }
                     }
                 }
             }

@@ -86,7 +86,8 @@ impl Tracee {
                 0,
                 &raw mut registers as usize,
             );
-            let (call, result) = (registers.orig_rax as i64, registers.rax as i64);
+            let call = registers.orig_rax as i64;
+            let result = registers.rax as i64;
             // An interrupted `close` has released its descriptor.
             if read.is_ok()
                 && call >= 0
@@ -162,7 +163,8 @@ impl Tracee {
     pub fn read_path(self, address: u64) -> io::Result<PathBuf> {
         let mut bytes = Vec::new();
         while bytes.len() < libc::PATH_MAX as usize {
-            let (start, position) = (bytes.len(), address.wrapping_add(bytes.len() as u64));
+            let start = bytes.len();
+            let position = address.wrapping_add(bytes.len() as u64);
             let length = FIRST_READ_BYTES
                 .max(start as u64)
                 .min(PAGE_BYTES - position % PAGE_BYTES);
@@ -238,7 +240,8 @@ mod tests {
 
     #[test]
     fn the_memory_file_gives_the_same_results_as_the_system_call() {
-        let (own, bytes) = (Tracee(std::process::id() as pid_t), *b"some bytes");
+        let own = Tracee(std::process::id() as pid_t);
+        let bytes = *b"some bytes";
         for read in [Tracee::read_memory, Tracee::read_memory_file] {
             let mut buffer = [0; 10];
             read(own, bytes.as_ptr() as u64, &mut buffer).unwrap();

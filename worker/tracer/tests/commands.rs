@@ -501,10 +501,8 @@ fn serve(setup: &str, code: &[&str]) -> Vec<Observed> {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let (mut stdin, mut stdout) = (
-        process.stdin.take().unwrap(),
-        process.stdout.take().unwrap(),
-    );
+    let mut stdin = process.stdin.take().unwrap();
+    let mut stdout = process.stdout.take().unwrap();
     let observe = |index: usize| {
         let is_alive = stdout.read(&mut [0]).unwrap() > 0;
         let observed = project.observe(&index.to_string());
@@ -547,10 +545,8 @@ impl Project {
     }
 
     fn tracer(&self, command: &[&str]) -> Command {
-        let (project, mut tracer) = (
-            &self.layout.project,
-            Command::new(env::current_exe().unwrap()),
-        );
+        let project = &self.layout.project;
+        let mut tracer = Command::new(env::current_exe().unwrap());
         tracer
             .arg(dagmar_tracer::ARGUMENT)
             .arg(project.with_file_name("report"))

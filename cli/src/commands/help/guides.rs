@@ -121,7 +121,8 @@ impl Guide {
     fn sections(&self) -> Vec<(&str, String)> {
         let mut lines = self.text.lines();
         let title = lines.next().unwrap_or_default().trim_start_matches("# ");
-        let (mut sections, mut is_code) = (vec![(title, String::new())], false);
+        let mut sections = vec![(title, String::new())];
+        let mut is_code = false;
         for line in lines {
             is_code ^= line.starts_with("```");
             if line.starts_with("##") && !is_code {

@@ -53,15 +53,13 @@ pub fn page() -> Page {
         }
     }
     page.heading(2, "Messages");
-    types
-        .messages
-        .values()
-        .for_each(|message| message_section(&mut page, message));
+    for message in types.messages.values() {
+        message_section(&mut page, message);
+    }
     page.heading(2, "Enums");
-    types
-        .enums
-        .values()
-        .for_each(|enumeration| enum_section(&mut page, enumeration));
+    for enumeration in types.enums.values() {
+        enum_section(&mut page, enumeration);
+    }
     page
 }
 
@@ -83,10 +81,9 @@ impl Types {
                     .messages
                     .insert(message.name().into(), message.clone())
                     .is_none();
-                message
-                    .fields()
-                    .filter(|_| is_new)
-                    .for_each(|field| self.add(field.kind()));
+                for field in message.fields().filter(|_| is_new) {
+                    self.add(field.kind());
+                }
             }
             Kind::Enum(enumeration) => {
                 self.enums.insert(enumeration.name().into(), enumeration);
@@ -177,7 +174,8 @@ fn is_optional(field: &FieldDescriptor) -> bool {
 fn field_type(field: &FieldDescriptor) -> String {
     let name = match field.kind() {
         Kind::Message(entry) if entry.is_map_entry() => {
-            let (key, value) = (entry.map_entry_key_field(), entry.map_entry_value_field());
+            let key = entry.map_entry_key_field();
+            let value = entry.map_entry_value_field();
             return format!("map of {} to {}", field_type(&key), field_type(&value));
         }
         Kind::Message(message) if message.package_name() == PACKAGE => link(message.name()),

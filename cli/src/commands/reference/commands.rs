@@ -59,7 +59,9 @@ fn cli_section(page: &mut Page, dagmar: &Command, path: &[&str]) {
         section(page, dagmar, path, level);
     }
     if path != ["coordinator"] {
-        subcommands(command).for_each(|name| cli_section(page, dagmar, &[path, &[name]].concat()));
+        for name in subcommands(command) {
+            cli_section(page, dagmar, &[path, &[name]].concat());
+        }
     }
 }
 

@@ -17,7 +17,8 @@ pub fn page() -> Page {
     page.paragraph("With `-o json` and in the API, an error has the fields `code` and `reason`.");
     let rows = Code::ALL.map(|code| {
         let exit = Exit::from_error(&Error::new(code, "")) as u8;
-        let (explanation, fix) = (escape(code.explanation()), escape(code.fix()));
+        let explanation = escape(code.explanation());
+        let fix = escape(code.fix());
         [
             code.to_string(),
             code_list([code.reason()]),

@@ -37,7 +37,9 @@ values, `$name` and `${name}` are replaced with the environment variable `DAGMAR
 pub fn pipeline() -> Page {
     let mut page = Page::new("Pipeline YAML reference", SOURCE);
     page.paragraph(PIPELINE_INTRODUCTION);
-    pipeline_tables().for_each(|table| section(&mut page, table));
+    for table in pipeline_tables() {
+        section(&mut page, table);
+    }
     page.heading(2, "Keys of other tools");
     page.paragraph(
         "What to write instead of the keys of Airflow, Argo, Dagu, DVC, GitHub Actions, GitLab CI \
@@ -53,9 +55,9 @@ pub fn pipeline() -> Page {
 pub fn configuration() -> Page {
     let mut page = Page::new("Configuration reference", SOURCE);
     page.paragraph(CONFIGURATION_INTRODUCTION);
-    CONFIGURATION_TABLES
-        .iter()
-        .for_each(|table| section(&mut page, table));
+    for table in CONFIGURATION_TABLES.iter() {
+        section(&mut page, table);
+    }
     page.heading(2, "Environment variables");
     page.paragraph(
         "The `dagmar` command reads these variables. For those that a step receives, see \

@@ -20,7 +20,8 @@ fn progress_at(seconds: u32) -> RunProgress {
 
 /// The display after watching that run for 14 seconds.
 fn watched(eta: Option<Eta>, screen: Screen, change: impl Fn(&mut RunProgress)) -> Vec<String> {
-    let (mut view, mut lines) = (ProgressView::default(), Vec::new());
+    let mut view = ProgressView::default();
+    let mut lines = Vec::new();
     for second in 0..=14 {
         let mut progress = progress_at(second);
         change(&mut progress);

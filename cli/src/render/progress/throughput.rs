@@ -43,7 +43,8 @@ impl Throughput {
                 return;
             }
         };
-        let (time, items) = (now.since(first.at).0, finished - first.finished);
+        let time = now.since(first.at).0;
+        let items = finished - first.finished;
         let previous = self.window.iter().nth_back(1);
         if previous.is_some_and(|previous| now.since(previous.at).0 < time / RESOLUTION) {
             self.window.pop_back();
@@ -53,7 +54,8 @@ impl Throughput {
         // Concurrent items finish in waves, and the rate within one wave is far too high.
         let enough_items = u64::from(items / 2).max(2 * concurrency);
         let can_start_window = |start: &Sample| {
-            let (span, count) = (now.since(start.at), finished - start.finished);
+            let span = now.since(start.at);
+            let count = finished - start.finished;
             span >= WINDOW_MIN && (span.0 >= time / 2 || u64::from(count) >= enough_items)
         };
         while self.window.get(1).is_some_and(can_start_window) {
@@ -63,8 +65,10 @@ impl Throughput {
 
     /// The time that `remaining` items will take; None if there is no basis for an estimate.
     pub fn time_left(&self, remaining: u32, now: WallTime) -> Option<Span> {
-        let (start, last) = (self.window.front()?, self.window.back()?);
-        let (span, items) = (last.at.since(start.at), last.finished - start.finished);
+        let start = self.window.front()?;
+        let last = self.window.back()?;
+        let span = last.at.since(start.at);
+        let items = last.finished - start.finished;
         let idle = now.since(last.at).0;
         let is_stalled = idle > 2 * span.0;
         if span < WINDOW_MIN || last.finished - self.first?.finished < ITEMS_MIN || is_stalled {
@@ -90,7 +94,8 @@ mod tests {
         finished_at_tenth: impl Fn(u32) -> u32,
     ) -> Option<u64> {
         let at = |tenth: u32| WallTime(i64::from(tenth) * 100_000);
-        let (mut throughput, end) = (Throughput::default(), seconds * 10);
+        let mut throughput = Throughput::default();
+        let end = seconds * 10;
         for tenth in 0..=end {
             throughput.observe(finished_at_tenth(tenth), concurrency, at(tenth));
             assert!(throughput.window.len() < 200, "memory is bounded");

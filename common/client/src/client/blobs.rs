@@ -36,10 +36,8 @@ impl Client {
         };
         let mut service = BlobServiceClient::new(self.connection());
         let get = |_| async move { service.get_blobs(request).await };
-        let (mut chunks, mut writer) = (
-            self.call_with_timeout(LOOKUP_TIMEOUT, get)?,
-            store.writer()?,
-        );
+        let mut chunks = self.call_with_timeout(LOOKUP_TIMEOUT, get)?;
+        let mut writer = store.writer()?;
         let mut next = || self.runtime.block_on(chunks.message());
         while let Some(chunk) = next().map_err(|status| self.target.to_error(&status))? {
             let (blob, bytes, is_last) = blob_chunk_from_wire(chunk).map_err(malformed_error)?;

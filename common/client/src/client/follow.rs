@@ -112,7 +112,8 @@ impl Client {
         };
         if let Server::Coordinator(addresses, credentials) = &self.target.server {
             // Learn the other coordinators now, so that the stream can fail over to them.
-            let (addresses, credentials) = (addresses.clone(), credentials.clone());
+            let addresses = addresses.clone();
+            let credentials = credentials.clone();
             let connection = self.connection();
             self.runtime.spawn(async move {
                 connection::discover_members(&addresses, &credentials, connection).await;
@@ -294,7 +295,8 @@ struct DeliveredOutput {
 
 impl OutputStream {
     pub fn new(run: &RunId, query: LogQuery) -> OutputStream {
-        let (delivered, to_skip) = (BTreeMap::new(), BTreeMap::new());
+        let delivered = BTreeMap::new();
+        let to_skip = BTreeMap::new();
         OutputStream {
             run: run.clone(),
             query,
@@ -379,7 +381,8 @@ mod tests {
         let mut output = OutputStream::new(&RunId::new("r"), LogQuery::default());
         let deliver = |output: &mut OutputStream, text: &str, is_last: bool| {
             let end = is_last.then(LogEnd::default);
-            let (path, bytes) = ("one".into(), text.as_bytes().to_vec());
+            let path = "one".into();
+            let bytes = text.as_bytes().to_vec();
             let stream = LogStream::Stdout;
             let fragment = LogFragment {
                 path,

@@ -47,7 +47,8 @@ impl PipelineService for Client {
     }
 
     fn list_pipelines(&self) -> Result<Vec<v1::PipelineSummary>, Error> {
-        let (mut pipelines, mut page_token) = (Vec::new(), String::new());
+        let mut pipelines = Vec::new();
+        let mut page_token = String::new();
         loop {
             let request = v1::ListPipelinesRequest {
                 page_size: 0,

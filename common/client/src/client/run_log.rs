@@ -41,7 +41,8 @@ impl Client {
             return Err(malformed_error(MalformedMessage("record")));
         };
         let record = RunRecord::try_from(record).map_err(malformed_error)?;
-        let (mut graph, mut first) = (Vec::new(), None);
+        let mut graph = Vec::new();
+        let mut first = None;
         while let Some(part) = parts.next().transpose()? {
             match part {
                 Part::Graph(chunk) => graph.extend_from_slice(&chunk),
@@ -76,10 +77,8 @@ impl Client {
     ) -> Result<Timeline, Error> {
         let mut timeline = Timeline::default();
         loop {
-            let (skip, limit) = (
-                query.offset + timeline.rows.len(),
-                query.limit - timeline.rows.len(),
-            );
+            let skip = query.offset + timeline.rows.len();
+            let limit = query.limit - timeline.rows.len();
             let query = TimelineQuery {
                 offset: skip,
                 limit,

@@ -26,7 +26,7 @@ impl Client {
         let mut next = || {
             self.runtime
                 .block_on(chunks.message())
-                .map_err(|it| self.target.to_error(&it))
+                .map_err(|error| self.target.to_error(&error))
         };
         let to_error = |error| Error::storage("write to", dir, &error);
         let receive = |blob: &Digest| {

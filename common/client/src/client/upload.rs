@@ -201,7 +201,8 @@ impl Upload<'_> {
             .step_by(CHUNK_BYTES as usize)
             .map(move |offset| {
                 let end = blob.size.min(offset + CHUNK_BYTES);
-                let (digest, data) = (blob.digest.0.to_vec(), blob.read(offset, end)?);
+                let digest = blob.digest.0.to_vec();
+                let data = blob.read(offset, end)?;
                 (self.on_progress)(end - offset);
                 Ok(v1::BlobPart {
                     digest,
@@ -223,7 +224,9 @@ impl Upload<'_> {
         let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
         let mut read_error = None;
         let produce = async {
-            for message in messages.map_while(|it| it.map_err(|it| read_error = Some(it)).ok()) {
+            for message in
+                messages.map_while(|it| it.map_err(|error| read_error = Some(error)).ok())
+            {
                 if sender.send(message).await.is_err() {
                     break;
                 }

@@ -169,10 +169,8 @@ impl CertificateClaims {
         });
         let validity = certificate.validity();
         let time = |seconds: i64| WallTime(seconds.saturating_mul(1_000_000));
-        let (not_before, not_after) = (
-            validity.not_before.timestamp(),
-            validity.not_after.timestamp(),
-        );
+        let not_before = validity.not_before.timestamp();
+        let not_after = validity.not_after.timestamp();
         Some(CertificateClaims {
             member,
             not_before: time(not_before),

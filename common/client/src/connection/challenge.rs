@@ -115,7 +115,8 @@ mod tests {
         let proof_address =
             proof_address.map_or(resolved, |proof_address| proof_address.parse().unwrap());
         let token = LocalToken::new("secret").unwrap();
-        let (server_token, response) = (token.clone(), response.to_owned());
+        let server_token = token.clone();
+        let response = response.to_owned();
         let server = async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut request = vec![0; 4_096];

@@ -78,7 +78,8 @@ impl Service<Request<Body>> for Connection {
                 .entry(NAMESPACE_HEADER)
                 .or_insert_with(|| namespace.clone());
         }
-        let (response, url) = (self.channel.call(request), self.url.clone());
+        let response = self.channel.call(request);
+        let url = self.url.clone();
         Box::pin(async move {
             let response = response.await?;
             // Otherwise the proxy's error page would be decoded as a message.

@@ -29,10 +29,8 @@ pub async fn open(address: &Address) -> Result<TlsStream<TcpStream>, Error> {
 
 /// Trusts the system's CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`.
 fn config() -> Result<ClientConfig, Error> {
-    let (loaded, mut roots) = (
-        rustls_native_certs::load_native_certs(),
-        RootCertStore::empty(),
-    );
+    let loaded = rustls_native_certs::load_native_certs();
+    let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(loaded.certs);
     if roots.is_empty() {
         let error = Error::new(Code::Forbidden, "no trusted certificate authorities found")

@@ -128,9 +128,11 @@ pub(crate) async fn connect_anonymously(
 }
 
 async fn open_channel(addresses: &AddressList, transport: Transport) -> Result<Channel, Error> {
-    let (first, target) = (addresses.first(), addresses.clone());
+    let first = addresses.first();
+    let target = addresses.clone();
     let connector = tower::service_fn(move |_| {
-        let (addresses, transport) = (target.clone(), transport.clone());
+        let addresses = target.clone();
+        let transport = transport.clone();
         async move { open_any(&addresses, &transport).await.map(TokioIo::new) }
     });
     let channel = endpoint(&first)?.connect_with_connector(connector).await;
@@ -297,9 +299,11 @@ pub fn peer_channel(
     address: &Address,
     identity: impl Fn() -> Result<MemberCertificate, Error> + Send + Sync + 'static,
 ) -> Result<Channel, Error> {
-    let (target, identity) = (address.clone(), Arc::new(identity));
+    let target = address.clone();
+    let identity = Arc::new(identity);
     let connector = tower::service_fn(move |_| {
-        let (address, identity) = (target.clone(), identity.clone());
+        let address = target.clone();
+        let identity = identity.clone();
         async move {
             let config = member_tls_config(&address, identity()?)?;
             tls::open(&address, config).await.map(TokioIo::new)

@@ -132,7 +132,8 @@ fn report_reached_heads(
         if step.is_finalizer() {
             continue;
         }
-        let (name, keyword) = (sanitize(step.name.value), edge_keyword(link.kind));
+        let name = sanitize(step.name.value);
+        let keyword = edge_keyword(link.kind);
         let from = sanitize(steps[link.from.0 as usize].name.value);
         if let Some(needs) = &step.needs {
             let message =
@@ -216,7 +217,9 @@ fn report_two_chains(
         (other, one)
     };
     let name_of = |link: Link| sanitize(steps[link.from.0 as usize].name.value);
-    let (a, b, step) = (name_of(first), name_of(second), sanitize(step.name.value));
+    let a = name_of(first);
+    let b = name_of(second);
+    let step = sanitize(step.name.value);
     let message = format!("`{step}` follows both `{a}` and `{b}`, so it could start twice");
     let help = match (first.kind, second.kind) {
         (EdgeKind::OnFailure, EdgeKind::OnFailure) => {

@@ -15,7 +15,8 @@ pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'
         ) else {
             continue;
         };
-        let (from_name, to_name) = (sanitize(from.name.value), sanitize(to.name.value));
+        let from_name = sanitize(from.name.value);
+        let to_name = sanitize(to.name.value);
         let keyword = edge_keyword(link.kind);
         let (message, help) = match (from.is_finalizer(), to.is_finalizer()) {
             (_, true) if is_chain_link(link) => (
@@ -54,7 +55,8 @@ fn report_masked_failure(steps: &[StepSpec<'_>], links: &Links, report: &mut Rep
         {
             continue;
         }
-        let (from, to) = (&steps[handler.from.0 as usize], sanitize(to.name.value));
+        let from = &steps[handler.from.0 as usize];
+        let to = sanitize(to.name.value);
         let from = sanitize(from.name.value);
         let message = format!(
             "a failure of `{from}` is hidden, because `{to}` is both its `next` and its \

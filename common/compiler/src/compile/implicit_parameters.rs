@@ -17,7 +17,8 @@ pub(super) fn declare(graph: &mut Graph) {
     let mut parameters = Vec::new();
     if let Some(partitioning) = &graph.settings.partition {
         let [key, start, end] = partitioning.parameter_names();
-        let (period, time) = (partitioning.period.as_str(), ParameterKind::DateTime);
+        let period = partitioning.period.as_str();
+        let time = ParameterKind::DateTime;
         let kind = if partitioning.period == Period::Hour {
             time
         } else {

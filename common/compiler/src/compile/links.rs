@@ -98,7 +98,8 @@ fn resolve_needs<'t>(
     // A set per step keeps a fan-in of 200,000 links linear.
     let mut seen = std::collections::HashMap::with_capacity(needs.names.len());
     for need in &needs.names {
-        let (name, span) = (sanitize(step.name.value), need.span);
+        let name = sanitize(step.name.value);
+        let span = need.span;
         let is_terminal_word = matches!(need.value, "success" | "fail");
         let from = if is_terminal_word {
             None

@@ -27,9 +27,9 @@ pub(super) fn check_map_inputs<'s>(
             ..
         } = &composite.mode
         {
-            sources
-                .iter()
-                .for_each(|name| check_list(*name, parameters, bound, report));
+            for name in sources.iter() {
+                check_list(*name, parameters, bound, report);
+            }
             bound.extend(items.item_names());
             bound.extend(index_as.as_deref());
         }
@@ -59,7 +59,8 @@ fn check_list(
     ) {
         return;
     }
-    let (display_name, kind) = (sanitize(name.value), describe_kind(declared.kind));
+    let display_name = sanitize(name.value);
+    let kind = describe_kind(declared.kind);
     let message = format!("a map needs a list or a directory, but `{display_name}` is {kind}");
     let help = "the map will fail unless an earlier step returns a list with this name";
     report

@@ -28,19 +28,18 @@ pub(super) fn check(
     {
         let mut names = BTreeSet::new();
         collect_returned(&step.kind, &mut names);
-        names.into_iter().for_each(|name| {
+        for name in names {
             writers.entry(name).or_default().insert(node_at(index));
-        });
+        }
     }
     writers.retain(|_, nodes| nodes.len() > 1);
     if writers.is_empty() {
         return;
     }
     let mut positions = vec![0; links.node_count()];
-    order
-        .iter()
-        .enumerate()
-        .for_each(|(index, node)| positions[node.0 as usize] = index);
+    for (index, node) in order.iter().enumerate() {
+        positions[node.0 as usize] = index;
+    }
     for (name, nodes) in writers {
         let mut nodes: Vec<NodeNo> = nodes.into_iter().collect();
         nodes.sort_by_key(|node| positions[node.0 as usize]);
@@ -50,7 +49,8 @@ pub(super) fn check(
         let Some(pair) = nodes.windows(2).find(conflicts) else {
             continue;
         };
-        let (earlier, later) = (pair[0].min(pair[1]), pair[0].max(pair[1]));
+        let earlier = pair[0].min(pair[1]);
+        let later = pair[0].max(pair[1]);
         let name_of = |node: NodeNo| steps[node.0 as usize].name;
         warn(name, name_of(earlier), name_of(later), report);
     }
@@ -67,10 +67,9 @@ pub(super) fn check_branches(composite: &CompositeSpec<'_>, report: &mut Report<
             continue;
         };
         let mut names = BTreeSet::new();
-        section
-            .steps
-            .iter()
-            .for_each(|step| collect_returned(&step.kind, &mut names));
+        for step in section.steps.iter() {
+            collect_returned(&step.kind, &mut names);
+        }
         let current = Spanned {
             value: branch.name,
             span: section.span,
@@ -87,7 +86,8 @@ pub(super) fn check_branches(composite: &CompositeSpec<'_>, report: &mut Report<
 }
 
 fn warn(name: &str, earlier: Spanned<&str>, later: Spanned<&str>, report: &mut Report<'_>) {
-    let (first, second) = (sanitize(earlier.value), sanitize(later.value));
+    let first = sanitize(earlier.value);
+    let second = sanitize(later.value);
     let message = format!(
         "`{first}` and `{second}` both return `{}`, and neither depends on the other",
         sanitize(name)
@@ -101,7 +101,8 @@ fn warn(name: &str, earlier: Spanned<&str>, later: Spanned<&str>, report: &mut R
 
 /// Whether there is a path from `from` to `to`. `positions` gives each step's topological index.
 fn leads_to(links: &Links, positions: &[usize], from: NodeNo, to: NodeNo) -> bool {
-    let (mut stack, mut seen) = (vec![from], BTreeSet::new());
+    let mut stack = vec![from];
+    let mut seen = BTreeSet::new();
     while let Some(node) = stack.pop() {
         for link in links.outgoing(node) {
             if link.to == to {
@@ -123,10 +124,9 @@ fn collect_returned<'s>(kind: &'s StepKind<'_>, names: &mut BTreeSet<&'s str>) {
             for branch in &composite.branches {
                 match &branch.body {
                     BodySpec::Section(section) => {
-                        section
-                            .steps
-                            .iter()
-                            .for_each(|step| collect_returned(&step.kind, names));
+                        for step in section.steps.iter() {
+                            collect_returned(&step.kind, names);
+                        }
                     }
                     BodySpec::File(graph) => {
                         let tasks = graph.tasks.iter().flat_map(|task| &task.returns);

@@ -121,7 +121,8 @@ impl<'g> Flow<'g> {
     }
 
     fn merged_by(&self, composite: &Composite) -> Origins {
-        let (mut merged, sections) = (Origins::new(), composite.sections());
+        let mut merged = Origins::new();
+        let sections = composite.sections();
         for (name, origin) in sections.iter().flat_map(|it| &self.outputs[it.0 as usize]) {
             let entry = merged.entry(name.clone()).or_default();
             entry.is_python |= origin.is_python;
@@ -137,7 +138,8 @@ impl<'g> Flow<'g> {
     }
 
     fn visit_section(&mut self, number: SectionNo, base: &Arc<Scope>) -> Option<()> {
-        let (graph, section) = (self.graph, self.graph.section(number));
+        let graph = self.graph;
+        let section = self.graph.section(number);
         let mut views = vec![ValueView::default(); section.len() as usize];
         let mut final_view = None;
         for node in in_order(section) {
@@ -301,7 +303,8 @@ impl Findings {
             }
         }
         // Steps that have shared a task may now differ. The first one keeps its entry.
-        let (mut originals, mut interned) = (HashMap::new(), HashMap::new());
+        let mut originals = HashMap::new();
+        let mut interned = HashMap::new();
         for (place, names) in self.steps {
             let section = &mut graph.sections[place.0.0 as usize];
             let NodeKind::Task(old) = section.kind(place.1) else {

@@ -113,11 +113,9 @@ fn evaluate(
         parameters.insert(Key::from(name.to_owned()), value);
     };
     if references.uses_all_parameters {
-        bindings
-            .parameters
-            .flatten()
-            .iter()
-            .for_each(|(name, value)| add(name, value));
+        for (name, value) in bindings.parameters.flatten().iter() {
+            add(name, value);
+        }
     }
     for name in &references.parameters {
         if let Some(value) = bindings.parameters.get(name) {
@@ -318,7 +316,8 @@ mod tests {
 
     #[test]
     fn copies_of_values_are_bounded() {
-        let (list, text) = (format!("[{}0]", "1, ".repeat(99)), "x".repeat(1 << 20));
+        let list = format!("[{}0]", "1, ".repeat(99));
+        let text = "x".repeat(1 << 20);
         let parameters = scope(&[("xs", &list), ("text", &text)]);
         let bindings = ConditionBindings {
             parameters: &parameters,

@@ -227,7 +227,9 @@ fn replace(expression: &mut IdedExpr) {
                     call.args.insert(0, *target);
                 }
             }
-            call.target.iter_mut().for_each(|target| replace(target));
+            for target in call.target.iter_mut() {
+                replace(target);
+            }
             call.args.iter_mut().for_each(replace);
         }
         Expr::List(list) => list.elements.iter_mut().for_each(replace_copied),
@@ -236,10 +238,9 @@ fn replace(expression: &mut IdedExpr) {
             .iter_mut()
             .for_each(|entry| replace_in(&mut entry.expr)),
         Expr::Struct(fields) => {
-            fields
-                .entries
-                .iter_mut()
-                .for_each(|entry| replace_in(&mut entry.expr));
+            for entry in fields.entries.iter_mut() {
+                replace_in(&mut entry.expr);
+            }
         }
         Expr::Comprehension(comprehension) => {
             let parts = [
@@ -265,7 +266,8 @@ fn replace_copied(expression: &mut IdedExpr) {
 }
 
 fn wrap(expression: &mut IdedExpr, function: &str) {
-    let (id, inner) = (expression.id, std::mem::take(expression));
+    let id = expression.id;
+    let inner = std::mem::take(expression);
     let call = CallExpr {
         func_name: function.to_owned(),
         target: None,

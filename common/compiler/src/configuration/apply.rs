@@ -24,7 +24,8 @@ impl Configuration {
         data_folder: Option<String>,
         executor: Option<Plugin>,
     ) -> Self {
-        let (secrets, executor) = (Some(secrets), executor.map(Executor::Plugin));
+        let secrets = Some(secrets);
+        let executor = executor.map(Executor::Plugin);
         Configuration {
             executor,
             secrets,

@@ -67,7 +67,8 @@ impl ContainerSettings {
                 .flat_map(|map| map.iter())
                 .collect::<Vec<_>>()
         };
-        let (variables, overrides) = (entries("environment"), entries("overrides"));
+        let variables = entries("environment");
+        let overrides = entries("overrides");
         let environment = variables
             .into_iter()
             .filter(|(name, _)| is_env_name(name.value));

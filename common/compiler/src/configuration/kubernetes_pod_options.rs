@@ -132,7 +132,8 @@ fn amount(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     if quantity(&amount).is_some() {
         return Some(amount);
     }
-    let (name, found) = (sanitize(field.key.value), describe_value(field.value));
+    let name = sanitize(field.key.value);
+    let found = describe_value(field.value);
     let message = format!("`{name}` must be a Kubernetes quantity, found {found}");
     let help = "for example, `cpu: 250m` or `memory: 2Gi`";
     report

@@ -143,7 +143,8 @@ pub fn read_configuration(
     files: &[(String, String)],
     variables: &BTreeMap<String, String>,
 ) -> (Configuration, Diagnostics) {
-    let (mut configuration, mut diagnostics) = (Configuration::default(), Diagnostics::default());
+    let mut configuration = Configuration::default();
+    let mut diagnostics = Diagnostics::default();
     for (name, text) in files {
         let source = Source::new(name, text);
         let mut report = Report::new(&source);

@@ -177,7 +177,8 @@ impl<'t> Service<'t> {
         if let Some(known) = known.iter().find(|known| **known == self.kind.value) {
             return Some(*known);
         }
-        let (service, kind) = (self.block.key.value, sanitize(self.kind.value));
+        let service = self.block.key.value;
+        let kind = sanitize(self.kind.value);
         let replacement = REPLACED_TYPES
             .iter()
             .find(|(kinds, _)| kinds.contains(&self.kind.value));
@@ -427,7 +428,8 @@ fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notif
     }
     let options = service.options(key_tables::NOTIFIER, report);
     let mut text = |key: &str| options.as_ref()?.text(key, report);
-    let (url, variable) = (text("url"), text("url_variable"));
+    let url = text("url");
+    let variable = text("url_variable");
     let failures_only = read_failures_only(options.and_then(|fields| fields.get("when")), report)?;
     if let Some(name) = read_service_name(options.as_ref(), &["url", "url_variable"], report) {
         return Some(Notifier {
@@ -514,7 +516,8 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
         let field = names.iter().find_map(|name| options.as_ref()?.get(name));
         field.and_then(|field| read_location(field, report))
     };
-    let (name, prefix) = (text(&["bucket", "s3_bucket"]), text(&["prefix"]));
+    let name = text(&["bucket", "s3_bucket"]);
+    let prefix = text(&["prefix"]);
     let endpoint = text(&["endpoint_url"]).or(kind
         .ends_with("minio")
         .then(|| MINIO_DEFAULT_ENDPOINT.to_owned()));
@@ -538,7 +541,8 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
         "azure" => "az",
         _ => "s3",
     };
-    let (prefix, endpoint) = (prefix.unwrap_or_default(), endpoint.unwrap_or_default());
+    let prefix = prefix.unwrap_or_default();
+    let endpoint = endpoint.unwrap_or_default();
     Some(format!("{scheme}://{name}{prefix}{endpoint}"))
 }
 

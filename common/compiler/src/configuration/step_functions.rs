@@ -39,7 +39,8 @@ pub(super) fn read(
             None
         }
     };
-    let (cluster, task_definition) = (text("cluster", ""), text("task_definition", ""));
+    let cluster = text("cluster", "");
+    let task_definition = text("task_definition", "");
     let container = text("container", "dagmar")?;
     let launch_type = text("launch_type", "FARGATE")?;
     let output_file = text("output_file", "state-machine.json")?;
@@ -66,7 +67,8 @@ pub(super) fn read(
         .into_iter()
         .filter_map(|(name, value)| Some((name.to_owned(), value?)));
     let network = network.collect();
-    let (cluster, task_definition) = (cluster?, task_definition?);
+    let cluster = cluster?;
+    let task_definition = task_definition?;
     Some(StepFunctionsSettings {
         cluster,
         task_definition,

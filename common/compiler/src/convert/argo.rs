@@ -93,7 +93,8 @@ pub fn translate(conversion: &mut Conversion) {
 
 /// Writes `node_selector` for `nodeSelector`, and so on.
 fn rename_override_options(conversion: &mut Conversion) {
-    let (old, mut edits) = (&conversion.text, Vec::new());
+    let old = &conversion.text;
+    let mut edits = Vec::new();
     with_root(old, |root| {
         let overrides = options(root).and_then(|options| options.get("overrides")?.1.as_map());
         for settings in overrides.map_or_else(Vec::new, maps_in) {
@@ -120,7 +121,8 @@ fn rename_override_options(conversion: &mut Conversion) {
 
 /// Comments out the options that must be migrated by hand, and names their replacements.
 fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
-    let (old, original_options) = (&conversion.text, unsupported_options(original));
+    let old = &conversion.text;
+    let original_options = unsupported_options(original);
     let remaining = unsupported_options(old);
     let mut edits: Vec<_> = remaining
         .iter()
@@ -264,7 +266,8 @@ fn options(root: Yaml<'_>) -> Option<Map<'_>> {
 fn move_option(text: &str, options: Map<'_>, old: &str, new: &str) -> Option<Vec<Edit>> {
     let mut names = old.split('.');
     let top = option(options, names.next()?).filter(|_| options.get(new).is_none())?;
-    let (mut removed, mut last) = (top, top);
+    let mut removed = top;
+    let mut last = top;
     for name in names {
         let parent = last.1.as_map()?;
         let entry = option(parent, name)?;

@@ -135,7 +135,9 @@ pub fn convert_configuration(path: &str, text: &str) -> Conversion {
     let mut unresolved = notes(&diagnostics);
     if conversion.text != text {
         // Notes refer to lines of the original file.
-        unresolved.iter_mut().for_each(|note| note.lines.clear());
+        for note in unresolved.iter_mut() {
+            note.lines.clear();
+        }
     }
     conversion.unresolved.extend(unresolved);
     conversion.apply_rules(&CONFIGURATION_RULES, &|new| {
@@ -222,7 +224,9 @@ pub fn walk<'t>(node: Yaml<'t>, visit: &mut impl FnMut(Map<'t>)) {
     match node.view() {
         View::Map(map) => {
             visit(map);
-            map.iter().for_each(|(_, value)| walk(value, visit));
+            for (_, value) in map.iter() {
+                walk(value, visit);
+            }
         }
         View::List(list) => list.iter().for_each(|item| walk(item, visit)),
         View::Scalar(_) | View::Invalid => {}

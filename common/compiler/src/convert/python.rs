@@ -16,7 +16,9 @@ const BYTE_ORDER_MARK: &str = "\u{feff}";
 /// Converts the imports of a Python file.
 pub fn convert_python(text: &str) -> Conversion {
     let mut conversion = Conversion::default();
-    let (mut edits, mut at, mut lines) = (Vec::new(), 0, Vec::new());
+    let mut edits = Vec::new();
+    let mut at = 0;
+    let mut lines = Vec::new();
     let code = blank_non_code(text);
     // The names to which the old package is bound.
     let mut packages = Vec::new();
@@ -90,7 +92,8 @@ fn import<'a>(
     offset: usize,
     packages: &mut Vec<&'a str>,
 ) -> Result<Option<Edit>, String> {
-    let (module, name) = (first_word(part), part.split_whitespace().nth(2));
+    let module = first_word(part);
+    let name = part.split_whitespace().nth(2);
     let Some(old) = LEGACY_PACKAGES
         .into_iter()
         .find(|old| is_inside(module, old))
@@ -141,7 +144,8 @@ fn blank_non_code(text: &str) -> String {
 }
 
 fn strings_and_comments(text: &str) -> Vec<Range<usize>> {
-    let (mut found, mut at) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut at = 0;
     while let Some(start) = text[at..].find(['#', '"', '\'']).map(|next| at + next) {
         let rest = &text[start..];
         if rest.starts_with('#') {
@@ -218,7 +222,8 @@ impl ImportedNames {
 
     /// Imports from `dagmar` the names that it exports. The others stay in a separate statement.
     fn import_from_dagmar(&self, text: &str, start: usize, offset: usize, module: &str) -> Edit {
-        let (end, new) = (offset + module.len(), "dagmar".to_owned());
+        let end = offset + module.len();
+        let new = "dagmar".to_owned();
         if self.unknown.is_empty() {
             return Edit {
                 range: offset..end,
@@ -227,7 +232,8 @@ impl ImportedNames {
         }
         let indent = &text[text[..start].rfind('\n').map_or(0, |line| line + 1)..start];
         let indent = indent.trim_start_matches(BYTE_ORDER_MARK);
-        let (exported, unknown) = (self.exported.join(", "), self.unknown.join(", "));
+        let exported = self.exported.join(", ");
+        let unknown = self.unknown.join(", ");
         let new = format!("{new} import {exported}\n{indent}from {module} import {unknown}");
         Edit {
             range: offset..end + self.length,

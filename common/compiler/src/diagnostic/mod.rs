@@ -234,7 +234,9 @@ impl<'a> Report<'a> {
         span: impl Into<Option<SourceSpan>>,
         message: impl Into<String>,
     ) -> DiagnosticBuilder<'_, 'a> {
-        let (severity, span, message) = (Severity::Error, span.into(), message.into());
+        let severity = Severity::Error;
+        let span = span.into();
+        let message = message.into();
         let pending = PendingDiagnostic {
             severity,
             code,

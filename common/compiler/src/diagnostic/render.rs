@@ -44,7 +44,8 @@ impl Diagnostics {
 
     /// The summary line: `Found 3 errors.`
     pub fn summary(&self) -> Option<String> {
-        let (errors, warnings) = (self.count(Severity::Error), self.count(Severity::Warning));
+        let errors = self.count(Severity::Error);
+        let warnings = self.count(Severity::Warning);
         let counts = [(errors, "error"), (warnings, "warning")]
             .into_iter()
             .filter(|(count, _)| *count > 0);

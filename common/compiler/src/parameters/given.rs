@@ -38,7 +38,8 @@ pub(crate) fn given_values(sources: &ParameterSources<'_>) -> BTreeMap<String, G
             let unquoted = ParameterKind::Text
                 .parse_variable(text)
                 .and_then(|it| it.as_text());
-            let (inferred, origin) = (Value::infer(text), variable.clone());
+            let inferred = Value::infer(text);
+            let origin = variable.clone();
             given.insert(
                 name,
                 GivenValue {
@@ -54,7 +55,8 @@ pub(crate) fn given_values(sources: &ParameterSources<'_>) -> BTreeMap<String, G
         .iter()
         .filter_map(|argument| argument.split_once('='))
     {
-        let (inferred, text) = (Value::infer(text), Some(text.to_owned()));
+        let inferred = Value::infer(text);
+        let text = Some(text.to_owned());
         given.insert(
             name.to_owned(),
             GivenValue {

@@ -86,7 +86,8 @@ pub fn initial_values(
     } = declarations;
     let positions = parameters.iter().enumerate();
     let positions = positions.map(|(position, parameter)| (parameter.name.as_str(), position));
-    let (positions, is_exhaustive) = (positions.collect(), *is_exhaustive);
+    let positions = positions.collect();
+    let is_exhaustive = *is_exhaustive;
     let declared = &DeclarationIndex {
         parameters,
         locations,
@@ -245,10 +246,8 @@ impl<'a> DeclarationIndex<'a> {
 
     /// `parameter n must be an integer, found "abc" (declared at pipeline.yaml:4, default 4)`
     fn mismatch(&self, name: &str, found: &str) -> String {
-        let (expected, location) = (
-            describe_kind(self.kind_of(name)),
-            self.describe_declaration(name),
-        );
+        let expected = describe_kind(self.kind_of(name));
+        let location = self.describe_declaration(name);
         format!("parameter {name} must be {expected}, found {found}{location}")
     }
 }

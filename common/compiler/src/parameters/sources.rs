@@ -176,7 +176,8 @@ pub(super) fn from_arguments(
             continue;
         };
         if let Some(first) = seen.insert(name, text) {
-            let (first, text) = (sanitize(first), sanitize(text));
+            let first = sanitize(first);
+            let text = sanitize(text);
             let message = format!("-p {name} is given twice: {name}={first} and {name}={text}");
             report.error(DiagnosticCode::ParameterArgument, None, message);
             continue;
@@ -221,7 +222,8 @@ pub(super) fn from_program(
             continue;
         }
         declared.check_declared(name, report);
-        let (kind, value) = (declared.kind_of(name), Value::from_json(json));
+        let kind = declared.kind_of(name);
+        let value = Value::from_json(json);
         let typed = match json {
             _ if accepts_input(kind, &value) => Some(value.clone()),
             Json::Number(number) => kind.parse(&number.to_string()),

@@ -40,10 +40,8 @@ pub(super) fn read_entry(
 ) -> Option<StepArgument> {
     warn_about_literals(key, entry.value, true, report);
     let value = to_value(entry.value, report)?;
-    let (name, text) = (
-        entry.key.value.to_owned(),
-        value.as_text().unwrap_or_default(),
-    );
+    let name = entry.key.value.to_owned();
+    let text = value.as_text().unwrap_or_default();
     Some(match (source_in(&text), text.strip_prefix("$$")) {
         (Some(from), _) => StepArgument::Parameter {
             name,

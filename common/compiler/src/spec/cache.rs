@@ -50,14 +50,16 @@ pub(super) fn apply(
     task: &mut Task,
     report: &mut Report<'_>,
 ) {
-    (task.cache, task.trace) = (settings.cache, settings.trace);
+    task.cache = settings.cache;
+    task.trace = settings.trace;
     if task.cache.is_none() {
         return;
     }
     if !task.guarantees.at_most_once {
         return warn_of_unkeyed_variables(&task.function, fields, report);
     }
-    (task.cache, task.trace) = (None, true);
+    task.cache = None;
+    task.trace = true;
     if let Some(cache) = fields.get("cache") {
         let message = "`cache` cannot be combined with `idempotent: false`";
         let help =

@@ -35,13 +35,16 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
         let field = fields.get(key);
         field.map_or_else(Vec::new, |field| read_patterns(field, base_dir, report))
     };
-    let (get, put) = (patterns("get"), patterns("put"));
+    let get = patterns("get");
+    let put = patterns("put");
     let mut flag = |key: &str| fields.boolean(key, report);
-    let (optional, store_copy) = (flag("optional"), flag("store_copy"));
+    let optional = flag("optional");
+    let store_copy = flag("store_copy");
     if get.is_empty() && put.is_empty() {
         return Catalog::default();
     }
-    let (is_optional, is_hash_only) = (optional == Some(true), store_copy == Some(false));
+    let is_optional = optional == Some(true);
+    let is_hash_only = store_copy == Some(false);
     Catalog {
         get,
         put,

@@ -92,7 +92,8 @@ impl<'t> CompositeReader<'_, 't> {
             trace: defaults.caching.trace,
             ..Task::default()
         };
-        let (span, kind) = (field.key.span, StepKind::Task(Box::new(task)));
+        let span = field.key.span;
+        let kind = StepKind::Task(Box::new(task));
         let name = Spanned {
             value: "reducer",
             span,
@@ -197,7 +198,8 @@ impl<'t> CompositeReader<'_, 't> {
         let branches = self.branches(report);
         let default = self.fields.non_empty("default");
         let default = default.map(|field| self.body(field, report));
-        let (parameter, mut branches) = (parameter?.value.to_owned(), branches?);
+        let parameter = parameter?.value.to_owned();
+        let mut branches = branches?;
         reject_ambiguous_branches(&branches, self.fields, report);
         let has_default = default.is_some();
         if let Some(body) = default {
@@ -225,7 +227,8 @@ impl<'t> CompositeReader<'_, 't> {
             let field = self.fields.non_empty(key);
             field.and_then(|field| read_parameter_name(field, report))
         };
-        let (break_on, index_as) = (parameter("break_on"), parameter("index_as"));
+        let break_on = parameter("break_on");
+        let index_as = parameter("index_as");
         let mode = ModeSpec::Loop {
             max_iterations: max? as u32,
             break_on: break_on.map(|name| name.value.to_owned()),
@@ -243,7 +246,8 @@ impl<'t> CompositeReader<'_, 't> {
     pub fn required(&self, key: &str, report: &mut Report<'_>) -> Option<Field<'t>> {
         let field = self.fields.get(key);
         if field.is_none() {
-            let (kind, name) = (self.kind, sanitize(self.name.value));
+            let kind = self.kind;
+            let name = sanitize(self.name.value);
             let message = format!("{kind} step `{name}` is missing `{key}`");
             if !self.fields.has_misspelling_of(key) {
                 report.error(DiagnosticCode::MissingKey, self.name.span, message);
@@ -326,7 +330,8 @@ fn reject_ambiguous_branches(
         if !is_read || first.value == name.value {
             continue;
         }
-        let (first_name, second_name) = (sanitize(first.value), sanitize(name.value));
+        let first_name = sanitize(first.value);
+        let second_name = sanitize(name.value);
         let message = format!("branches `{first_name}` and `{second_name}` match the same value");
         report
             .error(DiagnosticCode::DuplicateKey, name.span, message)

@@ -18,8 +18,8 @@ pub(crate) fn check<'t>(
         if first.value == name.value {
             continue;
         }
-        let (escaped, first_escaped) =
-            (escape_non_ascii(name.value), escape_non_ascii(first.value));
+        let escaped = escape_non_ascii(name.value);
+        let first_escaped = escape_non_ascii(first.value);
         let message = format!(
             "`{}` appears twice, in different Unicode forms: {escaped} and {first_escaped}",
             sanitize(name.value)

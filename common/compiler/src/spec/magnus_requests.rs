@@ -39,7 +39,8 @@ pub(super) fn read(
     defaults: &Defaults<'_>,
     report: &mut Report<'_>,
 ) -> ImplicitRequests {
-    let (environment, source) = (&defaults.environment, &defaults.secrets);
+    let environment = &defaults.environment;
+    let source = &defaults.secrets;
     let is_magnus = |names: &[String]| names.iter().any(|name| name == MAGNUS);
     let Function::Process(command) = function else {
         return ImplicitRequests::default();
@@ -73,10 +74,8 @@ pub(super) fn read(
         return cached.clone();
     }
     let mut requests = ImplicitRequests::default();
-    let (mut seen, mut queue) = (
-        BTreeSet::from([first.clone()]),
-        VecDeque::from([first.clone()]),
-    );
+    let mut seen = BTreeSet::from([first.clone()]);
+    let mut queue = VecDeque::from([first.clone()]);
     while let Some(path) = queue.pop_front() {
         let Ok(mut text) = read_file(&path) else {
             continue;
@@ -173,7 +172,8 @@ fn literal<'t>(text: &'t str, argument: &str) -> Option<&'t str> {
 
 /// The names of all modules that a text may import, relative ones with their dots.
 fn imports(text: &str) -> Vec<String> {
-    let (mut found, mut start) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut start = 0;
     for line in text.split_inclusive('\n') {
         let rest = text[start..].trim_start_matches([' ', '\t']);
         start += line.len();

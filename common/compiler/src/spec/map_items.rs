@@ -19,8 +19,10 @@ pub(super) fn read<'t>(
     map: &CompositeReader<'_, 't>,
     report: &mut Report<'_>,
 ) -> Option<(MapItems, Sources<'t>)> {
-    let (fields, mut sources) = (map.fields, Vec::new());
-    let (matrix, batch) = (fields.get("matrix"), fields.get("batch"));
+    let fields = map.fields;
+    let mut sources = Vec::new();
+    let matrix = fields.get("matrix");
+    let batch = fields.get("batch");
     let source = match (matrix, fields.get("iterate_on")) {
         (Some(matrix), Some(list)) => {
             let message = "`iterate_on` and `matrix` cannot be combined";

@@ -32,7 +32,8 @@ pub(crate) fn read(
         return None;
     };
     let mut text = |key: &str| step.text(key, report);
-    let (output, tag) = (text("notebook_output_path"), text("output_cell_tag"));
+    let output = text("notebook_output_path");
+    let tag = text("output_cell_tag");
     let output_path = output.map_or_else(
         || format!("{stem}_out{SUFFIX}"),
         |configured| configured.value.into(),

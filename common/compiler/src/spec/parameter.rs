@@ -208,7 +208,9 @@ fn read_declaration<'t>(
     let choices = choices.into_iter().map(|(yaml, value)| {
         let typed = read_typed(kind, yaml, value).filter(|_| !kind.is_data());
         if typed.is_none() {
-            let (name, expected, found) = (name.value, describe_kind(kind), describe_value(yaml));
+            let name = name.value;
+            let expected = describe_kind(kind);
+            let found = describe_value(yaml);
             let message = if kind.is_data() {
                 format!("a `{}` parameter cannot have `choices`", kind.as_str())
             } else {
@@ -229,7 +231,8 @@ fn read_declaration<'t>(
                 } else {
                     field.value.kind().into()
                 };
-                let (name, expected) = (name.value, describe_kind(kind));
+                let name = name.value;
+                let expected = describe_kind(kind);
                 let message =
                     format!("the default of parameter {name} must be {expected}, found {found}");
                 report.error(DiagnosticCode::ParameterType, field.span(), message);

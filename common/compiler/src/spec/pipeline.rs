@@ -91,7 +91,8 @@ fn read_pipeline<'t>(
         let text = fields.text(key, report);
         text.map_or_else(String::new, |text| text.value.to_owned())
     };
-    let (name, description) = (text("name"), text("description"));
+    let name = text("name");
+    let description = text("description");
     let limit = fields.either("time_limit", "max_time", report);
     let time_limit = limit.and_then(|field| field.duration(report));
     let parameters = parameters

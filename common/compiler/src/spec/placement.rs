@@ -102,7 +102,8 @@ fn warn_if_unschedulable(field: Field<'_>, amount: u64, report: &mut Report<'_>)
         return;
     };
     if available < amount {
-        let (requested, available) = (format_amount(name, amount), format_amount(name, available));
+        let requested = format_amount(name, amount);
+        let available = format_amount(name, available);
         let message = format!("the step requests {requested}, but this machine has {available}");
         let help = "the step will wait indefinitely; lower the request";
         report

@@ -150,7 +150,8 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
             max: BACKOFF_CAP_DEFAULT.max(initial),
         });
     };
-    let (max, initial) = (field.duration(report)?, initial?);
+    let max = field.duration(report)?;
+    let initial = initial?;
     if max < initial {
         let message = "`most` must not be shorter than `first`";
         report.error(DiagnosticCode::Duration, field.value.span(), message);
@@ -176,8 +177,8 @@ fn read_resources(field: Field<'_>, task: &mut Task, report: &mut Report<'_>) {
             task.resources.cpu_millis = millis;
             let capacity = report.capacity.as_ref().map(|capacity| capacity.cpu_millis);
             if let Some(capacity) = capacity.filter(|capacity| *capacity < millis) {
-                let (requested, capacity) =
-                    (format_cpus(millis.into()), format_cpus(capacity.into()));
+                let requested = format_cpus(millis.into());
+                let capacity = format_cpus(capacity.into());
                 let message =
                     format!("the step requests {requested}, but this machine has {capacity}");
                 let help = format!("the step will wait indefinitely; request at most {capacity}");

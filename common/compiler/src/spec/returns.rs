@@ -17,7 +17,8 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Vec<Return> {
     let Some(list) = field.list(report) else {
         return Vec::new();
     };
-    let (mut returns, mut first_seen) = (Vec::new(), HashMap::new());
+    let mut returns = Vec::new();
+    let mut first_seen = HashMap::new();
     for item in list.iter() {
         let item = Field {
             key: field.key,

@@ -117,8 +117,10 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
     };
     match kind.value {
         "env" | "env-secrets" | "env-secrets-manager" | "do-nothing" => {
-            let (prefix, suffix) = (text("prefix"), text("suffix"));
-            let (prefix, suffix) = (prefix.unwrap_or_default(), suffix.unwrap_or_default());
+            let prefix = text("prefix");
+            let suffix = text("suffix");
+            let prefix = prefix.unwrap_or_default();
+            let suffix = suffix.unwrap_or_default();
             Some(SecretSource::Environment { prefix, suffix })
         }
         "dotenv" => Some(SecretSource::Dotenv {
@@ -140,7 +142,9 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
         },
         "aws-secrets-manager" | "aws" => {
             let mut text = |key: &str| text(key).unwrap_or_default();
-            let (region, prefix, location) = (text("region"), text("prefix"), text("location"));
+            let region = text("region");
+            let prefix = text("prefix");
+            let location = text("location");
             Some(SecretSource::Aws {
                 region,
                 prefix,

@@ -175,10 +175,8 @@ fn first_partition(
     if let Ok(number) = calendar.parse(from.value) {
         return Some(number);
     }
-    let (text, period) = (
-        sanitize(from.value),
-        calendar.partitioning().period.as_str(),
-    );
+    let text = sanitize(from.value);
+    let period = calendar.partitioning().period.as_str();
     let (message, help) = match calendar.parse_range(from.value) {
         Ok(range) => (
             format!("`{text}` is not the start of its {period}"),
@@ -420,7 +418,8 @@ fn keyword<T: Copy>(
     let found = all.iter().copied().find(|it| word_of(*it) == text.value);
     if found.is_none() {
         let words: Vec<&str> = all.iter().copied().map(word_of).collect();
-        let (key, found) = (field.key.value, sanitize(text.value));
+        let key = field.key.value;
+        let found = sanitize(text.value);
         let message = format!(
             "`{key}` must be one of {}, found `{found}`",
             words.join(", ")

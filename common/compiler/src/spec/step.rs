@@ -25,7 +25,8 @@ pub(crate) fn read<'t>(
 ) -> StepSpec<'t> {
     let View::Map(map) = value.view() else {
         if !matches!(value.view(), View::Invalid) {
-            let (step, found) = (sanitize(name.value), value.kind());
+            let step = sanitize(name.value);
+            let found = value.kind();
             let message = format!("step `{step}` must be a mapping, found {found}");
             let help = "for example, `{command: echo hello}`";
             report

@@ -80,7 +80,8 @@ steps:
   m: {type: map, iterate_on: list, iterate_as: i, branch: {steps: {w: *t}}}
 ";
     assert!(compiles(original));
-    let (mut rejected, mut compiled) = (0, 0);
+    let mut rejected = 0;
+    let mut compiled = 0;
     for _ in 0..1_500 {
         let mut bytes = original.as_bytes().to_vec();
         for _ in 0..=random.below(3) {

@@ -89,7 +89,8 @@ steps: {{a: {{command: x, with: {{to: $day_end}}, env: {{DAY: '${{day}}'}}}}}}"
         .iter()
         .filter(|it| it.is_bound)
         .map(|it| (&*it.name, it.kind));
-    let (date, time) = (ParameterKind::Date, ParameterKind::DateTime);
+    let date = ParameterKind::Date;
+    let time = ParameterKind::DateTime;
     assert_eq!(
         Vec::from_iter(bound),
         [("day", date), ("day_start", time), ("day_end", time)]

@@ -294,7 +294,8 @@ impl<'t> Loader<'_, '_, 't> {
         let mut entries = Vec::with_capacity(items.len() / 2);
         let mut merges = Vec::new();
         for pair in items.chunks_exact(2) {
-            let (key, value) = (pair[0], pair[1]);
+            let key = pair[0];
+            let value = pair[1];
             let node = &self.tree.nodes[key.0 as usize];
             match &node.content {
                 Content::Text {

@@ -148,7 +148,8 @@ impl Writer<'_> {
 
     /// The arguments of `dagmar execute-step`.
     fn step_arguments(&self, has_step: bool) -> Json {
-        let (store, plan) = (self.request.store, self.request.plan.to_string());
+        let store = self.request.store;
+        let plan = self.request.plan.to_string();
         let mut args = vec![
             "--run",
             "{{workflow.name}}",

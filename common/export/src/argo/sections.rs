@@ -20,7 +20,8 @@ impl Writer<'_> {
     /// Writes the template of a section, and returns its name.
     pub fn section(&mut self, number: SectionNo, name: &str) -> String {
         let graph = self.graph;
-        let (section, is_root) = (graph.section(number), number == SectionNo(0));
+        let section = graph.section(number);
+        let is_root = number == SectionNo(0);
         let mut tasks = Vec::new();
         for node in section.nodes() {
             if !self.is_task(number, node) {

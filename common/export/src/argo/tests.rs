@@ -28,7 +28,8 @@ fn export_text(steps: &str, options: &str) -> Result<String, Vec<Unsupported>> {
         dagmar_common::graph::decode(&encoded).is_ok(),
         "the graph must decode in the pods"
     );
-    let (graph, plan) = (&graph, Digest([7; 32]));
+    let graph = &graph;
+    let plan = Digest([7; 32]);
     let argo = exporter(configuration.export_target().expect("an export target"));
     argo.export(ExportRequest {
         graph,
@@ -117,7 +118,8 @@ fn a_step_selects_an_override() {
             .find(|template| template["name"] == name)
             .expect("the name exists")
     };
-    let (own, other) = (of("step-0"), of("step-1"));
+    let own = of("step-0");
+    let other = of("step-1");
     assert_eq!(
         (&own["container"]["image"], &own["nodeSelector"]["disk"]),
         (&"cuda".into(), &"fast".into())

@@ -75,10 +75,8 @@ impl Writer<'_> {
     ) -> Json {
         let mut states = vec![entry];
         states.extend(self.open(step));
-        let (open, choose) = (
-            states[1].0.clone(),
-            self.unique_name(&format!("{step}: choose")),
-        );
+        let open = states[1].0.clone();
+        let choose = self.unique_name(&format!("{step}: choose"));
         let none = self.unique_name(&format!("{step}: none"));
         states.push((choose.clone(), json!({ "Type": "Choice", "Default": none })));
         let mut machine = chain(states);

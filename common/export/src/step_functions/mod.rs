@@ -71,12 +71,11 @@ fn machine(settings: &StepFunctionsSettings, request: ExportRequest<'_>) -> Stri
         request,
         names: BTreeSet::new(),
     };
-    let (defaults, parameters) = (
-        writer.unique_name("defaults"),
-        writer.unique_name("parameters"),
-    );
+    let defaults = writer.unique_name("defaults");
+    let parameters = writer.unique_name("parameters");
     let steps = writer.section(SectionNo(0), &PathContext::Run);
-    let (all, end) = (writer.unique_name("steps"), writer.unique_name("end"));
+    let all = writer.unique_name("steps");
+    let end = writer.unique_name("end");
     let finalize = writer.container(None);
     let mut default_values = JsonMap::new();
     for parameter in &graph.parameters {

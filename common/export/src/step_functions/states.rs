@@ -75,11 +75,10 @@ impl Writer<'_> {
     /// The machine of one step. It always succeeds, because failures are handled elsewhere.
     fn step(&mut self, number: SectionNo, node: NodeNo, context: &PathContext) -> Json {
         let section = self.graph.section(number);
-        let (step, kind) = (section.name(node).to_owned(), section.kind(node));
-        let (name, ended) = (
-            self.unique_name(&step),
-            self.unique_name(&format!("{step} has ended")),
-        );
+        let step = section.name(node).to_owned();
+        let kind = section.kind(node);
+        let name = self.unique_name(&step);
+        let ended = self.unique_name(&format!("{step} has ended"));
         let mut state = match kind {
             NodeKind::Composite(composite) => nest(self.composite(composite, &step, context)),
             NodeKind::Task(task) => {
@@ -111,7 +110,8 @@ impl Writer<'_> {
     /// A state that executes the step at a path in a container or, without a step, finalizes the
     /// run. Without a task it determines which frames of a composite run.
     pub fn container(&self, step: Option<(String, Option<&Task>)>) -> Json {
-        let (store, plan) = (self.request.store, self.request.plan.to_string());
+        let store = self.request.store;
+        let plan = self.request.plan.to_string();
         let args = ["execute-step", "--store", store, "--plan", &plan, "--run"].map(quote);
         let mut args = args.to_vec();
         args.push("$$.Execution.Name".to_owned());

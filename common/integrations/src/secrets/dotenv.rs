@@ -22,7 +22,8 @@ pub type Values = BTreeMap<String, Result<String, &'static str>>;
 /// Reads all values; the last one of a name counts. `lookup_env` looks up environment variables.
 pub fn parse(text: &str, lookup_env: &dyn Fn(&str) -> Option<String>) -> Values {
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
-    let (mut values, mut rest) = (Values::new(), text.as_str());
+    let mut values = Values::new();
+    let mut rest = text.as_str();
     let mut budget = EXPANDED_BYTES_MAX;
     while !rest.is_empty() {
         let (line, next) = first_line(rest);
@@ -76,7 +77,8 @@ fn without_comment(value: &str) -> &str {
 
 /// The value up to its closing quote, and the lines that follow.
 fn parse_quoted(text: &str, quote: char) -> Option<(String, &str)> {
-    let (mut value, mut chars) = (String::new(), text.chars());
+    let mut value = String::new();
+    let mut chars = text.chars();
     loop {
         match chars.next()? {
             '\\' => {
@@ -104,7 +106,8 @@ fn expand(
     lookup: &dyn Fn(&str) -> Option<String>,
     budget: &mut usize,
 ) -> Result<String, &'static str> {
-    let (mut value, mut rest) = (String::new(), text);
+    let mut value = String::new();
+    let mut rest = text;
     while let Some((prefix, inside)) = rest.split_once("${")
         && let Some((inside, remainder)) = inside.split_once('}')
     {

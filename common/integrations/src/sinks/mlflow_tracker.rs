@@ -80,7 +80,8 @@ impl RunSink for Tracker {
         };
         let failed = |reason: String| delivery_error(&reason);
         let mlflow = MlflowClient::new(&self.url, credentials).map_err(failed)?;
-        let (record, name) = (run.record, run.record.run_id.as_str());
+        let record = run.record;
+        let name = run.record.run_id.as_str();
         let id = match existing_run {
             Some(id) => id.to_owned(),
             // The tracker is selected by name, or was unreachable when the run started.
@@ -126,7 +127,8 @@ fn log_metrics(mlflow: &MlflowClient, id: &str, run: &EndedRun<'_>) -> Result<()
         }
         Ok(())
     })?;
-    let (mut points, mut parameters) = (Vec::new(), BTreeMap::new());
+    let mut points = Vec::new();
+    let mut parameters = BTreeMap::new();
     run.for_each_node(|node| {
         let Some(source) = MetricSource::all_of(node).pop() else {
             return Ok(());
@@ -145,7 +147,8 @@ fn log_metrics(mlflow: &MlflowClient, id: &str, run: &EndedRun<'_>) -> Result<()
             } else {
                 value.name.to_owned()
             };
-            let (step, timestamp) = (value.position(), milliseconds(value.time));
+            let step = value.position();
+            let timestamp = milliseconds(value.time);
             if let Some(value) = step_metrics::number(value.json) {
                 points.push(MlflowMetric {
                     name,

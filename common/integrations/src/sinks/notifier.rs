@@ -229,10 +229,8 @@ pub fn alert_text(alert: &Alert, rule: Option<AlertEvent>) -> String {
             deadline,
             is_queued,
         } => {
-            let (state, deadline) = (
-                if *is_queued { "queued" } else { "running" },
-                format_span_short(*deadline),
-            );
+            let state = if *is_queued { "queued" } else { "running" };
+            let deadline = format_span_short(*deadline);
             format!("{run} is late: still {state} at its deadline of {deadline}")
         }
         AlertSubject::NotStarted {
@@ -304,7 +302,8 @@ mod tests {
 
     #[test]
     fn a_slack_message_escapes_untrusted_text_and_links_to_the_run() {
-        let (run, question) = (RunId::new("r"), "<!channel> & ```".to_owned());
+        let run = RunId::new("r");
+        let question = "<!channel> & ```".to_owned();
         let alert = Alert {
             namespace: Namespace::DEFAULT,
             id: "1".into(),

@@ -145,14 +145,16 @@ fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), Stri
         let found = values.iter().find(|(known, _)| **known == *name);
         found.map(|(_, value)| value.unquoted())
     };
-    let (start, end) = (&record.initial_parameters, &record.final_parameters);
+    let start = &record.initial_parameters;
+    let end = &record.final_parameters;
     let new = end.iter().filter(|(name, _)| find(start, name).is_none());
     for (name, _) in start
         .iter()
         .chain(new)
         .filter(|(name, _)| OutputKind::Parameter.matches(name))
     {
-        let (run, name) = (record.run_id.as_str(), &**name);
+        let run = record.run_id.as_str();
+        let name = &**name;
         emit(vec![
             text(run),
             text(name),
@@ -188,18 +190,17 @@ fn emit_metric_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> 
 }
 
 fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
-    let (id, lister) = (run.record.run_id.as_str(), StoreLister::new(run));
+    let id = run.record.run_id.as_str();
+    let lister = StoreLister::new(run);
     run.for_each_node(|node| {
         // A composite only re-exports the artifacts of its steps.
         if node.frame_count > 0 {
             return Ok(());
         }
         let mut emit_file = |path: &str, hash: Digest, size: u64| {
-            let (step, hash, size) = (
-                format_step_path(&node.path),
-                hash.to_string(),
-                size.to_string(),
-            );
+            let step = format_step_path(&node.path);
+            let hash = hash.to_string();
+            let size = size.to_string();
             emit(vec![
                 text(id),
                 text(&step),

@@ -43,7 +43,8 @@ fn replace_rows(
         .iter()
         .map(|(name, _)| format!("\"{name}\""))
         .collect();
-    let (placeholders, names) = (vec!["?"; names.len()].join(", "), names.join(", "));
+    let placeholders = vec!["?"; names.len()].join(", ");
+    let names = names.join(", ");
     let insert = format!(
         "INSERT INTO \"{}\" ({names}) VALUES ({placeholders})",
         table.name

@@ -206,7 +206,8 @@ fn read(info: &SegmentInfo, bytes: &[u8]) -> Result<Vec<RunLogEntry>, ArchiveDec
 }
 
 fn fold(run_log: &[RunLogEntry]) -> Vec<RunLogEntry> {
-    let (mut folder, mut folded) = (FrameFolder::default(), Vec::new());
+    let mut folder = FrameFolder::default();
+    let mut folded = Vec::new();
     for entry in run_log {
         folder.push(entry.clone(), &mut folded);
     }

@@ -20,7 +20,8 @@ pub(super) fn write<W: Write>(
     let inputs = node
         .deciding_attempt()
         .map_or(&[][..], |attempt| &attempt.parameters);
-    let (inputs, outputs) = (artifacts_in(inputs), artifacts_in(&node.outputs));
+    let inputs = artifacts_in(inputs);
+    let outputs = artifacts_in(&node.outputs);
     write_stage(json, "get", &inputs, &|visit| {
         lister.selected_files(&inputs, &names.input_patterns(node), visit)
     })?;

@@ -20,7 +20,8 @@ pub(super) fn write<W: Write>(
     json: &mut JsonWriter<W>,
     header: RunLogHeader<'_>,
 ) -> io::Result<()> {
-    let (record, context) = (header.record, &header.record.context);
+    let record = header.record;
+    let context = &header.record.context;
     json.object_field("run_config")?;
     // Up to `execution_plan`, these are the fields of Magnus in its order.
     write_fields(json, &services(context))?;
@@ -83,7 +84,9 @@ fn services(context: &RunContext) -> Json {
 
 fn service(service_type: &str, name: &str, options: Json) -> Json {
     let mut service = json!({ "service_name": name, "service_type": service_type });
-    non_null_fields(&options).for_each(|(key, value)| service[key] = value.clone());
+    for (key, value) in non_null_fields(&options) {
+        service[key] = value.clone();
+    }
     service
 }
 
@@ -241,7 +244,8 @@ fn write_step<W: Write>(
     (branch, condition): (&str, Option<&Condition>),
     needs: &[NodeNo],
 ) -> io::Result<()> {
-    let (name, kind) = (section.name(node), section.kind(node));
+    let name = section.name(node);
+    let kind = section.kind(node);
     let internal_name = if branch.is_empty() {
         name.to_owned()
     } else {

@@ -43,7 +43,8 @@ pub(super) fn write_head<W: Write>(
     json.text_field("step_type", kind)?;
     json.text_field("message", &node.reason)?;
     json.field("mock", is_mocked)?;
-    let (context, last) = (&header.record.context, node.attempts.last());
+    let context = &header.record.context;
+    let last = node.attempts.last();
     write_snapshot(json, last.and_then(|_| node.code_snapshot(context, None)))?;
     json.array_field("code_identities")?;
     let code = last.and_then(|last| node.code_identity(context, header.code, last));
@@ -284,7 +285,8 @@ fn write_attempt_parameters<W: Write>(
         .parameters
         .iter()
         .filter(|(name, _)| !OutputKind::File.matches(name));
-    let (mut overlay, mut omitted) = (overlay.peekable(), Vec::new());
+    let mut overlay = overlay.peekable();
+    let mut omitted = Vec::new();
     json.object_field("parameters")?;
     for (name, value) in &header.record.initial_parameters {
         while let Some((overlay_name, overlay_value)) =

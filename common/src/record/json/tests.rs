@@ -50,7 +50,9 @@ pub(in crate::record) fn graph() -> Graph {
 }
 
 fn render(entries: Vec<RunLogEntry>, is_interrupted: bool) -> io::Result<serde_json::Value> {
-    let (record, graph, code) = (fixture::record(), graph(), [fixture::code()]);
+    let record = fixture::record();
+    let graph = graph();
+    let code = [fixture::code()];
     let interrupted = RunRecord {
         status: crate::record::RunStatus::Running,
         hold: Some(crate::record::RunHold::Interrupted),
@@ -187,7 +189,8 @@ fn the_configuration_contains_the_graph_as_a_dag() {
 
 #[test]
 fn a_long_initial_value_is_not_repeated_at_each_attempt() {
-    let (mut record, graph) = (fixture::record(), graph());
+    let mut record = fixture::record();
+    let graph = graph();
     let long = crate::value::Value::text(&"x".repeat(5_000));
     let short = crate::value::Value::infer("4");
     record.initial_parameters = vec![("long".into(), long), ("n".into(), short)];

@@ -61,7 +61,8 @@ pub(super) fn critical_nodes(graph: &Graph, number: SectionNo, ends: &[NodeEnd])
             *latest = (*latest).max(ranked(node));
         }
     }
-    let (mut is_critical, mut next) = (vec![false; ends.len()], reached().filter_map(ranked).max());
+    let mut is_critical = vec![false; ends.len()];
+    let mut next = reached().filter_map(ranked).max();
     while let Some((.., node)) = next {
         // A chain continues through a step that its own condition skips.
         is_critical[node.0 as usize] = !end(node).is_skipped;

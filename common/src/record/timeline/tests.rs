@@ -117,7 +117,8 @@ fn rows_with(
 }
 
 fn approved(at: WallTime) -> Option<Box<ApprovalDecision>> {
-    let (by, comment) = ("anna".to_owned(), String::new());
+    let by = "anna".to_owned();
+    let comment = String::new();
     Some(Box::new(ApprovalDecision {
         is_approved: true,
         user: by,
@@ -156,11 +157,12 @@ fn a_finalizer_is_ready_when_its_section_has_ended() {
 fn an_unreported_start_defaults_to_the_ready_time() {
     let rows = rows_with("extract", (None, false), |node| {
         node.status = NodeStatus::Leased;
-        node.attempts
-            .iter_mut()
-            .for_each(|attempt| attempt.started_at = WallTime::default());
+        for attempt in node.attempts.iter_mut() {
+            attempt.started_at = WallTime::default();
+        }
     });
-    let (row, submitted_at) = (&rows[0], Some(WallTime(SUBMIT_TIME)));
+    let row = &rows[0];
+    let submitted_at = Some(WallTime(SUBMIT_TIME));
     assert_eq!(
         (row.started_at, Some(row.attempts[0].started_at)),
         (submitted_at, submitted_at)
@@ -204,7 +206,8 @@ fn steps_of_an_iteration_are_ready_when_the_iteration_before_has_ended() {
             rows[0].ready_at.unwrap().0 - SUBMIT_TIME
         })
     };
-    let (mut graph, body) = (graph(), SectionNo(1));
+    let mut graph = graph();
+    let body = SectionNo(1);
     assert_eq!(ready(&graph), [10_299, 10_299], "map items are independent");
     graph.composites[0].mode = CompositeMode::Loop {
         body,
@@ -217,7 +220,8 @@ fn steps_of_an_iteration_are_ready_when_the_iteration_before_has_ended() {
 
 #[test]
 fn a_frame_lasts_until_an_approval_inside_is_decided() {
-    let (mut run_log, decided_at) = (fixture::run_log(), WallTime(SUBMIT_TIME + 20_871));
+    let mut run_log = fixture::run_log();
+    let decided_at = WallTime(SUBMIT_TIME + 20_871);
     let RunLogEntry::Node(first) = &mut run_log[3] else {
         panic!("the step of frame 0")
     };
@@ -281,7 +285,8 @@ fn the_critical_path_follows_the_dependency_that_ended_last() {
 
 #[test]
 fn the_critical_path_continues_into_the_last_item_or_every_iteration() {
-    let (mut graph, run_log) = (graph(), fixture::run_log());
+    let mut graph = graph();
+    let run_log = fixture::run_log();
     let paths = |graph: &Graph| ["", "m", "m.0", "m.1"].map(|path| critical(graph, &run_log, path));
     assert_eq!(paths(&graph), ["m extract", "m.1", "", "m.1.w"]);
     let body = SectionNo(1);

@@ -139,7 +139,8 @@ impl Transfer<'_> {
         let write_error = |error| Error::storage("write", to, &error);
         let no_follow = OFlags::NOFOLLOW.bits().cast_signed();
         let file = File::options().write(true).custom_flags(no_follow).open(to);
-        let (file, mut chunks) = (file.map_err(write_error)?, response.into_stream());
+        let file = file.map_err(write_error)?;
+        let mut chunks = response.into_stream();
         while let Some(chunk) = chunks.next().await {
             let chunk = match chunk {
                 Ok(chunk) => chunk,

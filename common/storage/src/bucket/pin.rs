@@ -57,7 +57,8 @@ pub(super) async fn look_up(
 }
 
 pub(super) async fn list(store: &dyn ObjectStore, url: &ObjectUrl) -> Result<Tree, Error> {
-    let (mut entries, mut name_bytes) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut name_bytes = 0;
     let mut objects = store.list(Some(&url.key));
     while let Some(object) = objects.next().await {
         let object = object.map_err(|error| list_error(url, &error))?;
@@ -148,9 +149,9 @@ async fn find_empty_directories(
         .try_filter_map(|marker| std::future::ready(Ok(marker)))
         .try_collect()
         .await?;
-    markers
-        .into_iter()
-        .for_each(|index| entries[index].kind = EntryKind::EmptyDir);
+    for index in markers {
+        entries[index].kind = EntryKind::EmptyDir;
+    }
     Ok(())
 }
 

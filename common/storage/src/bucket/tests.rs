@@ -19,7 +19,8 @@ fn url(text: &str) -> ObjectUrl {
 fn bucket_with(objects: &[(&str, &str)]) -> InMemory {
     let store = InMemory::new();
     for (key, text) in objects {
-        let (key, bytes) = (Key::parse(key).unwrap(), text.as_bytes().to_vec());
+        let key = Key::parse(key).unwrap();
+        let bytes = text.as_bytes().to_vec();
         runtime()
             .unwrap()
             .block_on(store.put(&key, bytes.into()))
@@ -129,7 +130,8 @@ fn a_prefix_that_is_no_directory_is_explained() {
 
 #[test]
 fn only_the_pinned_version_is_downloaded() {
-    let (dir, url) = (tempfile::tempdir().unwrap(), url("s3://b/large"));
+    let dir = tempfile::tempdir().unwrap();
+    let url = url("s3://b/large");
     let store: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
     let mut bytes = vec![1; RANGE_BYTES as usize];
     bytes.extend(b"the second range");

@@ -146,9 +146,11 @@ async fn list_bucket<T>(
     url: &ObjectUrl,
     mut select: impl FnMut(ListedObject) -> Option<T>,
 ) -> Result<Vec<T>, Error> {
-    let (mut objects, mut selected) = (store.list(Some(&url.key)), Vec::new());
+    let mut objects = store.list(Some(&url.key));
+    let mut selected = Vec::new();
     while let Some(object) = objects.next().await {
-        let object = object.map_err(|it| store_errors::error(&url.to_string(), "listing", &it))?;
+        let object =
+            object.map_err(|error| store_errors::error(&url.to_string(), "listing", &error))?;
         let names: Vec<_> = object
             .location
             .prefix_match(&url.key)
@@ -294,7 +296,7 @@ mod tests {
         let list = |name| {
             prefix(name)
                 .list(&allowed, |it| Some(it.path))
-                .map_err(|it| it.code)
+                .map_err(|error| error.code)
         };
         assert_eq!(list("in"), Ok(vec!["sub/a".to_owned()]));
         assert_eq!(list("in/link"), Err(Code::Storage));
@@ -304,7 +306,8 @@ mod tests {
 
     #[test]
     fn a_bucket_is_listed_with_its_empty_objects() {
-        let (store, url) = (InMemory::new(), ObjectUrl::parse("s3://b/in/").unwrap());
+        let store = InMemory::new();
+        let url = ObjectUrl::parse("s3://b/in/").unwrap();
         let listed = runtime().unwrap().block_on(async {
             for key in ["in/d/_SUCCESS", "in/d_$folder$", "inner/a"] {
                 store

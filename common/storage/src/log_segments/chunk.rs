@@ -139,14 +139,17 @@ pub fn redacted(bytes: &[u8]) -> Result<Vec<u8>, EnvelopeError> {
     let (_, body, _) = envelope::open_first(EnvelopeKind::LogChunk, VERSION, bytes)?;
     let mut body = body.to_vec();
     // Zeros read as records without any bytes.
-    body.iter_mut().skip(FENCE_BYTES).for_each(|byte| *byte = 0);
+    for byte in body.iter_mut().skip(FENCE_BYTES) {
+        *byte = 0;
+    }
     Ok(envelope::seal(EnvelopeKind::LogChunk, VERSION, &body))
 }
 
 /// The complete chunks at the start of `bytes`: the fence and the range of each. A torn one at the
 /// end is left out.
 pub fn complete_chunks(bytes: &[u8]) -> Result<Vec<(Fence, Range<usize>)>, EnvelopeError> {
-    let (mut chunks, mut rest) = (Vec::new(), bytes);
+    let mut chunks = Vec::new();
+    let mut rest = bytes;
     while !rest.is_empty() {
         let start = bytes.len() - rest.len();
         match open_first(rest) {
@@ -184,7 +187,8 @@ impl<'a> Iterator for ChunkRecords<'a> {
         let (stream, rest) = self.rest.split_first()?;
         let (at, rest) = rest.split_first_chunk()?;
         let (omitted_bytes, rest) = rest.split_first_chunk()?;
-        let (at, omitted_bytes) = (i64::from_le_bytes(*at), u64::from_le_bytes(*omitted_bytes));
+        let at = i64::from_le_bytes(*at);
+        let omitted_bytes = u64::from_le_bytes(*omitted_bytes);
         let (length, rest) = rest.split_first_chunk()?;
         let (bytes, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
         self.rest = rest;
@@ -262,7 +266,8 @@ mod tests {
                 text(LogStream::Stdout, 5, 0, b"y"),
             ]
         };
-        let (mut body, mut out) = (ChunkBuilder::new(Fence(258)), Vec::new());
+        let mut body = ChunkBuilder::new(Fence(258));
+        let mut out = Vec::new();
         for record in records() {
             body.push(record);
         }

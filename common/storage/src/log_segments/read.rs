@@ -121,7 +121,9 @@ pub fn visit_chunks(
         0..u64::MAX,
         &mut |range, fence, records| {
             let mut payload = chunk::ChunkPayload::default();
-            records.for_each(|text| payload.add(text));
+            for text in records {
+                payload.add(text);
+            }
             visit(range, fence, payload);
         },
     );
@@ -240,7 +242,9 @@ fn walk(
     };
     // Most attempts write little, and a reader may visit thousands of them.
     let size = (range.end - range.start).min(READ_BYTES as u64) as usize;
-    let (mut buffer, mut filled, mut next) = (vec![0; size], 0, range.start);
+    let mut buffer = vec![0; size];
+    let mut filled = 0;
+    let mut next = range.start;
     loop {
         let remaining = range.end.saturating_sub(next + filled as u64);
         let capacity = usize::try_from(remaining)

@@ -119,11 +119,14 @@ impl SharedStore {
             return Ok(None);
         };
         let write_error = |error| Error::storage("write", to, &error);
-        let (mut file, mut hash) = (File::create(to).map_err(write_error)?, Sha256::new());
-        let (mut requests, mut requested) = (VecDeque::new(), 0);
+        let mut file = File::create(to).map_err(write_error)?;
+        let mut hash = Sha256::new();
+        let mut requests = VecDeque::new();
+        let mut requested = 0;
         loop {
             while requests.len() < CONCURRENT_PARTS && requested < size {
-                let (store, key) = (self.store.clone(), self.key(blob));
+                let store = self.store.clone();
+                let key = self.key(blob);
                 let range = requested..size.min(requested + PART_BYTES);
                 requested = range.end;
                 let length = range.end - range.start;

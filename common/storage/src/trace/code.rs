@@ -31,7 +31,8 @@ impl TracedCode {
         view: &dyn FileView,
         mut is_installed: impl FnMut(&TracedPath) -> bool,
     ) -> TracedCode {
-        let (mut modules, mut are_only_imported) = (Vec::new(), Vec::new());
+        let mut modules = Vec::new();
+        let mut are_only_imported = Vec::new();
         for same in inputs.chunk_by(|a, b| a.path == b.path) {
             let Some(Input { path, observed }) = same.last() else {
                 continue;
@@ -92,10 +93,8 @@ impl TracedCode {
         path: &TracedPath,
         current: impl FnOnce() -> &'f Fingerprints,
     ) -> Option<Vec<Change>> {
-        let (old, new) = (
-            self.fingerprint(path)?,
-            current()[self.index_of(path)?].as_ref()?,
-        );
+        let old = self.fingerprint(path)?;
+        let new = current()[self.index_of(path)?].as_ref()?;
         let pairs = old.definitions.iter().zip(&new.definitions);
         let edited = pairs.filter(|(old, new)| old.0 == new.0 && old.1 != new.1);
         let mut changes: Vec<_> = edited

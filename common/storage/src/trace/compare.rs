@@ -64,7 +64,8 @@ impl Comparison {
         view: &dyn FileView,
         salt: Option<&Salt>,
     ) -> Comparison {
-        let (mut comparison, current) = (Comparison::default(), OnceCell::new());
+        let mut comparison = Comparison::default();
+        let current = OnceCell::new();
         for input in inputs {
             // Nothing is parsed unless the bytes of a module differ.
             let refine = |changes: Vec<Change>| match (&input.observed, &changes[..]) {

@@ -70,9 +70,9 @@ impl FileHashes {
     pub fn save(&self) {
         let Some(unsaved) = &self.unsaved else { return };
         let unsaved = std::mem::take(&mut *unsaved.lock().unwrap_or_else(PoisonError::into_inner));
-        unsaved
-            .into_iter()
-            .for_each(|(stamp, hash)| self.memo.append(stamp, hash));
+        for (stamp, hash) in unsaved {
+            self.memo.append(stamp, hash);
+        }
     }
 
     /// The state of a path, with the metadata that belongs to it. Fails if the file is being
@@ -80,7 +80,8 @@ impl FileHashes {
     pub fn state(&self, path: &Path) -> io::Result<(FileState, Option<Metadata>)> {
         let state = |metadata: &Metadata| {
             Ok(if metadata.is_file() {
-                let (size, is_executable) = (metadata.len(), metadata.mode() & 0o100 != 0);
+                let size = metadata.len();
+                let is_executable = metadata.mode() & 0o100 != 0;
                 FileState::File {
                     hash: self.hash(path, metadata)?,
                     size,
@@ -109,10 +110,8 @@ impl FileHashes {
         if let Some(known) = recent.or_else(persisted) {
             return Ok(known);
         }
-        let (started_at, file) = (
-            SystemTime::now(),
-            checked(open_outside_proc(path, FLAGS)?.into())?,
-        );
+        let started_at = SystemTime::now();
+        let file = checked(open_outside_proc(path, FLAGS)?.into())?;
         let digest = hash(file.try_clone()?)?;
         if FileStamp::of(&file.metadata()?) != stamp {
             return Err(io::Error::other("the file changed while it was read"));

@@ -177,7 +177,8 @@ impl Trace {
 
     /// The output with which an attempt names its trace.
     pub fn output(blob: Digest) -> OutputValue {
-        let (key, value) = (OutputKind::Trace.key(""), Value::text(&blob.to_string()));
+        let key = OutputKind::Trace.key("");
+        let value = Value::text(&blob.to_string());
         OutputValue {
             key,
             value,

@@ -112,7 +112,7 @@ impl Restoration {
         }
         let project = project
             .canonicalize()
-            .map_err(|it| Error::storage("find", project, &it))?;
+            .map_err(|error| Error::storage("find", project, &error))?;
         for (write, _) in self
             .writes
             .iter()

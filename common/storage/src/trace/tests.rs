@@ -8,7 +8,8 @@ use crate::BlobStore;
 use crate::tree::Entry;
 
 fn file(text: &str) -> FileState {
-    let (hash, size) = (Digest::of(text.as_bytes()), text.len() as u64);
+    let hash = Digest::of(text.as_bytes());
+    let size = text.len() as u64;
     FileState::File {
         hash,
         size,
@@ -27,7 +28,8 @@ fn project(files: &[(&str, &str)]) -> TempDir {
 }
 
 fn changes(path: &str, observed: Observation, files: &[(&str, &str)]) -> Vec<String> {
-    let (project, hashes) = (project(files), FileHashes::default());
+    let project = project(files);
+    let hashes = FileHashes::default();
     let view = LiveFiles {
         project: project.path(),
         hashes: &hashes,
@@ -63,10 +65,8 @@ fn an_imported_module_counts_by_its_fingerprint_unless_it_was_also_read() {
             observed: observed.clone(),
         };
         let inputs = Vec::from_iter(inputs.iter().map(input));
-        let (project, hashes) = (
-            project(&[("flow.py", flow), ("plugin.py", "other()")]),
-            FileHashes::default(),
-        );
+        let project = project(&[("flow.py", flow), ("plugin.py", "other()")]);
+        let hashes = FileHashes::default();
         let view = LiveFiles {
             project: project.path(),
             hashes: &hashes,
@@ -167,7 +167,8 @@ fn the_encoding_of_a_key_is_stable() {
 fn restore(files: &[(&str, &str)]) -> Result<TempDir, Conflict> {
     let (project, catalog, hashes) = (project(files), project(&[]), FileHashes::default());
     let store = BlobStore::open(catalog.path()).unwrap();
-    let (mut writer, hash) = (store.writer().unwrap(), Digest::of(b"new"));
+    let mut writer = store.writer().unwrap();
+    let hash = Digest::of(b"new");
     crate::tree::BlobSink::put_bytes(&mut writer, hash, b"new".to_vec()).unwrap();
     writer.commit().unwrap();
     let content = FileContent {
@@ -218,7 +219,8 @@ fn a_restoration_loses_no_content() {
 
 #[test]
 fn a_view_reads_nothing_through_proc() {
-    let (project, hashes) = (project(&[("closed/key", "1")]), FileHashes::default());
+    let project = project(&[("closed/key", "1")]);
+    let hashes = FileHashes::default();
     let view = LiveFiles {
         project: project.path(),
         hashes: &hashes,

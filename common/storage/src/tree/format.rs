@@ -85,7 +85,8 @@ pub(super) fn encode(
     if first_leaf_length(entries) == entries.len() {
         return store_node(Node::Leaf(Leaf::of(entries)));
     }
-    let (mut leaves, mut rest) = (Vec::new(), entries);
+    let mut leaves = Vec::new();
+    let mut rest = entries;
     while let Some(first) = rest.first() {
         let (leaf, after) = rest.split_at(first_leaf_length(rest));
         leaves.push((
@@ -153,7 +154,8 @@ impl EntryReader {
             (Node::Branch(leaves), _) => leaves,
         };
         let is_needed = |index: &usize| {
-            let (first, next) = (path_of(&leaves[*index].0), leaves.get(index + 1));
+            let first = path_of(&leaves[*index].0);
+            let next = leaves.get(index + 1);
             let contains =
                 |path: &Path| first <= path && next.is_none_or(|it| path < path_of(&it.0));
             first.starts_with(path) || path.ancestors().any(contains)
@@ -273,7 +275,8 @@ pub(super) fn is_node_header(start: &[u8; 6]) -> bool {
 
 impl Leaf {
     fn of(entries: &[Entry]) -> Leaf {
-        let (mut leaf, mut indices) = (Leaf::default(), HashMap::new());
+        let mut leaf = Leaf::default();
+        let mut indices = HashMap::new();
         for Entry { path, kind } in entries {
             let kind = match kind {
                 EntryKind::File(FileContent {
@@ -299,7 +302,9 @@ impl Leaf {
                         }
                         FileLocation::Unstored => StoredLocation::Unstored,
                     };
-                    let (hash, size, is_executable) = (*hash, *size, *is_executable);
+                    let hash = *hash;
+                    let size = *size;
+                    let is_executable = *is_executable;
                     StoredKind::File {
                         hash,
                         size,
@@ -374,7 +379,8 @@ mod tests {
             let mut body = Vec::new();
             encoding::encode_into(&node, &mut body);
             let bytes = envelope::seal(EnvelopeKind::TreeNode, VERSION, &body);
-            let (blob, mut writer) = (Digest::of(&bytes), store.writer().unwrap());
+            let blob = Digest::of(&bytes);
+            let mut writer = store.writer().unwrap();
             writer.append(blob, &bytes, true).unwrap();
             writer.commit().unwrap();
             read_node(&store, blob).is_ok()
@@ -404,7 +410,8 @@ mod tests {
             blob: Digest([2; 32]),
             size: 900,
         });
-        let (e_tag, version) = (Some("e".to_owned()), Some("v".to_owned()));
+        let e_tag = Some("e".to_owned());
+        let version = Some("v".to_owned());
         let object = Arc::new(BucketObject {
             url: "s3://data/c".to_owned(),
             e_tag,
@@ -443,7 +450,8 @@ mod tests {
         ] {
             let dir = tempfile::TempDir::new().unwrap();
             let store = BlobStore::open(dir.path()).unwrap();
-            let (mut writer, mut root) = (store.writer().unwrap(), Vec::new());
+            let mut writer = store.writer().unwrap();
+            let mut root = Vec::new();
             let mut store_node = |bytes: Vec<u8>| {
                 let blob = Digest::of(&bytes);
                 writer.append(blob, &bytes, true).unwrap();

@@ -99,7 +99,8 @@ impl Overlay {
         layers: impl Iterator<Item = Layer>,
         path: &Path,
     ) -> Result<Overlay, Error> {
-        let (mut heads, mut roots) = (BinaryHeap::new(), Vec::new());
+        let mut heads = BinaryHeap::new();
+        let mut roots = Vec::new();
         for (layer, Layer { path, content }) in layers.filter(|it| it.overlaps(path)).enumerate() {
             let (kind, rest) = match content {
                 LayerContent::File(content) => (EntryKind::File(content), Rest::None),

@@ -124,7 +124,9 @@ impl ArtifactLister for StoreLister<'_> {
             }
             Ok(())
         })?;
-        left.for_each(|removed| report(&removed.path, [Some(&removed.kind), None]));
+        for removed in left {
+            report(&removed.path, [Some(&removed.kind), None]);
+        }
         Ok(())
     }
 }

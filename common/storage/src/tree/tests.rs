@@ -34,17 +34,18 @@ impl Fixture {
 
     /// `count` distinct files of 10 kB.
     fn write_many(&self, dir: &str, count: usize) {
-        (0..count)
-            .for_each(|n| self.write(format!("{dir}/{n:05}"), format!("{n:10}").repeat(1_000)));
+        for n in (0..count) {
+            self.write(format!("{dir}/{n:05}"), format!("{n:10}").repeat(1_000));
+        }
     }
 
     fn put(&self, name: &str, earlier: Option<&StoredTree>) -> StoredTree {
-        let (root, mut sink) = (self.path(name), self.store.writer().unwrap());
+        let root = self.path(name);
+        let mut sink = self.store.writer().unwrap();
         let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
-        earlier
-            .iter()
-            .flat_map(|it| it.tree.files())
-            .for_each(|(_, file)| writer.reuse(file));
+        for (_, file) in earlier.iter().flat_map(|it| it.tree.files()) {
+            writer.reuse(file);
+        }
         let mut walk = Walk::new(&root);
         walk.may_follow = Box::new(|_| true);
         for found in walk {
@@ -88,9 +89,9 @@ impl Fixture {
 
     fn artifact(&self, base: &str, files: &[(&str, &str)]) -> Artifact {
         let dir = TempDir::new_in(self.dir.path()).unwrap();
-        files
-            .iter()
-            .for_each(|(name, text)| self.write(dir.path().join(name), text));
+        for (name, text) in files.iter() {
+            self.write(dir.path().join(name), text);
+        }
         let tree = self.put(dir.path().to_str().unwrap(), None).reference;
         Artifact::Tree(ArtifactTree {
             base: base.into(),
@@ -124,7 +125,8 @@ fn link(path: &str, target: &str) -> Entry {
 }
 
 fn empty_file(path: &str) -> Entry {
-    let (hash, location) = (Digest::of(b""), FileLocation::Unstored);
+    let hash = Digest::of(b"");
+    let location = FileLocation::Unstored;
     Entry::file(
         path,
         FileContent {
@@ -475,7 +477,8 @@ fn links_are_followed_only_as_far_as_a_path_can_reach() {
         kind: EntryKind::Link(Path::new(target).into()),
     };
     let long = "x/".repeat(1_500);
-    let (to_b, to_c) = (format!("b/{long}"), format!("c/{long}"));
+    let to_b = format!("b/{long}");
+    let to_c = format!("c/{long}");
     let links = vec![
         link("a", &to_b),
         link("b", &to_c),

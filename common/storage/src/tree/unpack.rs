@@ -83,16 +83,17 @@ impl<'a> Unpacker<'a> {
                     .map(|it| it.len())
             }
         };
-        let (mut footprint, mut previous) = (Footprint::default(), Path::new(""));
+        let mut footprint = Footprint::default();
+        let mut previous = Path::new("");
         for entry in tree.entries() {
             let new_dirs = entry
                 .path
                 .ancestors()
                 .skip(1)
                 .take_while(|dir| !previous.starts_with(dir));
-            new_dirs
-                .filter(|dir| size_in_place(dir).is_none())
-                .for_each(|_| footprint.add_entry(0));
+            for _ in new_dirs.filter(|dir| size_in_place(dir).is_none()) {
+                footprint.add_entry(0);
+            }
             let size = entry.content().map_or(0, |content| content.size);
             match size_in_place(&entry.path) {
                 None => footprint.add_entry(size),
@@ -140,10 +141,8 @@ struct Job<'a> {
 
 impl Job<'_> {
     fn write(&mut self, Entry { path, kind }: &Entry) -> Result<(), Error> {
-        let (parent, name) = (
-            path.parent().unwrap_or(path),
-            path.file_name().unwrap_or_default(),
-        );
+        let parent = path.parent().unwrap_or(path);
+        let name = path.file_name().unwrap_or_default();
         match kind {
             EntryKind::EmptyDir => self.make_dir(path, path).map(drop),
             EntryKind::File(content) => {
@@ -260,7 +259,8 @@ impl Job<'_> {
         may_defer: bool,
     ) -> Result<(), Error> {
         if let FileLocation::Bucket(object) = &content.location {
-            let (object, size) = (object.clone(), content.size);
+            let object = object.clone();
+            let size = content.size;
             self.downloads.push(Download {
                 object,
                 size,
@@ -391,10 +391,8 @@ mod tests {
     #[test]
     fn nothing_is_written_of_a_tree_that_is_too_large_or_forged() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, into) = (
-            BlobStore::open(dir.path()).unwrap(),
-            dir.path().join("into"),
-        );
+        let store = BlobStore::open(dir.path()).unwrap();
+        let into = dir.path().join("into");
         let object = BucketObject {
             url: "s3://b/k".into(),
             e_tag: Some("1".into()),

@@ -95,7 +95,8 @@ impl Walk {
                 open.pop();
                 continue;
             };
-            let (path, followed) = (parent.path.join(name), parent.followed.clone());
+            let path = parent.path.join(name);
+            let followed = parent.followed.clone();
             let found = if kind.is_file() {
                 Ok(Some(Found::File))
             } else if kind.is_dir() {

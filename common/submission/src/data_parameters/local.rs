@@ -53,7 +53,8 @@ impl LocalInput {
         kind: ParameterKind,
         given: &str,
     ) -> Result<Self, Error> {
-        let (location, given) = (project.root().join(given), sanitize(given));
+        let location = project.root().join(given);
+        let given = sanitize(given);
         let path = location
             .canonicalize()
             .map_err(|error| match error.kind() {
@@ -156,7 +157,9 @@ impl LocalInput {
             sizes: known.blob_sizes(),
         };
         let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
-        known.packed().for_each(|content| writer.reuse(&content));
+        for content in known.packed() {
+            writer.reuse(&content);
+        }
         let mut stamps = Vec::with_capacity(files.len());
         for ListedFile {
             path,
@@ -203,7 +206,8 @@ impl Listing {
         let state = state
             .as_ref()
             .and_then(|state| state.strip_prefix(root).ok());
-        let (mut listing, mut name_bytes) = (Listing::default(), 0);
+        let mut listing = Listing::default();
+        let mut name_bytes = 0;
         for found in walk {
             let (path, found) = found?;
             if state.is_some_and(|state| path.starts_with(state)) {
@@ -233,7 +237,8 @@ impl Listing {
         match found {
             Found::File => {
                 let metadata = metadata()?;
-                let (stamp, is_executable) = (FileStamp::of(&metadata), is_executable(&metadata));
+                let stamp = FileStamp::of(&metadata);
+                let is_executable = is_executable(&metadata);
                 self.files.push(ListedFile {
                     path,
                     stamp,
@@ -293,7 +298,8 @@ impl BlobSink for MeteredSink<'_> {
 
 /// Opens a file, with the stamp under which its content may be remembered.
 fn open(path: &Path) -> io::Result<(File, Metadata, FileStamp)> {
-    let (now, file) = (SystemTime::now(), regular_file::open(path)?);
+    let now = SystemTime::now();
+    let file = regular_file::open(path)?;
     let metadata = file.metadata()?;
     let stamp = FileStamp::of(&metadata).if_settled(now);
     Ok((file, metadata, stamp))
@@ -358,18 +364,18 @@ mod tests {
     #[test]
     fn a_remembered_file_is_not_read_unless_the_store_lacks_it() {
         let dir = TempDir::new().unwrap();
-        let (root, memos) = (dir.path().join("raw"), dir.path().join("memos"));
+        let root = dir.path().join("raw");
+        let memos = dir.path().join("memos");
         fs::create_dir(&root).unwrap();
         let size = PACKED_FILE_BYTES_MAX as usize + 1;
         fs::write(root.join("large"), vec![1; size]).unwrap();
         // A hash that reading the file would not give.
-        let (other, memo) = (vec![2; size], HashMemo::new(&memos, &root));
+        let other = vec![2; size];
+        let memo = HashMemo::new(&memos, &root);
         memo.append(list(&root).unwrap().files[0].stamp, Digest::of(&other));
 
-        let (store, notices) = (
-            BlobStore::open(&dir.path().join("s")).unwrap(),
-            Notices::default(),
-        );
+        let store = BlobStore::open(&dir.path().join("s")).unwrap();
+        let notices = Notices::default();
         let input = LocalInput {
             path: root.clone(),
             listing: None,

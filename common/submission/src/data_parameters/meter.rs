@@ -17,7 +17,8 @@ pub(super) struct Meter<'a> {
 
 impl<'a> Meter<'a> {
     pub fn new(notices: &'a Notices, parameter: &str, mode: DataMode) -> Self {
-        let (parameter, is_dry_run) = (parameter.to_owned(), mode != DataMode::Upload);
+        let parameter = parameter.to_owned();
+        let is_dry_run = mode != DataMode::Upload;
         let progress = DataProgress {
             parameter,
             is_dry_run,

@@ -124,7 +124,9 @@ impl SubmissionBuilder<'_> {
     ) -> Result<Vec<DataRef>, Error> {
         let meter = Meter::new(&self.notices, parameter, mode);
         let on_progress = |bytes| meter.advance(bytes);
-        let (mut listed, mut references, mut listings) = (Some(inputs), Vec::new(), Vec::new());
+        let mut listed = Some(inputs);
+        let mut references = Vec::new();
+        let mut listings = Vec::new();
         let mut write = |sink: &mut dyn BlobSink| {
             // A listing can be too large to keep a copy of, and an upload is rarely repeated.
             let inputs = listed

@@ -115,7 +115,8 @@ impl<'a> Listing<'a> {
     }
 
     fn walk(&mut self, directory: &Path, scope: &mut Scope<'_>) -> Result<(), Exceeded> {
-        let (location, is_root) = (self.root.join(directory), directory == Path::new(""));
+        let location = self.root.join(directory);
+        let is_root = directory == Path::new("");
         let entries = self.read_directory(directory)?;
         let has = |name: &str| entries.iter().any(|(other, _)| other.as_os_str() == name);
         if !is_root && GENERATED_MARKERS.into_iter().any(has) {
@@ -130,7 +131,8 @@ impl<'a> Listing<'a> {
                 .push(IgnoreFile::new(&location, &location.join(IGNORE_FILE)));
         }
         for (name, kind) in entries {
-            let (path, location) = (directory.join(&name), location.join(&name));
+            let path = directory.join(&name);
+            let location = location.join(&name);
             let is_tracked = scope.checkout.is_some_and(|it| it.tracked.contains(&path));
             // A tracked directory is a submodule.
             if is_tracked && !kind.is_dir()

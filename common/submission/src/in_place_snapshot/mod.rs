@@ -55,7 +55,8 @@ pub fn record(
     let limits = SnapshotLimits::from_environment()?;
     let graph = graph::decode(graph);
     let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
-    let (root, started_at) = (project.root(), clock::wall());
+    let root = project.root();
+    let started_at = clock::wall();
     let mut gaps = Gaps::default();
     let recorded = if limits.files == 0 {
         gaps.add(format!("all files ({FILES_VARIABLE} is 0)"));
@@ -91,12 +92,11 @@ fn take(
     gaps: &mut Gaps,
 ) -> Option<(Option<Digest>, CodeIdentity)> {
     let memo_directory = service.local_worker()?.state_directory().join(MEMO_DIR);
-    let (root, listed_at) = (project.root(), SystemTime::now());
+    let root = project.root();
+    let listed_at = SystemTime::now();
     let lookup = CodeLookup::start(root);
-    let (checkout, exclusions) = (
-        Checkout::open(root),
-        Exclusions::of(project, graph, context),
-    );
+    let checkout = Checkout::open(root);
+    let exclusions = Exclusions::of(project, graph, context);
     let files = list(root, checkout.as_ref(), &exclusions, limits, gaps)?;
     let is_complete = gaps.unexpected.is_empty();
     let secrets = SecretValues::of(root, graph);
@@ -192,7 +192,8 @@ fn remove_unhashable(files: &mut Vec<(PathBuf, Metadata)>, limits: SnapshotLimit
     };
     let mut large: Vec<_> = files.extract_if(.., is_large).collect();
     large.sort_unstable_by(|a, b| (a.1.len(), &a.0).cmp(&(b.1.len(), &b.0)));
-    let (mut total, mut removed) = (0_u64, Vec::new());
+    let mut total = 0_u64;
+    let mut removed = Vec::new();
     for (path, metadata) in large {
         total = total.saturating_add(metadata.len());
         if total <= limits.hashed_bytes {
@@ -269,13 +270,11 @@ struct SnapshotWriter<'a> {
 impl SnapshotWriter<'_> {
     /// Reads only the files that the memo does not know, and stores only what is new.
     fn write(&self, sink: &mut dyn BlobSink) -> Result<(StoredTree, Skipped), Error> {
-        let (mut sink, known) = (
-            OnlyMissing {
-                sink,
-                has_written: false,
-            },
-            self.memo.load(),
-        );
+        let mut sink = OnlyMissing {
+            sink,
+            has_written: false,
+        };
+        let known = self.memo.load();
         // A remembered file may change or vanish just when it has to be stored again. Without the
         // memo, each file is opened only once.
         let written = self.write_with(&mut sink, &known);
@@ -300,10 +299,13 @@ impl SnapshotWriter<'_> {
     ) -> Result<(StoredTree, Skipped), Error> {
         // Nothing of a removed run may live on in the packs of later ones.
         let mut writer = TreeWriter::new(sink, PackSize::CODE).reusing_only_whole_packs();
-        known.packed().for_each(|content| writer.reuse(&content));
+        for content in known.packed() {
+            writer.reuse(&content);
+        }
         let mut skipped = Skipped::default();
         for (path, metadata) in self.files {
-            let (path, hash) = (path.clone(), known.hash(FileStamp::of(metadata)));
+            let path = path.clone();
+            let hash = known.hash(FileStamp::of(metadata));
             // The content of a remembered file has been searched before.
             let is_credential = match hash {
                 Some(_) => has_credential_name(&path),
@@ -318,7 +320,8 @@ impl SnapshotWriter<'_> {
                 skipped.credentials.push(path);
                 continue;
             }
-            let (size, is_executable) = (metadata.len(), metadata.mode() & 0o100 != 0);
+            let size = metadata.len();
+            let is_executable = metadata.mode() & 0o100 != 0;
             match self.read(&path, metadata, hash) {
                 Ok(Source::Link(target)) if stays_inside(&path, &target) => {
                     let kind = EntryKind::Link(target.into());

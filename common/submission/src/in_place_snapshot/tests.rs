@@ -26,9 +26,9 @@ impl Fixture {
             limits: SnapshotLimits::default(),
             _dir: dir,
         };
-        names
-            .split_whitespace()
-            .for_each(|name| fixture.write(name, name));
+        for name in names.split_whitespace() {
+            fixture.write(name, name);
+        }
         fixture
     }
 
@@ -41,14 +41,16 @@ impl Fixture {
     fn track(&self, names: &str) {
         let repository = Repository::init(self.project.root()).unwrap();
         let mut index = repository.index().unwrap();
-        names
-            .split_whitespace()
-            .for_each(|name| index.add_path(Path::new(name)).unwrap());
+        for name in names.split_whitespace() {
+            index.add_path(Path::new(name)).unwrap();
+        }
         index.write().unwrap();
     }
 
     fn snapshot(&self) -> (Option<StoredTree>, Gaps) {
-        let (root, limits, mut gaps) = (self.project.root(), self.limits, Gaps::default());
+        let root = self.project.root();
+        let limits = self.limits;
+        let mut gaps = Gaps::default();
         let exclusions = Exclusions::of(&self.project, &Graph::default(), &RunContext::default());
         let Some(files) = list(
             root,
@@ -62,17 +64,15 @@ impl Fixture {
         let memo = HashMemo::new(&self.project.state().join(MEMO_DIR), root);
         // All files count as settled.
         let listed_at = SystemTime::now() + Duration::from_secs(60);
-        let (writer, mut written) = (
-            SnapshotWriter {
-                root,
-                files: &files,
-                limits,
-                listed_at,
-                memo,
-                has_secret: &|_| false,
-            },
-            None,
-        );
+        let writer = SnapshotWriter {
+            root,
+            files: &files,
+            limits,
+            listed_at,
+            memo,
+            has_secret: &|_| false,
+        };
+        let mut written = None;
         let mut write = |sink: &mut dyn BlobSink| writer.write(sink).map(|it| written = Some(it));
         upload::into_store(&self.store, &|_| {}, &mut write).unwrap();
         let (stored, skipped) = written.unwrap();
@@ -125,7 +125,8 @@ fn in_git_tracked_files_are_recorded_unless_they_are_credentials() {
 #[test]
 fn large_files_are_recorded_by_hash_up_to_a_total() {
     let mut fixture = Fixture::with("a large the-largest");
-    (fixture.limits.file_bytes, fixture.limits.hashed_bytes) = (4, 12);
+    fixture.limits.file_bytes = 4;
+    fixture.limits.hashed_bytes = 12;
     let (stored, gaps) = fixture.snapshot();
     let tree = stored.unwrap().tree;
     let large = tree.resolve_file(Path::new("large")).unwrap();

@@ -80,7 +80,8 @@ impl SubmissionBuilder<'_> {
     fn latest_full_run(&self, file: &Path) -> Result<Option<RunId>, Error> {
         let (mut runs, _) = list_runs(self.service, ListRunsQuery::default(), SEARCHED_RUNS_MAX)?;
         // A run is listed under the name of its pipeline, or else under its file.
-        let (file, mut is_of_file) = (file.display().to_string(), BTreeMap::new());
+        let file = file.display().to_string();
+        let mut is_of_file = BTreeMap::new();
         for run in &runs {
             is_of_file.entry(run.pipeline.clone()).or_insert_with(|| {
                 let recorded = || {
@@ -181,7 +182,8 @@ impl StepInputs {
         let RunLog {
             record, entries, ..
         } = run_log;
-        let (mut found, mut failures) = (None, Failures::for_step(path, record.status));
+        let mut found = None;
+        let mut failures = Failures::for_step(path, record.status);
         for entry in entries {
             unfold(entry?, &mut |entry| {
                 failures.push(&entry);
@@ -371,7 +373,9 @@ impl SingleStep {
     /// For a step that a person operates: it always runs, once, and without a time limit.
     pub fn make_interactive(&mut self) {
         let task = self.task();
-        (task.time_limit, task.max_attempts, task.cache) = (None, 1, None);
+        task.time_limit = None;
+        task.max_attempts = 1;
+        task.cache = None;
         // Debuggers do not work under the tracer.
         task.trace = false;
     }
@@ -465,7 +469,8 @@ fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
     if let Some(body) = frame_body(graph, &path) {
         return Err(not_a_task(graph, step, &path, body));
     }
-    let (mut section, mut parts) = (SectionNo(0), path.split('.'));
+    let mut section = SectionNo(0);
+    let mut parts = path.split('.');
     let mut frames = Vec::new();
     while let Some(name) = parts.next() {
         let steps = graph.section(section);

@@ -30,7 +30,8 @@ pub const WORKER: WorkerId = WorkerId(1);
 impl Bench {
     /// Starts a leader and these workers, with their capacities in milli-CPUs.
     pub fn new(workers: &[(WorkerId, u32)]) -> Self {
-        let (state, applied) = (State::new(), ApplyOutput::default());
+        let state = State::new();
+        let applied = ApplyOutput::default();
         let (total_time, longest_entry) = Default::default();
         let mut bench = Bench {
             state,
@@ -102,7 +103,8 @@ impl Bench {
         let digest = Digest::of(bytes);
         for (number, chunk) in bytes.chunks(STAGE_CHUNK_BYTES).enumerate() {
             let offset = (number * STAGE_CHUNK_BYTES) as u64;
-            let (total, bytes) = (bytes.len() as u64, chunk.to_vec());
+            let total = bytes.len() as u64;
+            let bytes = chunk.to_vec();
             self.apply(vec![Command::Stage {
                 namespace: Namespace::DEFAULT,
                 part,

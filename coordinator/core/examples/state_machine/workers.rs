@@ -39,7 +39,9 @@ fn cpu_per_trial(workers: u32) -> f64 {
     let submit = bench.submission(&wide(TRIALS), "[]");
     bench.apply(vec![Command::Submit(submit)]);
     let mut running: VecDeque<(WorkerNo, Fence)> = VecDeque::new();
-    let (mut cpu_total, mut entries, mut ended) = (Duration::ZERO, 0_u64, 0_u64);
+    let mut cpu_total = Duration::ZERO;
+    let mut entries = 0_u64;
+    let mut ended = 0_u64;
     bench.longest_entry = Duration::ZERO;
     loop {
         running.extend(

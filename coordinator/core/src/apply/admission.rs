@@ -200,9 +200,9 @@ impl State {
                 .map(|it| self.runs_blocking_children(it));
             self.admit_counted(blocking.unwrap_or_default(), entry);
         }
-        self.deployments
-            .values_mut()
-            .for_each(|all| all.rows.unsettled.clear());
+        for all in self.deployments.values_mut() {
+            all.rows.unsettled.clear();
+        }
     }
 
     /// Handles the runs that have ended in this entry.
@@ -256,7 +256,8 @@ impl State {
             .collect();
         for downstream in downstream {
             self.deployments[&run.namespace].change(&downstream, |pipeline, last_ticket| {
-                let (upstream, run) = (name.clone(), run.id.clone());
+                let upstream = name.clone();
+                let run = run.id.clone();
                 if pipeline.settings.partition.is_some() && context.partition.is_none() {
                     *last_ticket += 1;
                     let id = *last_ticket;

@@ -106,7 +106,8 @@ impl State {
         // A due run takes over the watch on its scheduled time, unless that has ended already.
         let has_watch_ended = match (deployment.filter(|it| it.ticket.is_some()), scheduled) {
             (Some(deployment), Some(time)) => {
-                let (namespace, pipeline) = (run.namespace.clone(), deployment.pipeline.clone());
+                let namespace = run.namespace.clone();
+                let pipeline = deployment.pipeline.clone();
                 !self.alerts.unwatch(&Watched::Scheduled {
                     namespace,
                     pipeline,
@@ -165,7 +166,8 @@ impl State {
             .partition
             .as_ref()
             .map_or("", |partition| &partition.key);
-        let (is_backfill, capacity) = (deployment.backfill.is_some(), self.ruleset.pending_alerts);
+        let is_backfill = deployment.backfill.is_some();
+        let capacity = self.ruleset.pending_alerts;
         let recovered =
             self.deployments[&run.namespace].change(&deployment.pipeline, |pipeline, _| {
                 if run.status == RunStatus::Failed {
@@ -186,7 +188,8 @@ impl State {
             return;
         };
         let recipients = run.recipients(&[AlertEvent::Approval], self.ruleset.alerts_operator);
-        let (step, question) = (truncated(&run.path(node)), truncated(&question));
+        let step = truncated(&run.path(node));
+        let question = truncated(&question);
         let subject = AlertSubject::Approval {
             run: run.id.clone(),
             step,
@@ -368,7 +371,8 @@ impl RunRow {
 
     fn final_summary(&self) -> RunSummary {
         let context = &self.context.fields;
-        let (deployment, partition) = (context.deployment.as_ref(), context.partition.as_ref());
+        let deployment = context.deployment.as_ref();
+        let partition = context.partition.as_ref();
         RunSummary {
             run_id: self.id.clone(),
             tag: truncated(&self.tag),

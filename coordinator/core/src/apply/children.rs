@@ -55,7 +55,8 @@ impl State {
         let Some(parent_slot) = self.runs.slot(RunNo(parent.run_number)) else {
             return;
         };
-        let (row, status) = (parent.row, child.status);
+        let row = parent.row;
+        let status = child.status;
         let awaited = self
             .runs
             .get(parent_slot)
@@ -89,7 +90,8 @@ impl State {
     /// Brings waits up to date for a new leader. After a restore, one end of a link can be gone:
     /// the old cluster had archived that run.
     pub(super) fn resume_waits(&mut self, entry: EntryContext, out: &mut ApplyOutput) {
-        let (mut waiting, mut ended) = (Vec::new(), Vec::new());
+        let mut waiting = Vec::new();
+        let mut ended = Vec::new();
         for (slot, run) in self.runs.live() {
             let parent = link(&run.context.fields, run.generation);
             if parent.is_some_and(|parent| self.runs.slot(RunNo(parent.run_number)).is_none()) {

@@ -54,13 +54,11 @@ impl State {
             now: self.time,
             wall: batch.wall,
         };
-        let (ttl, kept) = (
-            self.ruleset.request_dedup_ttl,
-            self.ruleset.request_dedup_count,
-        );
-        self.requests
-            .values_mut()
-            .for_each(|requests| requests.expire(entry.now, ttl, kept));
+        let ttl = self.ruleset.request_dedup_ttl;
+        let kept = self.ruleset.request_dedup_count;
+        for requests in self.requests.values_mut() {
+            requests.expire(entry.now, ttl, kept);
+        }
         for staging in self.staging.values_mut() {
             staging.expire(entry.now, self.ruleset.staged_ttl);
         }
@@ -201,9 +199,9 @@ impl State {
             }
             Command::AuditChange(record) => self.audit.push_change(*record, out.replies.last()),
             Command::Audit(records) => {
-                records
-                    .into_iter()
-                    .for_each(|it| self.audit.push(it, self.ruleset.audit_backlog));
+                for it in records {
+                    self.audit.push(it, self.ruleset.audit_backlog);
+                }
                 Reply::Done
             }
             Command::AuditStored { position } => {

@@ -40,7 +40,8 @@ impl State {
         mut outcome: Outcome,
         out: &mut ApplyOutput,
     ) {
-        let (fence, digest) = (outcome.fence, outcome.digest());
+        let fence = outcome.fence;
+        let digest = outcome.digest();
         let Some(lease) = self.own_lease(worker, fence).cloned() else {
             out.effects.push(if self.leases.is_recorded(fence, digest) {
                 Effect::Recorded { worker, fence }

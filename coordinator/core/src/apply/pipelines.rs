@@ -93,10 +93,9 @@ impl State {
                 });
             }
             PipelineChange::Remove => self.deployments[namespace].remove(name).map(|pipeline| {
-                pipeline
-                    .queued
-                    .keys()
-                    .for_each(|run| self.cancel_number(*run, "pipeline removed"));
+                for run in pipeline.queued.keys() {
+                    self.cancel_number(*run, "pipeline removed");
+                }
             }),
             PipelineChange::Pause { by } => {
                 self.deployments[namespace].change(name, |pipeline, _| {
@@ -167,7 +166,8 @@ impl State {
                         .keys()
                         .next_back()
                         .map_or(1, |last| last + 1);
-                    let (created, period) = (entry.wall, settings.period());
+                    let created = entry.wall;
+                    let period = settings.period();
                     let version = PipelineVersion {
                         number,
                         created,
@@ -182,7 +182,8 @@ impl State {
                 }
             };
             if !has_same_times(&pipeline.settings, &settings) {
-                (pipeline.next_time, pipeline.handled_until) = (next_time, entry.wall);
+                pipeline.next_time = next_time;
+                pipeline.handled_until = entry.wall;
             }
             if settings
                 .period()
@@ -197,7 +198,8 @@ impl State {
                 .unassigned
                 .retain(|it| is_upstream(&it.upstream) && settings.partition.is_some());
             pipeline.watch_objects(&settings, activation.objects, entry.wall);
-            (pipeline.description, pipeline.children) = (description, children);
+            pipeline.description = description;
+            pipeline.children = children;
             pipeline.settings = settings;
             pipeline.skip_removed_partitions();
             pipeline.current
@@ -233,7 +235,8 @@ impl State {
             for (time, partition) in tick.times {
                 pipeline.on_event(TriggerEvent::Time(time), partition, last_ticket);
             }
-            (pipeline.next_time, pipeline.handled_until) = (tick.next_time, tick.until);
+            pipeline.next_time = tick.next_time;
+            pipeline.handled_until = tick.until;
         });
         Reply::Done
     }
@@ -316,7 +319,8 @@ impl State {
 impl Deployments {
     /// Checks whether a version can become current.
     pub fn check_activation(&self, name: &str, new: &Activation) -> Result<(), PipelineRefusal> {
-        let (old, settings) = (self.get(name), &new.settings);
+        let old = self.get(name);
+        let settings = &new.settings;
         if old.map(|pipeline| pipeline.current) != new.replaces {
             return Err(PipelineRefusal::ConcurrentChange);
         }
@@ -346,7 +350,8 @@ impl Deployments {
                 .map(|it| (name, &**it)),
         );
         edges.next().map_or(Ok(()), |(upstream, downstream)| {
-            let (upstream, downstream) = (upstream.to_owned(), downstream.to_owned());
+            let upstream = upstream.to_owned();
+            let downstream = downstream.to_owned();
             Err(PipelineRefusal::PeriodMismatch {
                 upstream,
                 downstream,

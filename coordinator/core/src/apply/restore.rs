@@ -90,7 +90,8 @@ impl State {
             .live()
             .filter(|(_, run)| run.is_live() && run.stop.is_none());
         let steps = active_runs.map(|(_, run)| {
-            let (root, section) = (run.frames.get(0), run.section(0));
+            let root = run.frames.get(0);
+            let section = run.section(0);
             let open = section
                 .nodes()
                 .filter(|no| !run.nodes.get(root.row(*no)).status.has_ended());

@@ -77,7 +77,9 @@ impl State {
         let selection = RetrySelection::Named(BTreeSet::from([path.to_owned()]));
         let mut planner = RetryPlanner::new(&run.graph.graph, selection);
         let entries = run.records_of(self, target);
-        entries.iter().for_each(|entry| planner.push(entry));
+        for entry in entries.iter() {
+            planner.push(entry);
+        }
         let mut plan = planner.finish().map_err(|reason| match reason {
             RetryError::CannotMark(error) => error.to_string(),
             RetryError::NoSuchStep { .. } => "step not found in this run".to_owned(),

@@ -96,7 +96,8 @@ impl State {
     pub(super) fn stop(&mut self, slot: u32, stop: StopReason) {
         let run = self.runs.get_mut(slot);
         // A queued run needs its agenda to end.
-        (run.stop, run.awaits_admission) = (Some(stop), false);
+        run.stop = Some(stop);
+        run.awaits_admission = false;
         if run.quota_status == RunQuotaStatus::Queued {
             self.runs.set_quota_status(slot, RunQuotaStatus::Uncounted);
         }

@@ -37,7 +37,8 @@ impl State {
         let has_elapsed = |lost_after: Span| since + lost_after <= entry.now;
         let mut expired = self.leases_with_charge(worker);
         expired.retain(|(fence, _)| has_elapsed(self.lost_after(worker, *fence)));
-        let (count, loses_all) = (expired.len() as u32, expired.len() as u32 == row.leases);
+        let count = expired.len() as u32;
+        let loses_all = expired.len() as u32 == row.leases;
         let has_capacity = *units <= 1 || *units + count <= self.ruleset.entry_units;
         let is_early = expired.is_empty() && !has_elapsed(row.lost_after);
         if is_early || !has_capacity {
@@ -48,11 +49,12 @@ impl State {
         if loses_all {
             self.workers.get_mut(worker).readiness = Readiness::Lost;
         }
-        let (started, unsent): (BTreeSet<_>, BTreeSet<_>) =
-            (started.iter().collect(), unsent.iter().collect());
+        let started: BTreeSet<_> = started.iter().collect();
+        let unsent: BTreeSet<_> = unsent.iter().collect();
         for (fence, is_charged) in expired {
             // A trial not known to have started is not blamed for the loss of its worker.
-            let (started, unsent) = (started.contains(&fence), unsent.contains(&fence));
+            let started = started.contains(&fence);
+            let unsent = unsent.contains(&fence);
             let is_crash = started && !unsent;
             let unknown = is_charged && !unsent;
             let started = is_crash || unknown;
@@ -240,8 +242,11 @@ impl State {
         let Some(lease) = self.leases.get_mut(fence) else {
             return false;
         };
-        (lease.is_live, lease.is_recalled) = (true, false);
-        let (slot, node, class) = (lease.slot, lease.node, lease.class);
+        lease.is_live = true;
+        lease.is_recalled = false;
+        let slot = lease.slot;
+        let node = lease.node;
+        let class = lease.class;
         self.scheduler.add_lease(class, fence);
         let class = &self.scheduler.classes[class as usize];
         self.workers

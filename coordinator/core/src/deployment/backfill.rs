@@ -78,7 +78,8 @@ impl BackfillState {
 
 impl Backfill {
     pub(crate) fn new(id: u64, plan: BackfillPlan, created: WallTime) -> Self {
-        let (state, next) = (BackfillState::Running, plan.first);
+        let state = BackfillState::Running;
+        let next = plan.first;
         Backfill {
             id,
             plan,

@@ -506,7 +506,8 @@ impl DeployedPipeline {
         let is_complete = run.status == RunStatus::Succeeded && admitted.sees_whole_partition;
         let row = self.partitions.entry(number).or_default();
         if is_complete {
-            (row.is_triggered, row.met) = (true, MetConditions::default());
+            row.is_triggered = true;
+            row.met = MetConditions::default();
         }
         // A queued run that was cancelled must not hide the result of the one before it.
         let is_cancelled = row

@@ -151,9 +151,9 @@ impl TriggerWork {
             } else {
                 self.tick(&schedule, first, now)
             };
-            tick.times
-                .iter_mut()
-                .for_each(|(time, number)| *number = partition(*time));
+            for (time, number) in tick.times.iter_mut() {
+                *number = partition(*time);
+            }
             changes.push(PipelineChange::Tick(tick));
         }
         Ok(changes

@@ -262,9 +262,9 @@ impl Deployments {
 
     pub(crate) fn from_rows(rows: DeploymentRows) -> Self {
         let mut index = DeploymentIndex::default();
-        rows.pipelines
-            .iter()
-            .for_each(|(name, pipeline)| index.add(name, pipeline));
+        for (name, pipeline) in rows.pipelines.iter() {
+            index.add(name, pipeline);
+        }
         Deployments { rows, index }
     }
 

@@ -190,9 +190,9 @@ impl Leader {
             .filter(|(_, session)| is_silent(session))
             .map(|(stream, _)| *stream)
             .collect();
-        silent
-            .into_iter()
-            .for_each(|stream| self.close(stream, CloseReason::Silent, out));
+        for stream in silent {
+            self.close(stream, CloseReason::Silent, out);
+        }
     }
 
     pub(super) fn close_streams_of(&mut self, worker: WorkerId, out: &mut Vec<LeaderOutput>) {

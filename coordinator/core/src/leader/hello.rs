@@ -119,7 +119,9 @@ impl Leader {
         };
         let PendingHello { hello, backlog, .. } = *pending;
         let held_as = |state: LeaseState| hello.held.iter().filter(move |held| held.state == state);
-        held_as(LeaseState::Running).for_each(|held| session.mark_started(held.fence, None));
+        for held in held_as(LeaseState::Running) {
+            session.mark_started(held.fence, None);
+        }
         let reacquirable: BTreeSet<Fence> = held_as(LeaseState::Queued)
             .chain(held_as(LeaseState::Running))
             .map(|held| held.fence)
@@ -193,7 +195,8 @@ impl Leader {
             };
             if established.expected.is_empty() {
                 established.is_ready_proposed = true;
-                let (worker, session) = (established.worker, established.number);
+                let worker = established.worker;
+                let session = established.number;
                 let incarnation = established.incarnation;
                 self.not_ready.remove(&stream);
                 let reacquire = std::mem::take(&mut established.reacquire)

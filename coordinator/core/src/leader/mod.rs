@@ -216,10 +216,9 @@ impl Leader {
     /// Clears the pending commands that an entry contains. Called before the entry is applied.
     pub fn on_committed(&mut self, position: LogPosition, batch: &CommandBatch) {
         if position.term == self.term && batch.term == self.term {
-            batch
-                .commands
-                .iter()
-                .for_each(|command| self.command_applied(command));
+            for command in batch.commands.iter() {
+                self.command_applied(command);
+            }
         }
     }
 
@@ -387,9 +386,9 @@ impl Leader {
             self.close(stream, CloseReason::LimitExceeded, out);
             return;
         }
-        outcomes
-            .iter()
-            .for_each(|outcome| session.mark_reported(outcome.fence));
+        for outcome in outcomes.iter() {
+            session.mark_reported(outcome.fence);
+        }
         self.workers_with_reports.insert(worker);
         let known_worker = self.workers.entry(worker).or_default();
         if known_worker.outcomes.is_empty() {
@@ -407,18 +406,16 @@ impl Leader {
         let Some(established) = session.established() else {
             return;
         };
-        let (worker, incarnation, is_stale) = (
-            established.worker,
-            established.incarnation,
-            established.is_stale,
-        );
-        returned
-            .iter()
-            .for_each(|lease| session.mark_reported(lease.fence));
+        let worker = established.worker;
+        let incarnation = established.incarnation;
+        let is_stale = established.is_stale;
+        for lease in returned.iter() {
+            session.mark_reported(lease.fence);
+        }
         if is_stale {
-            returned
-                .iter()
-                .for_each(|lease| session.send_fence(ToWorker::Rejected, lease.fence));
+            for lease in returned.iter() {
+                session.send_fence(ToWorker::Rejected, lease.fence);
+            }
             self.to_flush.insert(stream);
         } else {
             self.workers_with_reports.insert(worker);
@@ -570,9 +567,9 @@ impl Leader {
             .get_mut(stream)
             .and_then(WorkerSession::established_mut);
         if let Some(established) = session {
-            fences.for_each(|fence| {
+            for fence in fences {
                 established.expected.remove(&fence);
-            });
+            }
         }
     }
 }
@@ -580,13 +577,15 @@ impl Leader {
 /// Splits reports into commands of at most `COMMAND_BYTES_MAX`; nearly always one.
 fn split_reports<T>(mut reports: Vec<T>, bytes_of: fn(&T) -> usize) -> Vec<Vec<T>> {
     let mut chunks = Vec::new();
-    let (mut bytes, mut from) = (0, 0);
+    let mut bytes = 0;
+    let mut from = 0;
     let mut cuts = Vec::new();
     for (index, report) in reports.iter().enumerate() {
         let size = bytes_of(report);
         if bytes + size > COMMAND_BYTES_MAX && index > from {
             cuts.push(index);
-            (bytes, from) = (0, index);
+            bytes = 0;
+            from = index;
         }
         bytes += size;
     }

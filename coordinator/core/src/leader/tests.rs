@@ -67,7 +67,8 @@ impl Harness {
     }
 
     fn turn(&mut self, inputs: Vec<LeaderInput>) {
-        let (mut inputs, mut out) = (inputs, Vec::new());
+        let mut inputs = inputs;
+        let mut out = Vec::new();
         self.leader
             .turn(self.now(), &mut inputs, &self.state, &mut out);
         self.leader.check();
@@ -112,7 +113,8 @@ impl Harness {
             wall: WallTime(0),
             commands,
         };
-        let (mut applied, mut out) = (ApplyOutput::default(), Vec::new());
+        let mut applied = ApplyOutput::default();
+        let mut out = Vec::new();
         self.leader.on_committed(position, &batch);
         self.state.apply(position, batch, &mut applied);
         self.leader
@@ -382,7 +384,8 @@ fn a_cancelled_trial_is_never_started_again() {
     harness.turn(vec![LeaderInput::StreamClosed {
         stream: StreamNo(1),
     }]);
-    let (request, run) = (RequestId(2), RunId::new("r"));
+    let request = RequestId(2);
+    let run = RunId::new("r");
     harness.apply_all(vec![Command::Cancel {
         namespace: Namespace::DEFAULT,
         request,
@@ -566,13 +569,11 @@ fn effects_of_an_earlier_leader_are_not_performed() {
 #[test]
 fn an_in_process_worker_gets_work_from_the_first_entry() {
     let mut harness = Harness::new();
-    let (stream, incarnation) = (
-        StreamNo(1),
-        Incarnation {
-            number: 1,
-            nonce: 1,
-        },
-    );
+    let stream = StreamNo(1);
+    let incarnation = Incarnation {
+        number: 1,
+        nonce: 1,
+    };
     let session = harness
         .leader
         .open_local_session(harness.now(), stream, WORKER, incarnation);

@@ -177,7 +177,8 @@ impl MemberRow {
 impl NewToken {
     fn row(self, member: MemberId, kind: TokenKind, creator: String, at: ChangeTime) -> TokenRow {
         let NewToken { id, expires_at } = self;
-        let (keys, needed_until) = (BTreeSet::new(), at.now + expires_at.since(at.wall));
+        let keys = BTreeSet::new();
+        let needed_until = at.now + expires_at.since(at.wall);
         TokenRow {
             id,
             member,
@@ -270,7 +271,9 @@ impl MemberTable {
                     .tokens
                     .values_mut()
                     .filter(|it| it.keys.contains(&KeyId(worker.0)));
-                used.for_each(|token| Arc::make_mut(token).is_revoked = true);
+                for token in used {
+                    Arc::make_mut(token).is_revoked = true;
+                }
             }
             MemberChange::Remove { by, member } => self.remove(&by, &member)?,
         }
@@ -418,7 +421,8 @@ impl MemberTable {
         if !(by.administers_cluster() || (is_own && by.manages(existing))) {
             return Err(MemberRefusal::NotClusterAdmin);
         }
-        let (has, wanted) = (&existing.grants, &invited.grants);
+        let has = &existing.grants;
+        let wanted = &invited.grants;
         let is_match = existing.kind == invited.kind
             && has.highest_role() == wanted.highest_role()
             && has.cluster >= wanted.cluster
@@ -442,7 +446,8 @@ impl MemberTable {
         token: NewToken,
         at: ChangeTime,
     ) -> Result<(), MemberRefusal> {
-        let (grants, issuer) = (account.grants.clone(), account.creator.clone());
+        let grants = account.grants.clone();
+        let issuer = account.creator.clone();
         let known = self
             .members()
             .find(|member| member.kind == account.kind)

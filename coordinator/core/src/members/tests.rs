@@ -44,11 +44,10 @@ impl Fixture {
 
     /// Creates a token for two uses from `ROLE NAME [NAMESPACE…]`. `+NAME` reuses the member.
     fn invite(&mut self, by: &str, line: &str) -> Result<TokenId, MemberRefusal> {
-        let (mut words, (new_id, token)) = (line.splitn(3, ' '), self.ids());
-        let (role, name) = (
-            words.next().and_then(Role::parse).unwrap(),
-            words.next().unwrap(),
-        );
+        let mut words = line.splitn(3, ' ');
+        let (new_id, token) = self.ids();
+        let role = words.next().and_then(Role::parse).unwrap();
+        let name = words.next().unwrap();
         let invitation = MemberChange::Invite(Invitation {
             by: admin(by),
             new_id,
@@ -87,7 +86,8 @@ impl Fixture {
     }
 
     fn promote(&mut self, by: &str, member: &str, names: &str) -> Result<(), MemberRefusal> {
-        let (member, role) = (member.into(), Some(Role::Operator));
+        let member = member.into();
+        let role = Some(Role::Operator);
         self.apply(MemberChange::SetRole {
             by: admin(by),
             member,
@@ -97,7 +97,8 @@ impl Fixture {
     }
 
     fn sign_in(&mut self, subject: &str, name: &str) -> Result<TokenId, MemberRefusal> {
-        let ((new_id, token), grants) = (self.ids(), Grants::new(Role::Viewer, &scope("ml")));
+        let (new_id, token) = self.ids();
+        let grants = Grants::new(Role::Viewer, &scope("ml"));
         let subject = SsoSubject {
             issuer: "https://idp".into(),
             subject: subject.into(),

@@ -70,7 +70,8 @@ impl State {
             .workers
             .iter()
             .position(|failed| *failed == worker)?;
-        let (required, now) = (&self.scheduler.classes[class as usize], self.log_time());
+        let required = &self.scheduler.classes[class as usize];
+        let now = self.log_time();
         let mut workers = (0..).map(WorkerNo).zip(&self.workers.rows);
         let has_better = workers.any(|(number, other)| {
             !avoidance.workers[index..].contains(&number)

@@ -46,10 +46,8 @@ impl Window {
             };
         };
         let period = FIRST_WINDOW.0 << doublings;
-        let (opens, closes) = (
-            since + Span(2 * period - period / 4),
-            since + Span(2 * period),
-        );
+        let opens = since + Span(2 * period - period / 4);
+        let closes = since + Span(2 * period);
         let is_open = now >= opens;
         Window {
             is_open,
@@ -161,10 +159,8 @@ impl State {
 
     /// Whether a trial of the class starts on the worker once the claimed resources are free.
     pub(super) fn is_claimable(&self, claim: Claim) -> bool {
-        let (class, worker) = (
-            &self.scheduler.classes[claim.class as usize],
-            self.workers.get(claim.worker),
-        );
+        let class = &self.scheduler.classes[claim.class as usize];
+        let worker = self.workers.get(claim.worker);
         self.is_usable(worker, class)
             && !worker.is_reserved_against(claim.class, class)
             && self.next_trial(claim.class, claim.worker).is_ok()

@@ -132,7 +132,9 @@ impl Scheduler {
             .map(|it| self.account(it).lead)
             .min()
             .unwrap_or(0);
-        contenders.for_each(|namespace| self.account_mut(namespace).lead -= smallest);
+        for namespace in contenders {
+            self.account_mut(namespace).lead -= smallest;
+        }
     }
 }
 

@@ -286,7 +286,8 @@ impl State {
     pub(crate) fn requeue_run(&mut self, slot: u32, entry: EntryContext) {
         let run = self.runs.get_mut(slot);
         run.is_touched = false;
-        let (number, leases) = (run.number, run.serving_key());
+        let number = run.number;
+        let leases = run.serving_key();
         let may_run = run.is_live() && run.may_start();
         for queue in &mut run.queues {
             let key = (may_run && queue.len > 0).then_some(leases);
@@ -318,7 +319,8 @@ impl State {
 
     /// None if the class has examined all workers since they last gained capacity.
     fn open_search(&self, number: u32) -> Option<ClassSearch> {
-        let (workers, candidates) = (self.workers.rows.len() as u32, &self.scheduler.candidates);
+        let workers = self.workers.rows.len() as u32;
+        let candidates = &self.scheduler.candidates;
         let class = &self.scheduler.classes[number as usize];
         let (worker, remaining) = if class.needs_full_scan {
             (WorkerNo(class.cursor.0.checked_rem(workers)?), workers)
@@ -486,7 +488,8 @@ impl State {
         self.unreserve(number);
         let count = if is_uncontended { capacity } else { 1 };
         self.grant(first, number, worker, is_charged, entry, out);
-        let (mut granted, mut weight) = (1, weight_of(self, first));
+        let mut granted = 1;
+        let mut weight = weight_of(self, first);
         while granted < count
             && round.grants + weight < self.ruleset.grants
             && let Ok(trial) = self.next_trial(number, worker)

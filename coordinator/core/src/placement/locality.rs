@@ -190,7 +190,8 @@ mod tests {
 
     #[test]
     fn forged_sizes_do_not_overflow() {
-        let (mut state, inputs) = (State::default(), [(1, u64::MAX), (2, u64::MAX)]);
+        let mut state = State::default();
+        let inputs = [(1, u64::MAX), (2, u64::MAX)];
         state.record_holder(WorkerNo(1), &inputs, LogIndex(1));
         assert_eq!(
             state.held_bytes(&inputs, LogIndex(1))[&WorkerNo(1)],

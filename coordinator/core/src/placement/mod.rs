@@ -55,7 +55,8 @@ impl Scheduler {
             placement,
             ..
         } = &self.classes[class as usize];
-        let (pool, placement) = (pool.clone(), placement.clone());
+        let pool = pool.clone();
+        let placement = placement.clone();
         let base = SchedulingClass::new(namespace.clone(), *resources, *guarantees, now);
         self.intern_class(SchedulingClass {
             is_isolated: true,
@@ -75,7 +76,8 @@ impl Scheduler {
             placement,
             ..
         } = &self.classes[class as usize];
-        let (pool, placement) = (pool.clone(), placement.with_memory(memory));
+        let pool = pool.clone();
+        let placement = placement.with_memory(memory);
         let base = SchedulingClass::new(namespace.clone(), *resources, *guarantees, now);
         self.intern_class(SchedulingClass {
             pool,
@@ -110,12 +112,11 @@ impl Scheduler {
                 class.guarantees,
                 class.blocked_since,
             );
-            (base.is_isolated, base.mean_duration, base.needs_full_scan) = (
-                class.is_isolated,
-                class.mean_duration,
-                class.needs_full_scan,
-            );
-            (base.cursor, base.reserved) = (class.cursor, class.reserved);
+            base.is_isolated = class.is_isolated;
+            base.mean_duration = class.mean_duration;
+            base.needs_full_scan = class.needs_full_scan;
+            base.cursor = class.cursor;
+            base.reserved = class.reserved;
             base.pool = class.pool.clone();
             base.placement = class.placement.clone();
             base

@@ -117,9 +117,9 @@ impl Scheduler {
                 usage.used() > 0
             });
         }
-        freed
-            .iter()
-            .for_each(|(namespace, pool)| self.rescan(namespace, pool));
+        for (namespace, pool) in freed.iter() {
+            self.rescan(namespace, pool);
+        }
     }
 
     /// Defines or resizes a pool, or removes it (None). Trials keep the slots that they hold.
@@ -151,6 +151,8 @@ impl Scheduler {
             .classes
             .iter_mut()
             .filter(|class| class.pool.as_ref() == Some(pool) && class.namespace == *namespace);
-        classes.for_each(|class| class.needs_full_scan = true);
+        for class in classes {
+            class.needs_full_scan = true;
+        }
     }
 }

@@ -117,7 +117,8 @@ impl State {
         let class = &classes[number as usize];
         let quota = self.namespaces.quota(&class.namespace);
         QuotaResource::ALL.into_iter().filter_map(move |resource| {
-            let (limit, needed) = (resource.limit(&quota)?, class.allocation().of(resource));
+            let limit = resource.limit(&quota)?;
+            let needed = class.allocation().of(resource);
             let account = self.scheduler.account(&class.namespace);
             let reserved = account.quota_reserved_for.filter(|other| *other != number);
             (needed > 0).then(|| QuotaUsage {

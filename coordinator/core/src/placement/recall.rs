@@ -29,10 +29,8 @@ impl State {
         worker: WorkerNo,
         waiting: &WaitingClasses,
     ) -> bool {
-        let (namespace, worker) = (
-            &self.scheduler.classes[class as usize].namespace,
-            self.workers.get(worker),
-        );
+        let namespace = &self.scheduler.classes[class as usize].namespace;
+        let worker = self.workers.get(worker);
         self.namespaces.quota(namespace).cpu_millis.is_none()
             && self
                 .prefetching_namespace(worker)
@@ -109,14 +107,13 @@ impl State {
         else {
             return;
         };
-        let (mut capacity, now) = (row.free_cpu_millis(), self.log_time());
+        let mut capacity = row.free_cpu_millis();
+        let now = self.log_time();
         let mut fence = Fence(self.workers.get(from).last_lease);
         while let Some(lease) = self.leases.get(fence).filter(|lease| !lease.is_charged) {
             let cpu_millis = self.scheduler.cpu_millis(lease.class);
-            let (class, idle) = (
-                &self.scheduler.classes[lease.class as usize],
-                self.workers.get(to),
-            );
+            let class = &self.scheduler.classes[lease.class as usize];
+            let idle = self.workers.get(to);
             let fits = class.fits(idle) && class.fits_lifetime(idle, now);
             if u64::from(cpu_millis) > capacity || !fits {
                 break;

@@ -47,7 +47,8 @@ impl RunRow {
 
     /// An upper bound for substituting these templates, in edges.
     fn template_work<'t>(&self, row: u32, templates: impl Iterator<Item = Template<'t>>) -> usize {
-        let (mut text, mut read) = (0, 0);
+        let mut text = 0;
+        let mut read = 0;
         for template in templates {
             text += template.0.len();
             for placeholder in template.placeholders() {

@@ -152,11 +152,9 @@ fn has_upstream_failure(run: &RunRow, node: u32, section: &Section) -> bool {
     let frame = run.frames.get(run.nodes.get(node).frame);
     let mut predecessors: Vec<Vec<NodeNo>> = vec![Vec::new(); section.len() as usize];
     for from in section.nodes() {
-        section
-            .edges(from)
-            .targets
-            .iter()
-            .for_each(|to| predecessors[to.0 as usize].push(from));
+        for to in section.edges(from).targets.iter() {
+            predecessors[to.0 as usize].push(from);
+        }
     }
     let status = |no: NodeNo| run.nodes.get(frame.row(no)).status;
     let led_to_fail = failure_causes(section, status);
@@ -171,7 +169,8 @@ fn has_upstream_failure(run: &RunRow, node: u32, section: &Section) -> bool {
             || (status(no) == NodeStatus::Failed && is_unhandled)
             || (ends_section() && section_has_failed(run, frame.row(no)))
     };
-    let (mut visited, mut stack) = (BTreeSet::new(), vec![frame.node(node)]);
+    let mut visited = BTreeSet::new();
+    let mut stack = vec![frame.node(node)];
     while let Some(no) = stack.pop() {
         for from in &predecessors[no.0 as usize] {
             if is_cause(*from) {

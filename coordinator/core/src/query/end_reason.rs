@@ -80,7 +80,8 @@ impl RunRow {
             EndReason::BindError | EndReason::WaitEnded => error().to_owned(),
             EndReason::ItemsError => format!("cannot list the items: {}", error()),
             EndReason::FailuresAllowed => group().map_or_else(String::new, |group| {
-                let (failed, count) = (group.failed_frame_count(), group.frame_count());
+                let failed = group.failed_frame_count();
+                let count = group.frame_count();
                 format!("{failed} of {count} items failed (allowed)")
             }),
             EndReason::FinalizerTimeout => "timed out after the run was stopped".into(),

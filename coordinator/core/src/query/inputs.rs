@@ -70,7 +70,8 @@ impl InputTracker {
         enclosing: &[ValueView],
         view: &ValueView,
     ) -> BTreeMap<Arc<str>, Value> {
-        let (mut parameters, mut budget) = (BTreeMap::new(), ATTEMPT_PARAMETERS_BYTES_MAX);
+        let mut parameters = BTreeMap::new();
+        let mut budget = ATTEMPT_PARAMETERS_BYTES_MAX;
         let mut views = enclosing.iter().chain([view]);
         let is_within_budget =
             views.all(|view| collect_within_budget(view, &mut parameters, &mut budget));
@@ -111,7 +112,8 @@ fn input_artifacts<'v>(
     views: impl Iterator<Item = &'v ValueView>,
     patterns: &[PathPattern],
 ) -> impl Iterator<Item = (Arc<str>, Value)> {
-    let (mut found, mut has_tree) = (BTreeMap::new(), false);
+    let mut found = BTreeMap::new();
+    let mut has_tree = false;
     for (view, depth) in views.zip(0..) {
         view.for_each(&mut |name: &Arc<str>, rank, value: &Value| {
             if let Some(artifact) = Artifact::from_output(name, value)

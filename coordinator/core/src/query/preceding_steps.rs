@@ -41,12 +41,10 @@ impl RunRow {
             return None;
         }
         let frame = self.frames.get(self.nodes.get(row).frame);
-        let (section, location) = (
-            frame.section,
-            FrameLocation::Open {
-                first: frame.first_row,
-            },
-        );
+        let section = frame.section;
+        let location = FrameLocation::Open {
+            first: frame.first_row,
+        };
         let rows = self.graph.graph.section(section);
         let is_handled = |no: NodeNo| {
             rows.edges(no)
@@ -98,7 +96,8 @@ impl FailureCollector<'_> {
         no: NodeNo,
         indices: &[u32],
     ) {
-        let (run, summary) = (self.run, self.run.node_summary(location, no));
+        let run = self.run;
+        let summary = self.run.node_summary(location, no);
         if summary.status != NodeStatus::Failed || self.entries.len() == FAILURES_REPORTED_MAX {
             return;
         }
@@ -176,10 +175,8 @@ impl FailureCollector<'_> {
             Some(reason) if text.is_empty() => display::exit_reason(reason),
             _ => text,
         };
-        let (item, lines) = (
-            self.item.as_ref().map(Value::raw_json),
-            lines.unwrap_or_default(),
-        );
+        let item = self.item.as_ref().map(Value::raw_json);
+        let lines = lines.unwrap_or_default();
         self.entries.push(PrecedingResults::failure_json(
             &path, item, number, &reason, &lines,
         ));

@@ -94,7 +94,8 @@ impl QueueClock {
             let span = later.latest.since(earlier.earliest);
             let is_close = span.0 <= now.since(later.latest).0 / PRECISION;
             if is_close {
-                (earlier.sequence, earlier.latest) = (later.sequence, later.latest);
+                earlier.sequence = later.sequence;
+                earlier.latest = later.latest;
             }
             is_close
         });
@@ -115,7 +116,9 @@ mod tests {
 
     #[test]
     fn a_step_waits_from_being_ready_until_it_is_leased() {
-        let (mut harness, mut clock, mut waits) = (Harness::new(1), QueueClock::default(), vec![]);
+        let mut harness = Harness::new(1);
+        let mut clock = QueueClock::default();
+        let mut waits = vec![];
         let mut apply = |harness: &mut Harness, seconds, command| {
             harness.time = Span::from_secs(seconds).0;
             harness.apply(vec![command]);
@@ -150,9 +153,12 @@ mod tests {
 
     #[test]
     fn a_long_wait_in_a_busy_cluster_keeps_its_precision_in_bounded_memory() {
-        let (mut clock, entries) = (QueueClock::default(), 200_000);
+        let mut clock = QueueClock::default();
+        let entries = 200_000;
         let time = |sequence: u64| WallTime(sequence as i64 * 10_000);
-        (1..=entries).for_each(|sequence| clock.mark(sequence, time(sequence)));
+        for sequence in (1..=entries) {
+            clock.mark(sequence, time(sequence));
+        }
         assert!(clock.marks.len() < MARKS_MAX);
         for sequence in (1..entries).step_by(997) {
             let error = clock

@@ -167,7 +167,8 @@ impl Iterator for NodeRecords<'_> {
 
 impl FrameCursor {
     fn new(location: FrameLocation, section: SectionNo, indices: Arc<[u32]>) -> Self {
-        let (enclosing, input_tracker) = (Arc::default(), InputTracker::default());
+        let enclosing = Arc::default();
+        let input_tracker = InputTracker::default();
         FrameCursor {
             location,
             section,
@@ -240,7 +241,8 @@ impl CompositeCursor {
         location: FrameLocation,
         status: NodeStatus,
     ) -> CompositeEntry {
-        let (group, item) = (run.groups.get(self.group), self.next);
+        let group = run.groups.get(self.group);
+        let item = self.next;
         let composite = run.composite(group);
         let indices: Arc<[u32]> = group.indices.iter().copied().chain([item]).collect();
         let body = run.body(group, item);

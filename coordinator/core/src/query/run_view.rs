@@ -266,7 +266,8 @@ impl RunRow {
         let section = self.graph.graph.root();
         let first = self.frames.get(0).first_row;
         let node = self.nodes.get(first + no.0);
-        let (fence, summary) = (Fence(node.fence), NodeSummary::from_row(node));
+        let fence = Fence(node.fence);
+        let summary = NodeSummary::from_row(node);
         let is_group = matches!(section.kind(no), NodeKind::Composite(_)) && summary.group != NONE;
         let group = is_group.then(|| self.groups.get(summary.group));
         let trial = (summary.last_trial != NONE).then(|| self.trials.get(summary.last_trial));

@@ -101,7 +101,8 @@ impl RunningTrials {
         let running = leases.filter(|lease| state.runs.get(lease.slot).number == run.number);
         let queued: u64 = run.queues.iter().map(|queue| u64::from(queue.len)).sum();
         let idle = queued + u64::from(run.leases).saturating_sub(running.count() as u64);
-        let (counts, idle) = (run.counts, idle.min(run.counts.active));
+        let counts = run.counts;
+        let idle = idle.min(run.counts.active);
         NodeCounts {
             waiting: counts.waiting + idle,
             active: counts.active - idle,

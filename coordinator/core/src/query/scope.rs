@@ -169,7 +169,8 @@ pub(crate) fn map_names(run: &RunRow, mut frame: u32) -> Arc<[MapNames]> {
 pub(crate) fn item_numbers(run: &RunRow, frame: u32) -> Arc<[u32]> {
     let frame = run.frames.get(frame);
     let graph = &run.graph.graph;
-    let (mut numbers, mut section) = (Vec::new(), frame.section);
+    let mut numbers = Vec::new();
+    let mut section = frame.section;
     for index in frame.indices.iter().rev() {
         let Some((parent, node)) = graph.section(section).parent() else {
             break;

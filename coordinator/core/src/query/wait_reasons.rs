@@ -325,7 +325,9 @@ fn queue_reason(state: &State, run: &RunRow) -> Option<WaitReason> {
 
 /// Reasons of the steps that wait for something other than another step.
 fn add_run_reasons(view: LeaderView<'_>, run: &RunRow, reasons: &mut Vec<WaitReason>) {
-    let (mut approvals, mut others, mut omitted) = (0, 0, 0);
+    let mut approvals = 0;
+    let mut others = 0;
+    let mut omitted = 0;
     for frame in run
         .frames
         .iter()
@@ -444,8 +446,10 @@ fn add_node_reasons(
         }
         NodeStatus::Leased => {
             let group = run.groups.get(node.link);
-            let (open, ended, failed, count) =
-                (group.open, group.ended, group.failed, group.frame_count());
+            let open = group.open;
+            let ended = group.ended;
+            let failed = group.failed;
+            let count = group.frame_count();
             let noun = run.frame_noun(group);
             reasons.push(WaitReason::Items {
                 noun,
@@ -478,7 +482,8 @@ fn add_upstream_reasons(
     reasons: &mut Vec<WaitReason>,
 ) {
     let frame = run.frames.get(run.nodes.get(row).frame);
-    let (section, no) = (run.graph.graph.section(frame.section), frame.node(row));
+    let section = run.graph.graph.section(frame.section);
+    let no = frame.node(row);
     let count_before = reasons.len();
     // A finalizer waits for its whole section, without an edge from each step.
     let waits_for_all = run
@@ -596,7 +601,8 @@ pub(super) fn unschedulable_reason(
     worker: &WorkerRow,
     number: u32,
 ) -> UnschedulableReason {
-    let (class, now) = (&state.scheduler.classes[number as usize], state.log_time());
+    let class = &state.scheduler.classes[number as usize];
+    let now = state.log_time();
     if let Some(since) = worker.suspended_since(state.leader_epoch) {
         UnschedulableReason::Suspended { since }
     } else if !worker.is_ready(state.leader_epoch) {
@@ -703,7 +709,8 @@ pub fn unschedulable_steps(state: &State, run: RunNo) -> Vec<(Arc<str>, WaitReas
         let Some(workers) = worker_reasons.collect::<Option<Vec<_>>>() else {
             continue;
         };
-        let (cpu_millis, placement) = (class.cpu_millis(), class.placement.clone());
+        let cpu_millis = class.cpu_millis();
+        let placement = class.placement.clone();
         let step = first_step(run, index as u32).into();
         steps.push((
             step,

@@ -262,14 +262,16 @@ impl Comparison<'_> {
             .unwrap_or_default();
         let current = steps_by_name(changed, number);
         let reordered = self.reordered_writers(prefix, [&earlier_steps, &current]);
-        let (mut reasons, mut reevaluated) = (BTreeMap::new(), BTreeSet::new());
+        let mut reasons = BTreeMap::new();
+        let mut reevaluated = BTreeSet::new();
         for node in section
             .nodes()
             .filter(|node| !section.kind(*node).is_terminal())
         {
             let name = section.name(node);
             let path = format!("{prefix}{name}");
-            let (enclosing, deciding) = (self.deciding.len(), self.deciding_at(number, node));
+            let enclosing = self.deciding.len();
+            let deciding = self.deciding_at(number, node);
             reevaluated.extend((!deciding.is_empty()).then_some(node));
             self.deciding.extend(deciding);
             let mut step_reasons = match earlier_steps.get(name) {
@@ -533,7 +535,8 @@ impl Comparison<'_> {
         let name = items
             .source_names()
             .find_map(|name| self.external.parameters.get(name))?;
-        let (graph, section) = (self.graphs[1], self.graphs[1].section(*body));
+        let graph = self.graphs[1];
+        let section = self.graphs[1].section(*body);
         let is_plain = |node| {
             !matches!(section.kind(node), NodeKind::Composite(_))
                 && graph.condition(*body, node).is_none()
@@ -554,7 +557,8 @@ impl Comparison<'_> {
         let earlier = earlier.map(|earlier| graph.composite(earlier));
         let composite = changed.composite(composite);
         let list = self.edited_list(path, &composite.mode);
-        let (mut differs, mut earlier_sections) = (list.is_some(), BTreeMap::new());
+        let mut differs = list.is_some();
+        let mut earlier_sections = BTreeMap::new();
         self.changes
             .lists
             .extend(list.map(|list| (path.to_owned(), list)));
@@ -658,7 +662,9 @@ fn normalized_mode(mode: &CompositeMode) -> CompositeMode {
             ..
         } => {
             *allowance = None;
-            (*body, *max_parallel, *reducer) = (none, None, reducer.map(|_| none));
+            *body = none;
+            *max_parallel = None;
+            *reducer = reducer.map(|_| none);
         }
         CompositeMode::Parallel {
             branches,

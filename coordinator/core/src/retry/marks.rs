@@ -67,7 +67,8 @@ impl MarkedSteps {
         if mark.reason.trim().is_empty() || mark.reason.len() > REASON_BYTES_MAX {
             return Err(MarkError::InvalidReason);
         }
-        let (kinds, mut steps) = (ParameterKinds::of(graph), BTreeMap::new());
+        let kinds = ParameterKinds::of(graph);
+        let mut steps = BTreeMap::new();
         let mut unused: BTreeSet<&String> = request.outputs.keys().collect();
         for path in &request.steps {
             let task = task_to_mark(graph, path, request)?;
@@ -109,7 +110,8 @@ impl MarkedSteps {
     /// Replaces the result of a marked step. Its attempts stay, but not the files that they left.
     pub(super) fn apply(&self, node: NodeRecord) -> NodeRecord {
         let outputs = self.steps.get(&*node.path).cloned().unwrap_or_default();
-        let (status, reason) = (NodeStatus::Succeeded, self.reason.clone());
+        let status = NodeStatus::Succeeded;
+        let reason = self.reason.clone();
         NodeRecord {
             status,
             reason,

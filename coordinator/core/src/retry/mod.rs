@@ -172,10 +172,9 @@ impl<'a> RetryPlanner<'a> {
         planner
             .outcomes
             .add_non_idempotent(&changes.regenerated_non_idempotent);
-        changes
-            .instances
-            .keys()
-            .for_each(|path| planner.outcomes.mark_frames(path));
+        for path in changes.instances.keys() {
+            planner.outcomes.mark_frames(path);
+        }
         RetryPlanner {
             changes: Some(changes),
             ..planner
@@ -194,7 +193,9 @@ impl<'a> RetryPlanner<'a> {
 
     /// Imports these steps as succeeded, and runs their dependents.
     pub fn marking(mut self, marks: MarkedSteps) -> Self {
-        marks.paths().for_each(|path| self.outcomes.look_for(path));
+        for path in marks.paths() {
+            self.outcomes.look_for(path);
+        }
         RetryPlanner { marks, ..self }
     }
 
@@ -258,7 +259,9 @@ impl<'a> RetryPlanner<'a> {
             rerun.protect(path)?;
         }
         let outdated = rerun.first_outdated(self.graph, &self.outcomes);
-        let (source, selection, marks) = (self.source, self.selection, self.marks);
+        let source = self.source;
+        let selection = self.selection;
+        let marks = self.marks;
         Ok(RetryPlan {
             rerun,
             source,
@@ -460,10 +463,8 @@ impl RetryPlan {
         }
         // The labels can be derived from the map's list.
         repeated.labels.clear();
-        let (key, mut record) = (
-            range_key(&repeated.composite, repeated.first_index),
-            Vec::new(),
-        );
+        let key = range_key(&repeated.composite, repeated.first_index);
+        let mut record = Vec::new();
         encode_entry(&RunLogEntry::Repeated(repeated), &mut record);
         self.steps.insert(key.into(), record);
         Ok(())

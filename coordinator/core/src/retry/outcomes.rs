@@ -96,7 +96,9 @@ impl StepOutcomes {
             non_idempotent: NonIdempotentSteps(non_idempotent.collect()),
             ..StepOutcomes::default()
         };
-        paths.iter().for_each(|path| outcomes.mark_frames(path));
+        for path in paths.iter() {
+            outcomes.mark_frames(path);
+        }
         outcomes
     }
 
@@ -135,7 +137,9 @@ impl StepOutcomes {
                 }
                 for (frame, nodes) in repeated.unfold() {
                     self.push(&RunLogEntry::Frame(frame));
-                    nodes.iter().for_each(|node| self.push_node(node));
+                    for node in nodes.iter() {
+                        self.push_node(node);
+                    }
                 }
             }
         }

@@ -61,11 +61,13 @@ pub(super) fn rerun_set(
 impl RerunSearch<'_> {
     /// Looks at one frame; true if something in it runs again.
     fn search_frame(&mut self, number: SectionNo, indices: &[u32], causes: Causes) -> bool {
-        let (graph, outcomes) = (self.graph, self.outcomes);
+        let graph = self.graph;
+        let outcomes = self.outcomes;
         let section = graph.section(number);
         let path = |node: NodeNo| graph.path(number, node, indices);
         let led_to_fail = self.led_to_fail(number, indices);
-        let (mut sources, mut rerun_nodes) = (Vec::new(), BTreeSet::new());
+        let mut sources = Vec::new();
+        let mut rerun_nodes = BTreeSet::new();
         for node in section
             .nodes()
             .filter(|node| !section.kind(*node).is_terminal())

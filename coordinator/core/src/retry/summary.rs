@@ -94,10 +94,8 @@ impl PlanSummary {
         let growth = changes
             .enclosing_list(path)
             .map_or(0, |(_, edit)| edit.growth);
-        let (reused, rerun) = (
-            instances.reused,
-            instances.rerun.saturating_add_signed(growth),
-        );
+        let reused = instances.reused;
+        let rerun = instances.rerun.saturating_add_signed(growth);
         let changed = [changes.reasons_for(path), instances.changed_inputs].concat();
         let because = |reason| vec![reason];
         let (action, mut reasons) = match (rerun > 0, reused + instances.failed > 0) {

@@ -40,7 +40,9 @@ impl RunTurn<'_> {
 
         let node = self.run.nodes.get(row);
         let frame = self.run.frames.get(node.frame);
-        let (parent, indices, old_status) = (frame.group, frame.indices.clone(), node.status);
+        let parent = frame.group;
+        let indices = frame.indices.clone();
+        let old_status = node.status;
         let is_halted = frame.flags.has(FrameFlags::STOPPED) && !self.is_exempt_from_stop(row);
         let view = node.view.clone();
         let mut group = GroupRow {
@@ -99,7 +101,8 @@ impl RunTurn<'_> {
         }
         let max_open_frames = self.max_open_frames(group);
         let row = self.run.groups.get(group);
-        let (is_map, list) = (self.run.composite(row).is_map(), row.items.raw_json());
+        let is_map = self.run.composite(row).is_map();
+        let list = row.items.raw_json();
         let next_item = match row.retried.first() {
             _ if row.open >= max_open_frames => None,
             Some(item) if is_map => row
@@ -131,7 +134,8 @@ impl RunTurn<'_> {
         }
         row.open += 1;
         row.cursor = next_cursor;
-        let (is_halted, node) = (row.is_halted, row.node);
+        let is_halted = row.is_halted;
+        let node = row.node;
         let indices: Arc<[u32]> = row
             .indices
             .iter()
@@ -189,12 +193,15 @@ impl RunTurn<'_> {
         let has_next_iteration = self.has_next_iteration(frame);
         self.record_frame(frame);
         let row = self.run.frames.get_mut(frame);
-        let (group, flags, section) = (row.group, row.flags, row.section);
+        let group = row.group;
+        let flags = row.flags;
+        let section = row.section;
         row.flags.set(FrameFlags::FREE);
         row.result = ValueView::default();
         row.indices = Arc::default();
         row.item_values = Vec::new();
-        let (first, length) = (row.first_row, self.run.graph.graph.section(section).len());
+        let first = row.first_row;
+        let length = self.run.graph.graph.section(section).len();
         if flags.has(FrameFlags::DISTINCT) {
             for node in first..first + length {
                 self.run.nodes.get_mut(node).view = ValueView::default();
@@ -242,7 +249,8 @@ impl RunTurn<'_> {
         let result = self.frame_result(frame);
         let result_bytes = self.footprint_of_result(frame, &result);
         let row = self.run.frames.get(frame);
-        let (first, item) = (row.first_row, row.item);
+        let first = row.first_row;
+        let item = row.item;
         let length = self.run.graph.graph.section(row.section).len();
         let group_row = self.run.groups.get(row.group);
         let is_item = self.run.composite(group_row).is_map() && !group_row.is_reducer(item);
@@ -435,7 +443,8 @@ impl InitialFrames {
     }
 
     fn range(first: u32, end: u32) -> Self {
-        let (items, inputs) = (Value::from_raw_json(""), ValueView::default());
+        let items = Value::from_raw_json("");
+        let inputs = ValueView::default();
         InitialFrames {
             first,
             end,
@@ -528,7 +537,8 @@ fn resolve_arguments(
 /// The branch whose name is the value in JSON or Python notation; otherwise the default.
 fn choose_branch(value: &Value, branches: &[Branch], has_default: bool) -> Option<u32> {
     let last = branches.len() - usize::from(has_default);
-    let (json, bare) = (value.raw_json(), value.unquoted());
+    let json = value.raw_json();
+    let bare = value.unquoted();
     let python = match json {
         "true" => "True",
         "false" => "False",
@@ -675,7 +685,8 @@ impl RunRow {
 
     /// The steps in frames that are not open yet, or never will be.
     pub fn unopened_steps(&self, group: &GroupRow) -> u64 {
-        let (composite, steps) = (self.composite(group), &self.graph.step_counts);
+        let composite = self.composite(group);
+        let steps = &self.graph.step_counts;
         let steps_of = |frame: u32| steps[composite.body(frame).0 as usize];
         if composite.branches().is_empty() {
             let body = self.body(group, group.next);

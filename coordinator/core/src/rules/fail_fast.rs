@@ -20,7 +20,9 @@ impl RunTurn<'_> {
         if !self.run.graph.has_fail_fast || row.flags.has(FrameFlags::STOPPED) {
             return;
         }
-        let (section, group, remaining) = (row.section, row.group, row.remaining_nodes);
+        let section = row.section;
+        let group = row.group;
+        let remaining = row.remaining_nodes;
         let fails_fast = group != NONE && self.run.composite(self.run.groups.get(group)).fail_fast;
         if fails_fast && !is_tolerated {
             self.halt_group(group);
@@ -39,8 +41,10 @@ impl RunTurn<'_> {
 
     /// Counts a failing item against `allow_failures`; true if its map can still succeed.
     fn charge_allowance(&mut self, frame: u32) -> bool {
-        let (graph, row) = (self.run.graph.clone(), self.run.frames.get(frame));
-        let (group, item) = (row.group, row.item);
+        let graph = self.run.graph.clone();
+        let row = self.run.frames.get(frame);
+        let group = row.group;
+        let item = row.item;
         if group == NONE || self.run.groups.get(group).is_reducer(item) {
             return false;
         }
@@ -132,7 +136,9 @@ impl RunTurn<'_> {
 
     pub(super) fn halt_nodes(&mut self, frame: u32, from: u32, unit_limit: u32) {
         let row = self.run.frames.get(frame);
-        let (first, length, flags) = (row.first_row, self.run.section(frame).len(), row.flags);
+        let first = row.first_row;
+        let length = self.run.section(frame).len();
+        let flags = row.flags;
         // The rows may have been reused by a later frame.
         if flags.has(FrameFlags::FREE) || !flags.has(FrameFlags::STOPPED) {
             return;

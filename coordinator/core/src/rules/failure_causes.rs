@@ -49,8 +49,9 @@ fn search(
             }
         }
     }
-    let (mut causes, mut visited, mut stack) =
-        (BTreeSet::new(), BTreeSet::new(), fail_nodes.to_vec());
+    let mut causes = BTreeSet::new();
+    let mut visited = BTreeSet::new();
+    let mut stack = fail_nodes.to_vec();
     while let Some(node) = stack.pop() {
         for source in &taken_from[node.0 as usize] {
             if status[source.0 as usize] == NodeStatus::Failed {

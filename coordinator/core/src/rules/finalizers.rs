@@ -72,7 +72,8 @@ impl RunTurn<'_> {
             if has_failed {
                 row.flags.set(FrameFlags::FAILED_BEFORE_FINALIZERS);
             }
-            let (first, mut result) = (row.first_row, row.result.clone());
+            let first = row.first_row;
+            let mut result = row.result.clone();
             // Like failure handlers, finalizers see the files of failed steps.
             for no in graph.graph.section(section).nodes() {
                 let node = self.run.nodes.get(first + no.0);
@@ -184,7 +185,8 @@ impl RunTurn<'_> {
         let row = self.run.frames.get(frame);
         let section = self.run.graph.graph.section(row.section);
         let started = |node: NodeNo| {
-            let (kind, node) = (section.kind(node), self.run.nodes.get(row.row(node)));
+            let kind = section.kind(node);
+            let node = self.run.nodes.get(row.row(node));
             let has_run = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
             let has_frames = matches!(kind, NodeKind::Composite(_)) && node.link != NONE;
             !kind.is_terminal() && (has_run || has_frames || node.fence != 0)

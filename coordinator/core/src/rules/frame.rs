@@ -154,7 +154,8 @@ impl RunTurn<'_> {
         // An unfinished sweep would find nothing more to stop.
         self.run.agenda.clear();
         self.touch();
-        let (run, index) = (self.run.number, self.entry.index);
+        let run = self.run.number;
+        let index = self.entry.index;
         self.out
             .effects
             .push(Effect::Event(RunEvent::RunEnded { run, status, index }));

@@ -35,7 +35,8 @@ impl RunTurn<'_> {
     pub(super) fn end_edges(&mut self, row: u32, from: u32, unit_limit: u32) {
         let source = self.ended_node(row);
         let frame = self.run.frames.get(self.run.nodes.get(row).frame);
-        let (first, section) = (frame.first_row, frame.section);
+        let first = frame.first_row;
+        let section = frame.section;
         let mut edge = from;
         loop {
             let section = self.run.graph.graph.section(section);

@@ -171,7 +171,9 @@ impl RunTurn<'_> {
             })),
             usage: None,
         };
-        let (last, mut previous, mut count) = (node.last_trial, 0, 0);
+        let last = node.last_trial;
+        let mut previous = 0;
+        let mut count = 0;
         let mut index = last;
         while index != NONE && count < self.ruleset.lost_attempts {
             let trial = self.run.trials.get(index);

@@ -49,7 +49,8 @@ impl RunTurn<'_> {
         }
 
         let row = self.run.groups.get_mut(group);
-        let (node, composite) = (row.node, row.composite);
+        let node = row.node;
+        let composite = row.composite;
         let mut names = std::mem::take(&mut row.merge.names);
         self.charge(footprint::ENTRY * declared.len() as u64);
         for name in declared {
@@ -173,7 +174,8 @@ impl GroupRow {
         let Some(range) = self.range_starting_at(item) else {
             unreachable!("item {item} has ended without a record")
         };
-        let (count, is_empty) = (range.count, range.result.is_empty());
+        let count = range.count;
+        let is_empty = range.result.is_empty();
         self.merge.next = item + count;
         if is_empty {
             return 0;

@@ -142,7 +142,8 @@ impl RunTurn<'_> {
     pub fn report_status(&mut self, row: u32, from: NodeStatus, to: NodeStatus) {
         let node = self.run.nodes.get(row);
         let frame = self.run.frames.get(node.frame);
-        let (section, no) = (frame.section, frame.node(row));
+        let section = frame.section;
+        let no = frame.node(row);
         if self.run.graph.graph.section(section).kind(no).is_terminal() {
             return;
         }

@@ -100,8 +100,10 @@ impl RunTurn<'_> {
             TrialStatus::Succeeded | TrialStatus::Cancelled => None,
         };
         let memory_increase = memory_increase.filter(|_| self.may_retry(row));
-        let (ending, outputs) = (outcome.status, &outcome.outputs);
-        let (started_at, duration) = (outcome.started_at, outcome.duration);
+        let ending = outcome.status;
+        let outputs = &outcome.outputs;
+        let started_at = outcome.started_at;
+        let duration = outcome.duration;
         let is_unanswered = self.is_unanswered_poll(row, ending);
         if ending == TrialStatus::Succeeded && !outputs.is_empty() {
             let output_view = self.output_view(row, outputs);

@@ -30,7 +30,8 @@ impl RunRow {
     /// The part to restart in order to retry the step or item at `path`, or why there is none.
     pub fn restart_target(&self, path: &str) -> Result<RestartTarget, &'static str> {
         const NOT_FOUND: &str = "the step does not exist or has not been reached";
-        let (mut section, mut first) = (SectionNo(0), self.frames.get(0).first_row);
+        let mut section = SectionNo(0);
+        let mut first = self.frames.get(0).first_row;
         let mut segments = path.split('.');
         loop {
             let name = segments.next().ok_or("the step has not ended")?;
@@ -178,7 +179,8 @@ impl RunRow {
     fn downstream(&self, row: u32) -> BTreeSet<u32> {
         let frame = self.frames.get(self.nodes.get(row).frame);
         let section = self.graph.graph.section(frame.section);
-        let (mut downstream, mut stack) = (BTreeSet::from([row]), vec![frame.node(row)]);
+        let mut downstream = BTreeSet::from([row]);
+        let mut stack = vec![frame.node(row)];
         while let Some(no) = stack.pop() {
             let targets = section.edges(no).targets.iter().copied();
             stack.extend(targets.filter(|target| downstream.insert(frame.row(*target))));
@@ -188,7 +190,8 @@ impl RunRow {
 
     /// Counts the steps of an ended frame, including nested ones.
     fn counts_in(&self, group: u32, item: u32) -> NodeCounts {
-        let (group, mut counts) = (self.groups.get(group), NodeCounts::default());
+        let group = self.groups.get(group);
+        let mut counts = NodeCounts::default();
         let Some(range) = group.range_starting_at(item) else {
             return counts;
         };
@@ -216,8 +219,11 @@ impl RunTurn<'_> {
     }
 
     fn restart_step(&mut self, row: u32) {
-        let (frame, downstream) = (self.run.nodes.get(row).frame, self.run.downstream(row));
-        downstream.iter().for_each(|row| self.reset_node(*row));
+        let frame = self.run.nodes.get(row).frame;
+        let downstream = self.run.downstream(row);
+        for row in downstream.iter() {
+            self.reset_node(*row);
+        }
         let section = self.run.section(frame);
         let first = self.run.frames.get(frame).first_row;
         let has_failed = section
@@ -230,7 +236,8 @@ impl RunTurn<'_> {
         if !has_failed {
             let frame = self.run.frames.get_mut(frame);
             frame.flags.clear(FrameFlags::FAILED);
-            let (group, item) = (frame.group, frame.item);
+            let group = frame.group;
+            let item = frame.item;
             if group != NONE {
                 self.run.groups.get_mut(group).failing_items.remove(&item);
             }
@@ -242,7 +249,9 @@ impl RunTurn<'_> {
     /// Resets a node as if none of its predecessors had ended.
     fn reset_node(&mut self, row: u32) {
         let node = self.run.nodes.get(row);
-        let (old_status, link, frame) = (node.status, node.link, node.frame);
+        let old_status = node.status;
+        let link = node.link;
+        let frame = node.frame;
         let is_composite = matches!(self.run.kind(row), NodeKind::Composite(_));
         *self.run.nodes.get_mut(row) = NodeRow::new(frame);
         if !old_status.has_ended() {
@@ -269,7 +278,8 @@ impl RunTurn<'_> {
         let row = self.run.groups.get_mut(group);
         let index = std::mem::replace(row.range_by_item.get_mut(item), NONE);
         let range = row.ranges.get_mut(index);
-        (range.count, range.result) = (0, ValueView::default());
+        range.count = 0;
+        range.result = ValueView::default();
         row.ended -= 1;
         row.failed -= u32::from(has_failed);
         row.failing_items.remove(&item);

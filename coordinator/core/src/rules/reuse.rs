@@ -34,7 +34,8 @@ impl RunTurn<'_> {
         let Some(imported) = &self.run.imported else {
             return false;
         };
-        let (next, remaining) = (row.next, row.count.saturating_sub(row.next));
+        let next = row.next;
+        let remaining = row.count.saturating_sub(row.next);
         if remaining == 0
             || row.is_truncated()
             || row.is_reducing
@@ -51,15 +52,18 @@ impl RunTurn<'_> {
             return false;
         }
         let count = (repeated.first_index + repeated.count - next).min(remaining);
-        let (section, steps) = (row.body, self.run.graph.step_counts[row.body.0 as usize]);
-        let (mut cursor, list) = (row.cursor, row.items.clone());
+        let section = row.body;
+        let steps = self.run.graph.step_counts[row.body.0 as usize];
+        let mut cursor = row.cursor;
+        let list = row.items.clone();
         for _ in 0..count {
             let Some((.., next_cursor)) = json_list::next(list.raw_json(), cursor) else {
                 return false;
             };
             cursor = next_cursor;
         }
-        let (block, ended) = (self.run.ended_nodes.len() as u32, self.entry.index.0);
+        let block = self.run.ended_nodes.len() as u32;
+        let ended = self.entry.index.0;
         let graph = self.run.graph.clone();
         let section = graph.graph.section(section);
         for no in section.nodes() {
@@ -68,7 +72,9 @@ impl RunTurn<'_> {
             } else {
                 (NodeStatus::Succeeded, EndReason::Reused)
             };
-            let (cause, trials, group) = (NONE, NONE, NONE);
+            let cause = NONE;
+            let trials = NONE;
+            let group = NONE;
             self.run.ended_nodes.push(NodeSummary {
                 status,
                 end_reason: reason,
@@ -78,7 +84,8 @@ impl RunTurn<'_> {
                 ended_at: ended,
             });
         }
-        let (is_distinct, result) = (false, ValueView::default());
+        let is_distinct = false;
+        let result = ValueView::default();
         let range = ItemRange {
             first: next,
             count,

@@ -57,7 +57,8 @@ impl RunRow {
 impl RunTurn<'_> {
     pub(super) fn start_wait(&mut self, row: u32, number: WaitNo) {
         let graph = self.run.graph.clone();
-        let (wait, context) = (graph.graph.wait(number), &self.run.context.fields);
+        let wait = graph.graph.wait(number);
+        let context = &self.run.context.fields;
         // These runs neither follow the clock nor have effects on other pipelines.
         if !wait.is_approval() && (context.is_mocked() || context.reproduction.is_some()) {
             let kind = if context.is_mocked() {
@@ -242,7 +243,9 @@ impl RunTurn<'_> {
 
     /// Corrects the times that are shown to users, after log time has stood still.
     pub fn refresh_wait_times(&mut self) {
-        let (now, wall, timers) = (self.entry.now, self.entry.wall, &*self.timers);
+        let now = self.entry.now;
+        let wall = self.entry.wall;
+        let timers = &*self.timers;
         let due = |timer| {
             wall.plus(Span(
                 timers.rows.get(timer).deadline.0.saturating_sub(now.0),
@@ -253,7 +256,8 @@ impl RunTurn<'_> {
             let backoff = node.flags.has(NodeFlags::BACKOFF).then_some(node.link);
             let is_wall_time = matches!(self.run.wait_at(row), Some(Wait::Time(_)));
             if let Some(wait) = self.run.waits.get_mut(&row).filter(|_| !is_wall_time) {
-                (wait.ends_at, wait.next_poll) = (wait.timer.map(due), backoff.map(due));
+                wait.ends_at = wait.timer.map(due);
+                wait.next_poll = backoff.map(due);
             }
         }
     }

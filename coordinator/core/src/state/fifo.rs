@@ -88,13 +88,15 @@ mod tests {
     fn rows_are_fifo_and_a_frozen_copy_is_unaffected() {
         let mut fifo: Fifo<u64, 4> = Fifo::default();
         let rows = |fifo: &Fifo<u64, 4>| fifo.iter().map(|(_, row)| *row).collect::<Vec<_>>();
-        let (mut first, mut next) = (0, 0);
+        let mut first = 0;
+        let mut next = 0;
         for round in 0..40 {
             for _ in 0..round % 7 {
                 assert_eq!(fifo.push(next), next);
                 next += 1;
             }
-            let (frozen, before) = (fifo.freeze(), rows(&fifo));
+            let frozen = fifo.freeze();
+            let before = rows(&fifo);
             for _ in 0..round % 6 {
                 fifo.pop();
                 first = next.min(first + 1);

@@ -157,7 +157,8 @@ impl SharedGraph {
                 ruleset.generated_kib >> 10
             ));
         }
-        let (kinds, fails_fast) = (ParameterKinds::of(&section), has_fail_fast(&section));
+        let kinds = ParameterKinds::of(&section);
+        let fails_fast = has_fail_fast(&section);
 
         let graph = Arc::make_mut(&mut self.graph);
         graph.add_dynamic_section(node, source, section)?;
@@ -169,7 +170,8 @@ impl SharedGraph {
             Arc::make_mut(&mut self.parameter_kinds).append(kinds);
         }
         self.has_fail_fast |= fails_fast;
-        (self.secrets, self.generated_bytes) = (secrets, generated_bytes);
+        self.secrets = secrets;
+        self.generated_bytes = generated_bytes;
         self.calls = OnceLock::new();
         self.derive_new_sections();
 
@@ -183,7 +185,8 @@ impl SharedGraph {
     /// Fills the tables for the sections that they do not cover yet.
     fn derive_new_sections(&mut self) {
         footprint::add_frame_costs(&self.graph, &mut self.frame_costs);
-        let (graph, first) = (&*self.graph, self.step_counts.len());
+        let graph = &*self.graph;
+        let first = self.step_counts.len();
         for (number, section) in (first as u32..)
             .map(SectionNo)
             .zip(&graph.sections[first..])

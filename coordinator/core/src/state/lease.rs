@@ -67,7 +67,8 @@ struct LeaseBlock {
 
 /// Page, block in the page, and row in the block of a fence.
 fn address_of(fence: Fence) -> (u64, usize, usize) {
-    let (block, row) = (fence.0 / BLOCK_FENCES, fence.0 % BLOCK_FENCES);
+    let block = fence.0 / BLOCK_FENCES;
+    let row = fence.0 % BLOCK_FENCES;
     (
         block / PAGE_BLOCKS,
         (block % PAGE_BLOCKS) as usize,
@@ -176,7 +177,9 @@ impl Leases {
 
     /// Returns a copy that later writes do not change.
     pub fn freeze(&mut self) -> Self {
-        self.pages.values_mut().for_each(|page| page.blocks.share());
+        for page in self.pages.values_mut() {
+            page.blocks.share();
+        }
         self.recorded.share_if_long();
         self.clone()
     }

@@ -267,7 +267,9 @@ impl RunTable {
     }
 
     pub fn add(&mut self, run: RunRow) -> u32 {
-        let (number, namespace, id) = (run.number, run.namespace.clone(), run.id.clone());
+        let number = run.number;
+        let namespace = run.namespace.clone();
+        let id = run.id.clone();
         let graph = (run.graph.digest, Arc::downgrade(&run.graph));
         self.usage[&namespace].add(&run);
         let slot = match self.free.pop() {

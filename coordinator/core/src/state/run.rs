@@ -380,7 +380,8 @@ impl RunRow {
     /// Removes a ready node from its queue, at any position.
     pub fn dequeue(&mut self, queue: usize, row: u32) {
         let node = self.nodes.get_mut(row);
-        let (previous, next) = (node.back_link, node.link);
+        let previous = node.back_link;
+        let next = node.link;
         node.back_link = NONE;
         node.link = NONE;
         match previous {

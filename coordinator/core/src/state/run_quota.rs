@@ -29,7 +29,8 @@ impl RunTable {
     pub fn set_quota_status(&mut self, slot: u32, status: RunQuotaStatus) {
         let run = self.get_mut(slot);
         run.quota_status = status;
-        let (namespace, number) = (run.namespace.clone(), run.number);
+        let namespace = run.namespace.clone();
+        let number = run.number;
         index(&mut self.quotas, &namespace, number, status);
     }
 

@@ -188,7 +188,10 @@ fn encoded_footprint(total: u64) -> u64 {
 
 impl StagedPayload {
     pub fn new(part: StagedPart, total: u64, touched: LogTime) -> Self {
-        let (have, chunks, phase, assembler) = (0, Vec::new(), StagingPhase::Receiving, None);
+        let have = 0;
+        let chunks = Vec::new();
+        let phase = StagingPhase::Receiving;
+        let assembler = None;
         StagedPayload {
             part,
             total,
@@ -201,7 +204,8 @@ impl StagedPayload {
     }
 
     fn freeze(&self) -> Self {
-        let (chunks, phase) = (self.chunks.clone(), self.phase.clone());
+        let chunks = self.chunks.clone();
+        let phase = self.phase.clone();
         StagedPayload {
             received: self.received,
             chunks,
@@ -276,7 +280,8 @@ impl StagedPayload {
         self.phase = StagingPhase::Invalid {
             reason: error.to_string(),
         };
-        (self.assembler, self.chunks) = (None, Vec::new());
+        self.assembler = None;
+        self.chunks = Vec::new();
     }
 
     fn with_assembler<T>(

@@ -105,7 +105,8 @@ impl Timers {
     }
 
     pub fn freeze(&mut self) -> Self {
-        let (free, sequence) = (self.first_free, self.sequence);
+        let free = self.first_free;
+        let sequence = self.sequence;
         Timers {
             rows: self.rows.freeze(),
             first_free: free,

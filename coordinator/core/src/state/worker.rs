@@ -196,8 +196,11 @@ impl WorkerRow {
     /// must still be in `leases`.
     pub fn unlink(&mut self, leases: &mut Leases, fence: Fence, classes: &[SchedulingClass]) {
         let Some(row) = leases.get(fence) else { return };
-        let (previous, next, class) = (row.previous, row.next, row.class);
-        let (is_charged, is_recalled) = (row.is_charged, row.is_recalled);
+        let previous = row.previous;
+        let next = row.next;
+        let class = row.class;
+        let is_charged = row.is_charged;
+        let is_recalled = row.is_recalled;
         match leases.get_mut(Fence(previous)) {
             Some(row) if previous != 0 => row.next = next,
             _ => self.first_lease = next,
@@ -243,7 +246,8 @@ impl WorkerRow {
     /// Recomputes the resources that the charged leases occupy.
     pub fn recount(&mut self, leases: &Leases, classes: &[SchedulingClass]) {
         self.used_resources.clear();
-        let (mut fence, mut previous) = (Fence(self.first_lease), 0);
+        let mut fence = Fence(self.first_lease);
+        let mut previous = 0;
         // In a corrupt snapshot, the list may contain a cycle.
         while fence.0 != 0
             && let Some(lease) = leases.get(fence)
@@ -253,7 +257,8 @@ impl WorkerRow {
             for (name, amount) in &classes[lease.class as usize].placement.amounts {
                 *self.used_resources.entry(name.clone()).or_default() += amount;
             }
-            (previous, fence) = (fence.0, Fence(lease.next));
+            previous = fence.0;
+            fence = Fence(lease.next);
         }
     }
 }

@@ -245,7 +245,9 @@ fn pack_sequence<'a, T: Pack + 'a>(
     writer: &mut Writer<'_>,
 ) {
     writer.varint(length as u64);
-    items.for_each(|item| item.pack(writer));
+    for item in items {
+        item.pack(writer);
+    }
 }
 
 impl<T: Pack> Pack for Vec<T> {

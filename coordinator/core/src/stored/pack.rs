@@ -320,7 +320,8 @@ fn unpack_view(reader: &mut Reader<'_>, depth: u32) -> Result<ValueView, Restore
             let depth = depth
                 .checked_sub(1)
                 .ok_or(RestoreError::Malformed("a view that is nested too deeply"))?;
-            let (name, rank) = (reader.text()?, reader.varint_as()?);
+            let name = reader.text()?;
+            let rank = reader.varint_as()?;
             let value = Value::unpack(reader)?;
             let left = unpack_view(reader, depth)?;
             let right = unpack_view(reader, depth)?;

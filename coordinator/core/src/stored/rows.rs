@@ -474,7 +474,8 @@ impl Pack for StagedPayload {
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let (part, total) = (Pack::unpack(reader)?, Pack::unpack(reader)?);
+        let part = Pack::unpack(reader)?;
+        let total = Pack::unpack(reader)?;
         let mut blob = StagedPayload::new(part, total, Pack::unpack(reader)?);
         blob.received = Pack::unpack(reader)?;
         blob.chunks = Pack::unpack(reader)?;
@@ -536,7 +537,8 @@ impl Pack for Arc<TrialDetails> {
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let (outputs, log) = (Pack::unpack(reader)?, Pack::unpack(reader)?);
+        let outputs = Pack::unpack(reader)?;
+        let log = Pack::unpack(reader)?;
         Ok(Arc::new(TrialDetails {
             outputs,
             log,
@@ -700,7 +702,8 @@ impl Pack for SchedulingClass {
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let namespace = Pack::unpack(reader)?;
-        let (resources, guarantees) = (Pack::unpack(reader)?, Pack::unpack(reader)?);
+        let resources = Pack::unpack(reader)?;
+        let guarantees = Pack::unpack(reader)?;
         let mean = Pack::unpack(reader)?;
         let mut class =
             SchedulingClass::new(namespace, resources, guarantees, Pack::unpack(reader)?);
@@ -813,9 +816,9 @@ impl Pack for RecentArchives {
     fn pack(&self, writer: &mut Writer<'_>) {
         (self.position, self.forgotten).pack(writer);
         writer.varint(self.summaries.len());
-        self.summaries
-            .iter()
-            .for_each(|(_, summary)| summary.pack(writer));
+        for (_, summary) in self.summaries.iter() {
+            summary.pack(writer);
+        }
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
@@ -842,7 +845,9 @@ fields!(CompletedRequest {
 impl Pack for Requests {
     fn pack(&self, writer: &mut Writer<'_>) {
         writer.varint(self.log.rows.len());
-        self.log.rows.iter().for_each(|(_, row)| row.pack(writer));
+        for (_, row) in self.log.rows.iter() {
+            row.pack(writer);
+        }
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {

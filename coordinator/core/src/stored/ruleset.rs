@@ -33,7 +33,8 @@ impl Pack for Ruleset {
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let (level, overrides) = (Pack::unpack(reader)?, Vec::unpack(reader)?);
+        let level = Pack::unpack(reader)?;
+        let overrides = Vec::unpack(reader)?;
         Ruleset::from_overrides(level, &overrides).ok_or(RestoreError::Malformed(UNKNOWN_RULESET))
     }
 }

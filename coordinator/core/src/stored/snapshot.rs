@@ -269,7 +269,8 @@ fn unpack_graphs(reader: &mut Reader<'_>) -> Result<(), RestoreError> {
     }
 
     for _ in 0..count {
-        let (digest, generated_bytes) = (Digest::unpack(reader)?, reader.varint()?);
+        let digest = Digest::unpack(reader)?;
+        let generated_bytes = reader.varint()?;
         let decoded = DecodedGraph::decode(&reader.bytes()?, u32::MAX)
             .map_err(|error| RestoreError::Graph(error.to_string()))?;
         let actual = decoded.digest;

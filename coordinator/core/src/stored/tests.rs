@@ -237,7 +237,8 @@ fn member_changes() -> Vec<MemberChange> {
 }
 
 fn run_commands() -> Vec<Command> {
-    let (digest, run) = (Digest([7; 32]), RunId::new("greedy-yonath-1608"));
+    let digest = Digest([7; 32]);
+    let run = RunId::new("greedy-yonath-1608");
     let submit = SubmitRun {
         request: RequestId(3),
         run: run.clone(),
@@ -252,7 +253,8 @@ fn run_commands() -> Vec<Command> {
             last_suffix: 2,
         },
     };
-    let (request, steps) = (RequestId(4), Payload::Inline(vec![4, 5]));
+    let request = RequestId(4);
+    let steps = Payload::Inline(vec![4, 5]);
     let mut commands = vec![
         Command::Submit(submit.clone()),
         Command::Import(Box::new(ImportRun {
@@ -324,7 +326,8 @@ fn run_commands() -> Vec<Command> {
 }
 
 fn all_pipeline_settings() -> PipelineSettings {
-    let (time_zone, first) = ("Europe/Oslo".to_owned(), PartitionNo(-3));
+    let time_zone = "Europe/Oslo".to_owned();
+    let first = PartitionNo(-3);
     let schedule = ScheduleTrigger {
         cron: "0 2 * * *".into(),
         time_zone: Some(time_zone.clone()),
@@ -355,7 +358,8 @@ fn all_pipeline_settings() -> PipelineSettings {
 }
 
 fn pipeline_changes() -> Vec<PipelineChange> {
-    let (request, partition) = (RequestId(5), PartitionNo(20_000));
+    let request = RequestId(5);
+    let partition = PartitionNo(20_000);
     let activate = |version| {
         PipelineChange::Activate(Activation {
             request,
@@ -481,8 +485,10 @@ fn worker_commands() -> Vec<Command> {
         enforces_pools: false,
         certificate: Some(certificate()),
     };
-    let (incarnation, session) = (hello.incarnation, Session(1 << 32));
-    let (started, unsent) = (vec![Fence(5)], vec![Fence(6), Fence(4)]);
+    let incarnation = hello.incarnation;
+    let session = Session(1 << 32);
+    let started = vec![Fence(5)];
+    let unsent = vec![Fence(6), Fence(4)];
     let reacquire = vec![Fence(5), Fence(8)];
     let returned = vec![
         ReturnedLease::new(Fence(9), true),
@@ -617,7 +623,8 @@ fn busy_harness() -> Harness {
     harness.fail("m.1.s");
     harness.succeed("z", &[]);
     let ended = harness.submit(&graph(&[stub("a")]), &[]);
-    let (part, digest) = (StagedPart::Parameters, Digest([9; 32]));
+    let part = StagedPart::Parameters;
+    let digest = Digest([9; 32]);
     let stage = Command::Stage {
         namespace: Namespace::DEFAULT,
         part,

@@ -24,7 +24,8 @@ fn alerting(mut graph: Graph) -> Graph {
         events: AlertEvent::ALL.to_vec(),
         notifier: "team".into(),
     };
-    (graph.settings.notify, graph.settings.deadline) = (vec![rule], Some(HOUR));
+    graph.settings.notify = vec![rule];
+    graph.settings.deadline = Some(HOUR);
     graph
 }
 
@@ -159,7 +160,8 @@ fn a_late_run_alerts_once_and_continues() {
 #[test]
 fn a_scheduled_time_is_late_once_whether_or_not_its_run_has_started() {
     for starts_in_time in [true, false] {
-        let (mut harness, pipeline) = (Harness::new(1), alerting(graph(&[task("a")])));
+        let mut harness = Harness::new(1);
+        let pipeline = alerting(graph(&[task("a")]));
         let missed = MissedTimes {
             first: START.minus(HOUR),
             count: 1,
@@ -187,8 +189,10 @@ fn a_scheduled_time_is_late_once_whether_or_not_its_run_has_started() {
 #[test]
 fn a_late_partition_says_what_it_waits_for_unless_the_pipeline_is_paused() {
     for is_paused in [false, true] {
-        let (mut harness, mut settings) = (Harness::new(1), alerting(graph(&[task("a")])).settings);
-        let (name, time_zone) = ("day".into(), "UTC".into());
+        let mut harness = Harness::new(1);
+        let mut settings = alerting(graph(&[task("a")])).settings;
+        let name = "day".into();
+        let time_zone = "UTC".into();
         settings.partition = Some(Partitioning {
             name,
             period: Period::Day,
@@ -220,7 +224,8 @@ fn a_late_partition_says_what_it_waits_for_unless_the_pipeline_is_paused() {
 
 #[test]
 fn a_success_after_a_failure_is_one_recovery() {
-    let (mut harness, pipeline) = (Harness::new(1), alerting(graph(&[task("a")])));
+    let mut harness = Harness::new(1);
+    let pipeline = alerting(graph(&[task("a")]));
     deploy_and_tick(&mut harness, pipeline.settings.clone(), None);
     for (id, failing) in [("x", &["a"][..]), ("y", &[]), ("z", &[])] {
         submit_deployed(&mut harness, id, &pipeline, None);

@@ -31,7 +31,8 @@ fn a_task_in_a_map_gets_its_arguments_and_the_artifact_that_its_item_names() {
     let mut harness = Harness::new(4);
     let run = harness.submit(&graph, &[("xs", r#"["a", "b"]"#)]);
     let [a, b] = ["a.csv", "b.csv"].map(|path| {
-        let (path, blob) = (path.into(), Digest::of(b"x"));
+        let path = path.into();
+        let blob = Digest::of(b"x");
         ArtifactFile {
             path,
             blob,

@@ -43,7 +43,8 @@ fn worker_of(harness: &Harness, path: &str) -> Option<WorkerId> {
 }
 
 fn finish(harness: &mut Harness, path: &str, ending: TrialStatus) {
-    let (fence, worker) = (harness.fence(path), worker_of(harness, path).unwrap());
+    let fence = harness.fence(path);
+    let worker = worker_of(harness, path).unwrap();
     harness.running.remove(&fence);
     let outcome = Outcome {
         // Too long for leases to be prefetched.
@@ -59,7 +60,8 @@ fn finish(harness: &mut Harness, path: &str, ending: TrialStatus) {
 
 /// Fails the staging of a step, and lets its backoff pass.
 fn fail_staging(harness: &mut Harness, path: &str) {
-    let (fence, worker) = (harness.fence(path), worker_of(harness, path).unwrap());
+    let fence = harness.fence(path);
+    let worker = worker_of(harness, path).unwrap();
     harness.running.remove(&fence);
     let returned = vec![ReturnedLease::not_staged(fence, "no space left")];
     harness.apply(vec![Command::Returned {
@@ -109,7 +111,9 @@ fn an_unhealthy_worker_finishes_its_steps_and_gets_none_until_it_recovers() {
 fn five_staging_failures_cost_no_attempt() {
     for step in [task("a"), task("a").non_idempotent(), task("a").exclusive()] {
         let (mut harness, run) = setup(&[WORKER], &[step]);
-        (0..STAGING_FAILURES_MAX).for_each(|_| fail_staging(&mut harness, "a"));
+        for _ in (0..STAGING_FAILURES_MAX) {
+            fail_staging(&mut harness, "a");
+        }
         finish(&mut harness, "a", TrialStatus::Succeeded);
         assert_eq!(attempts(&harness, run), [AttemptStatus::Succeeded]);
     }
@@ -121,7 +125,9 @@ fn the_sixth_staging_failure_fails_the_step_with_its_reason() {
         &[WORKER],
         &[task("a").attempts(3).on_failure("h"), task("h")],
     );
-    (0..=STAGING_FAILURES_MAX).for_each(|_| fail_staging(&mut harness, "a"));
+    for _ in (0..=STAGING_FAILURES_MAX) {
+        fail_staging(&mut harness, "a");
+    }
     assert_eq!(harness.running_paths(), ["h"]);
     let failed = harness
         .state
@@ -142,7 +148,8 @@ fn the_sixth_staging_failure_fails_the_step_with_its_reason() {
 #[test]
 fn a_step_that_waits_for_another_worker_reports_its_staging_failure() {
     let (mut harness, run) = setup(&[WORKER, OTHER_WORKER], &[task("a"), task("b")]);
-    let (first, other) = (worker_of(&harness, "a").unwrap(), worker_of(&harness, "b"));
+    let first = worker_of(&harness, "a").unwrap();
+    let other = worker_of(&harness, "b");
     let worker = harness
         .state
         .worker(harness.state.lease(harness.fence("a")).unwrap().worker);
@@ -163,7 +170,9 @@ fn a_step_that_waits_for_another_worker_reports_its_staging_failure() {
 fn each_attempt_has_its_own_staging_failures() {
     let (mut harness, run) = setup(&[WORKER], &[task("a").attempts(2)]);
     for ending in [FAILED, TrialStatus::Succeeded] {
-        (0..STAGING_FAILURES_MAX).for_each(|_| fail_staging(&mut harness, "a"));
+        for _ in (0..STAGING_FAILURES_MAX) {
+            fail_staging(&mut harness, "a");
+        }
         finish(&mut harness, "a", ending);
     }
     assert_eq!(harness.ended.get(&run), Some(&RunStatus::Succeeded));

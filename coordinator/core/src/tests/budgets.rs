@@ -476,10 +476,9 @@ fn an_entry_binds_and_grants_only_a_few_costly_steps() {
     for step in [task("t"), task("t").when("go")] {
         let mut graph = graph(&[map("m", "xs", &[step.cpus(1)])]);
         let variable = ("X".to_owned(), "${p.0}".repeat(10));
-        graph
-            .tasks
-            .iter_mut()
-            .for_each(|task| task.environment.env.push(variable.clone()));
+        for task in graph.tasks.iter_mut() {
+            task.environment.env.push(variable.clone());
+        }
         let mut harness = Harness::new(16);
         harness.submit(&graph, &[("go", "true"), ("p", &value), ("xs", &list(30))]);
 
@@ -498,10 +497,9 @@ fn an_entry_binds_and_grants_only_a_few_costly_steps() {
 fn a_costly_step_asks_again_if_its_decision_comes_in_a_full_entry() {
     let mut graph = graph(&numbered(20, |name| task(name).needs(&[]).when("go")));
     let variable = ("X".to_owned(), "${p.0}".repeat(10));
-    graph
-        .tasks
-        .iter_mut()
-        .for_each(|task| task.environment.env.push(variable.clone()));
+    for task in graph.tasks.iter_mut() {
+        task.environment.env.push(variable.clone());
+    }
     let value = format!("[0, \"{}\"]", "x".repeat(90_000));
     let mut harness = Harness::new(1);
     harness.expect_run(&graph);

@@ -77,8 +77,12 @@ pub enum Mode {
 
 pub fn task(name: &str) -> Step {
     let guarantees = ExecutionGuarantees::default();
-    let (mutex, placement, returns) = (None, Placement::default(), None);
-    let (attempts, backoff, cpu_millis) = (1, None, 1_000);
+    let mutex = None;
+    let placement = Placement::default();
+    let returns = None;
+    let attempts = 1;
+    let backoff = None;
+    let cpu_millis = 1_000;
     step(
         name,
         StepKind::Task {
@@ -117,7 +121,8 @@ pub fn stub(name: &str) -> Step {
 
 /// A map whose body sees each item as `x` and its index as `i`.
 pub fn map(name: &str, on: &str, body: &[Step]) -> Step {
-    let (parallel, body) = (None, body.to_vec());
+    let parallel = None;
+    let body = body.to_vec();
     step(
         name,
         StepKind::Map {

@@ -242,9 +242,9 @@ fn the_branch_declared_later_wins() {
     for order in [["p.x.a", "p.y.b"], ["p.y.b", "p.x.a"]] {
         let mut harness = Harness::new(4);
         harness.submit(&graph(&steps), PARAMETERS);
-        order
-            .iter()
-            .for_each(|path| harness.succeed(path, &[("k", &format!("\"{path}\""))]));
+        for path in order.iter() {
+            harness.succeed(path, &[("k", &format!("\"{path}\""))]);
+        }
         assert_eq!(harness.input("after", "k").as_deref(), Some("\"p.y.b\""));
     }
 }
@@ -298,9 +298,9 @@ fn fail_fast_does_not_change_the_result_of_random_pipelines() {
                 } => {
                     // A failed loop keeps what its iterations have written so far.
                     *fail_fast = rng.chance(50) && !matches!(mode, Mode::Loop { .. });
-                    branches
-                        .iter_mut()
-                        .for_each(|(_, body)| add_fail_fast(body, rng));
+                    for (_, body) in branches.iter_mut() {
+                        add_fail_fast(body, rng);
+                    }
                 }
                 _ => {}
             }

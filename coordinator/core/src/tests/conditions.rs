@@ -223,9 +223,9 @@ fn only_started_items_are_cleaned_up() {
     assert_eq!(harness.running.len(), 4);
     harness.cancel(run);
     let running: Vec<Fence> = harness.running.keys().copied().collect();
-    running
-        .into_iter()
-        .for_each(|fence| harness.finish(fence, TrialStatus::Cancelled, &[]));
+    for fence in running {
+        harness.finish(fence, TrialStatus::Cancelled, &[]);
+    }
     assert_eq!(
         harness.running_paths(),
         ["m.0.clean", "m.1.clean", "m.2.clean", "m.3.clean"]
@@ -370,7 +370,9 @@ fn an_approval_waits_for_a_user_and_ends_with_its_run() {
         task("c"),
     ]);
     let decision = |is_approved, comment: &str| {
-        let (by, comment, at) = ("anna".to_owned(), comment.to_owned(), Default::default());
+        let by = "anna".to_owned();
+        let comment = comment.to_owned();
+        let at = Default::default();
         ApprovalDecision {
             is_approved,
             user: by,

@@ -54,7 +54,8 @@ fn daily() -> Settings {
 
 impl Settings {
     fn partition(mut self, period: Period, zone: &str) -> Self {
-        let (name, first) = (period.as_str().to_owned(), day(1));
+        let name = period.as_str().to_owned();
+        let first = day(1);
         self.0.partition = Some(Partitioning {
             name,
             period,
@@ -103,7 +104,8 @@ impl Cluster {
     }
 
     fn starting_at(time: WallTime, pipelines: &[(&str, Settings)]) -> Self {
-        let (harness, context) = (Harness::new(64), RunContext::default());
+        let harness = Harness::new(64);
+        let context = RunContext::default();
         let mut cluster = Cluster {
             harness,
             graphs: BTreeMap::new(),
@@ -276,7 +278,8 @@ impl Cluster {
     }
 
     fn try_start(&mut self, name: &str, partition: Option<PartitionNo>) -> Reply {
-        let (trigger, met) = (TriggerKind::Manual, MetConditions::default());
+        let trigger = TriggerKind::Manual;
+        let met = MetConditions::default();
         let launch = Launch {
             name: name.into(),
             version: self.pipeline(name).current,
@@ -412,7 +415,8 @@ impl Cluster {
         self.apply(Command::Restored {
             cluster: ClusterId(5),
         });
-        let (now, state) = (self.now(), &mut self.harness.state);
+        let now = self.now();
+        let state = &mut self.harness.state;
         state.skip_history_until(now);
         for run in archived.iter().map(|run| RunId::new(run)) {
             state.mark_archived_after_backup(&Namespace::DEFAULT, &run, 0, RunStatus::Succeeded);
@@ -887,7 +891,8 @@ fn a_launch_that_has_lost_its_slot_is_refused_and_stays_due() {
 fn a_queued_run_ends_without_starting_when_it_is_cancelled_or_its_pipeline_is_removed() {
     let mut cluster = Cluster::with(&[("p", plain().max_runs(1))]);
     let [first, second, third] = [(); 3].map(|()| cluster.start("p", None));
-    let (request, run) = (cluster.request(), RunId::new(&second));
+    let request = cluster.request();
+    let run = RunId::new(&second);
     cluster.apply(Command::Cancel {
         namespace: Namespace::DEFAULT,
         request,

@@ -67,7 +67,8 @@ fn lose_worker(harness: &mut Harness, started: &[Fence], unsent: &[Fence]) {
         session: Session(1),
     }]);
     harness.time += LOST_AFTER.0;
-    let (started, unsent) = (started.to_vec(), unsent.to_vec());
+    let started = started.to_vec();
+    let unsent = unsent.to_vec();
     let lost = Command::WorkerLost {
         worker: WORKER,
         started,
@@ -81,7 +82,8 @@ fn lose_worker(harness: &mut Harness, started: &[Fence], unsent: &[Fence]) {
 #[test]
 fn an_exclusive_trial_waits_until_its_older_process_has_stopped() {
     let (mut harness, _) = setup(&[task("a").exclusive(), task("b")]);
-    let (a, b) = (harness.fence("a"), harness.fence("b"));
+    let a = harness.fence("a");
+    let b = harness.fence("b");
     next_incarnation(&mut harness, 2, &[]);
     assert_eq!(
         harness.running_paths(),
@@ -220,7 +222,9 @@ fn unstarted_leases_of_a_worker_with_intact_records_are_regranted() {
             local_session: None,
             ..hello
         };
-        let (worker, session, reacquire) = (WORKER, Session(number), Vec::new());
+        let worker = WORKER;
+        let session = Session(number);
+        let reacquire = Vec::new();
         let ready = Command::WorkerReady {
             worker,
             incarnation,
@@ -232,7 +236,8 @@ fn unstarted_leases_of_a_worker_with_intact_records_are_regranted() {
         harness.settle();
     };
     restart(&mut harness, 2);
-    let (a, once) = (harness.fence("a"), harness.fence("once"));
+    let a = harness.fence("a");
+    let once = harness.fence("once");
     restart(&mut harness, 3);
     assert!(harness.fence("a") > a && harness.fence("once") > once);
     harness.succeed("a", &[]);

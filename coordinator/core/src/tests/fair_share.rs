@@ -76,7 +76,9 @@ fn tiny_steps_do_not_take_the_cpus_that_another_namespace_waits_for() {
     let mut harness = Harness::new(2);
     harness.submit_to("etl", &many(40, |step| step.cpus(100)));
     harness.submit_to("ml", &[task("first")]);
-    (0..10).for_each(|_| finish_oldest(&mut harness, 0));
+    for _ in (0..10) {
+        finish_oldest(&mut harness, 0);
+    }
     assert_eq!((harness.leases_in("etl"), harness.leases_in("ml")), (10, 1));
 }
 
@@ -109,7 +111,9 @@ fn a_large_step_starts_although_all_namespaces_have_small_ones() {
     for namespace in ["etl", "ml"] {
         harness.submit_to(namespace, &many(110, |step| step));
     }
-    (0..8).for_each(|_| finish_oldest(&mut harness, 1));
+    for _ in (0..8) {
+        finish_oldest(&mut harness, 1);
+    }
     harness.submit_to("ml", &[task("large").cpus(4_000).priority(-1)]);
     // Draining a worker takes up to 40 seconds, and so needs one of the later windows.
     assert!((0..90).any(|_| {
@@ -142,7 +146,9 @@ fn weights_hold_for_any_number_of_slots() {
         for namespace in ["etl", "ml"] {
             harness.submit_to(namespace, &many(100, |step| step));
         }
-        (0..16).for_each(|_| finish_oldest(&mut harness, 1));
+        for _ in (0..16) {
+            finish_oldest(&mut harness, 1);
+        }
         let mut held = 0;
         for _ in 0..80 {
             finish_oldest(&mut harness, 1);
@@ -227,12 +233,14 @@ const TEAMS: [&str; 3] = ["default", "etl", "ml"];
 #[test]
 fn random_teams_stay_within_their_quotas_and_finish() {
     for seed in 0..seeds() {
-        let (mut rng, mut harness) = (Rng(seed << 32), Harness::new(2));
+        let mut rng = Rng(seed << 32);
+        let mut harness = Harness::new(2);
         for (id, namespaces) in [
             (8, NamespaceSet::All),
             (9, NamespaceSet::single(named("ml"))),
         ] {
-            let (resources, base) = (vec![("gpus".to_owned(), 2)], hello(WorkerId(id), 1, 3));
+            let resources = vec![("gpus".to_owned(), 2)];
+            let base = hello(WorkerId(id), 1, 3);
             harness.apply(vec![Command::Hello(WorkerHello {
                 resources,
                 namespaces,

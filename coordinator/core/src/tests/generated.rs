@@ -132,14 +132,16 @@ fn a_recursive_section_fails_at_the_depth_limit() {
 
 /// A run that waits for its section, and the decision that refers to this one as staged.
 fn awaiting_staged(section: &Graph) -> (Harness, Command, Command) {
-    let (mut harness, outer) = (Harness::new(1), graph(&[dynamic("s", "made")]));
+    let mut harness = Harness::new(1);
+    let outer = graph(&[dynamic("s", "made")]);
     harness.expect_run(&outer);
     let submit = harness.submission("run-1", &outer, &[("made", "x")]);
     harness.apply(vec![Command::Submit(submit)]);
     let (run, node) = harness.decision_requests.pop().unwrap();
     let ticket = harness.state.decision_request(run, node).unwrap().ticket;
     let bytes = encode(section);
-    let (digest, total) = (Digest::of(&bytes), bytes.len() as u64);
+    let digest = Digest::of(&bytes);
+    let total = bytes.len() as u64;
     let stage = Command::Stage {
         namespace: Namespace::DEFAULT,
         part: StagedPart::Graph,

@@ -35,9 +35,9 @@ fn compare(harness: &Harness, [graph, changed]: [&Graph; 2], edited: &[&str]) ->
         .collect();
     let output_names = || {
         let mut output_names = OutputNames::default();
-        records(harness, RunNo(1))
-            .iter()
-            .for_each(|node| output_names.push(node));
+        for node in records(harness, RunNo(1)).iter() {
+            output_names.push(node);
+        }
         output_names
     };
     let external = ExternalChanges {
@@ -58,9 +58,13 @@ fn finish(harness: &Harness, mut planner: RetryPlanner<'_>) -> RetryPlan {
             .node_records(RunNo(1))
             .expect("the run is not archived")
     };
-    run_log().for_each(|entry| planner.push(&entry));
+    for entry in run_log() {
+        planner.push(&entry);
+    }
     let mut plan = planner.finish().expect("there is a plan");
-    run_log().for_each(|entry| plan.push(entry).expect("a record can be encoded"));
+    for entry in run_log() {
+        plan.push(entry).expect("a record can be encoded");
+    }
     plan
 }
 
@@ -117,7 +121,9 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
     change_command(&mut changed, "ask");
     let plan = plan(&harness, &original, &changed);
     let reported = plan.tasks().map(|step| {
-        let (path, kept, rerun) = (step.path, step.reused, step.rerun);
+        let path = step.path;
+        let kept = step.reused;
+        let rerun = step.rerun;
         format!("{path} {kept}/{rerun} {}", PlanReason::join(&step.reasons))
     });
     assert_eq!(
@@ -282,9 +288,9 @@ fn mutate(rng: &mut Rng, steps: &mut Vec<Step>) {
                 let is_removed = |name: &String| *name == removed;
                 step.next = step.next.take().filter(|name| !is_removed(name));
                 step.on_failure = step.on_failure.take().filter(|name| !is_removed(name));
-                step.needs
-                    .iter_mut()
-                    .for_each(|needs| needs.retain(|name| !is_removed(name)));
+                for needs in step.needs.iter_mut() {
+                    needs.retain(|name| !is_removed(name));
+                }
             }
         }
         1 if steps[position].finalizer().is_none() => {

@@ -106,7 +106,8 @@ impl Harness {
 
     pub fn apply(&mut self, commands: Vec<Command>) -> Vec<Reply> {
         let index = LogIndex(self.state.last_applied().0 + 1);
-        let (term, at) = (Term(1), LogTime(self.time));
+        let term = Term(1);
+        let at = LogTime(self.time);
         let wall = WallTime(1_700_000_000_000_000 + self.time as i64 + self.wall_offset);
         let batch = CommandBatch {
             term,
@@ -420,7 +421,8 @@ impl Harness {
     /// Pauses or resumes a run.
     pub fn pause(&mut self, run: RunNo, by: Option<&str>) {
         self.requests += 1;
-        let (request, by) = (RequestId(self.requests), by.map(str::to_owned));
+        let request = RequestId(self.requests);
+        let by = by.map(str::to_owned);
         let run = RunId::new(&format!("run-{run}"));
         self.apply(vec![Command::Pause {
             namespace: Namespace::DEFAULT,
@@ -433,7 +435,8 @@ impl Harness {
     /// Retries a step of a live run, or returns why that is refused.
     pub fn retry(&mut self, run: RunNo, path: &str) -> Result<(), String> {
         self.requests += 1;
-        let (request, run) = (RequestId(self.requests), RunId::new(&format!("run-{run}")));
+        let request = RequestId(self.requests);
+        let run = RunId::new(&format!("run-{run}"));
         let path = path.to_owned();
         let reply = self
             .apply(vec![Command::RetryStep(RetryStep {
@@ -469,7 +472,8 @@ impl Harness {
     /// others write the values that `writes` gives them.
     pub fn run_to_end(&mut self, failing: &[&str], writes: &[(&str, &str, &str)]) {
         while let Some((fence, start)) = self.running.first_key_value() {
-            let (fence, path) = (*fence, start.name.path.to_string());
+            let fence = *fence;
+            let path = start.name.path.to_string();
             let last = path.rsplit('.').next().unwrap_or(&path);
             if failing.contains(&&*path) || failing.contains(&last) {
                 self.finish(fence, TrialStatus::Failed(ExitReason::Code(1)), &[]);

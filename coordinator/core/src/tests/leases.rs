@@ -40,7 +40,8 @@ fn retries_back_off_exponentially() {
 }
 
 pub fn ready(worker: WorkerId, incarnation: u64, session: u64) -> Command {
-    let (incarnation, session) = (nth_incarnation(incarnation), Session(session));
+    let incarnation = nth_incarnation(incarnation);
+    let session = Session(session);
     Command::WorkerReady {
         worker,
         incarnation,
@@ -148,7 +149,8 @@ fn an_outcome_is_recorded_once_and_duplicates_are_acknowledged() {
 fn an_outcome_cannot_name_the_output_of_another_trial() {
     let mut harness = Harness::new(2);
     harness.submit(&graph(&[task("a"), task("b")]), &[]);
-    let (a, b) = (harness.fence("a"), harness.fence("b"));
+    let a = harness.fence("a");
+    let b = harness.fence("b");
     let log = Some(LogRange {
         fence: a,
         length: 9,
@@ -291,7 +293,8 @@ fn a_trial_that_repeatedly_loses_its_worker_fails() {
 
 #[test]
 fn lost_attempts_are_recorded_but_not_counted() {
-    let (failed, lost) = (AttemptStatus::Failed, AttemptStatus::Lost);
+    let failed = AttemptStatus::Failed;
+    let lost = AttemptStatus::Lost;
     let mut harness = Harness::new(1);
     let run = harness.submit(&graph(&[task("a").attempts(2)]), &[]);
     harness.restart_worker(1);
@@ -343,7 +346,8 @@ fn only_charged_leases_of_a_lost_worker_count_as_attempts() {
         started: vec![],
         unsent: vec![],
     }]);
-    let (lost, done) = (AttemptStatus::Lost, AttemptStatus::Succeeded);
+    let lost = AttemptStatus::Lost;
+    let done = AttemptStatus::Succeeded;
     assert_eq!(attempts(&harness, run), [done, lost]);
 }
 
@@ -469,10 +473,8 @@ fn the_run_with_fewest_leases_comes_first() {
     assert_eq!(harness.running.len(), 4);
     let small = harness.submit(&graph(&[task("small")]), &[]);
     let reasons = harness.wait_reasons(small, Some("small"));
-    let (placement, workers) = (
-        Default::default(),
-        vec![("w7".into(), UnschedulableReason::Busy { free: 0 })],
-    );
+    let placement = Default::default();
+    let workers = vec![("w7".into(), UnschedulableReason::Busy { free: 0 })];
     assert_eq!(
         reasons,
         [WaitReason::Unschedulable {
@@ -664,7 +666,9 @@ fn only_started_trials_are_reported_as_running() {
         )
     };
     let (nodes, steps, counts) = summarize(view);
-    let (leased, ready, waiting) = (NodeStatus::Leased, NodeStatus::Ready, NodeStatus::Waiting);
+    let leased = NodeStatus::Leased;
+    let ready = NodeStatus::Ready;
+    let waiting = NodeStatus::Waiting;
     assert_eq!(nodes, [(leased, 1), (leased, 1), (ready, 0), (waiting, 0)]);
     assert_eq!(
         (steps[0], counts.active, counts.waiting),

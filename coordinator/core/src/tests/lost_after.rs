@@ -91,7 +91,8 @@ fn a_time_limit_shortens_lost_after_only_for_its_lease() {
 #[test]
 fn a_worker_that_returns_keeps_the_leases_that_have_not_ended() {
     let mut harness = setup(None, &[(task("short"), Some(5)), (task("long"), None)]);
-    let (short, long) = (harness.fence("short"), harness.fence("long"));
+    let short = harness.fence("short");
+    let long = harness.fence("long");
     suspend(&mut harness);
     assert_eq!(expire_at(&mut harness, 60), [long]);
     harness.apply(vec![ready(WORKER, 1, 2)]);

@@ -124,7 +124,8 @@ fn later_steps_see_only_the_successful_items() {
     ];
     let mut harness = start(&steps);
     for item in 0..3 {
-        let (path, blob) = (item.to_string().into(), Digest::of(b""));
+        let path = item.to_string().into();
+        let blob = Digest::of(b"");
         let file = ArtifactFile {
             path,
             blob,
@@ -132,7 +133,8 @@ fn later_steps_see_only_the_successful_items() {
             is_executable: false,
             is_stored: true,
         };
-        let (file, value) = (file.to_output(), item.to_string());
+        let file = file.to_output();
+        let value = item.to_string();
         let key = format!("~{}", file.key);
         harness.succeed(
             &format!("m.{item}.s"),

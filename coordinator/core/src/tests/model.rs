@@ -40,7 +40,8 @@ impl Model<'_> {
         let section = graph.section(number);
         let mut statuses: BTreeMap<NodeNo, NodeStatus> = BTreeMap::new();
         let mut views: BTreeMap<NodeNo, RankedValues> = BTreeMap::new();
-        let (mut is_failed, mut result) = (false, RankedValues::new());
+        let mut is_failed = false;
+        let mut result = RankedValues::new();
         let is_finalizer = |node| {
             graph
                 .condition(number, node)
@@ -63,9 +64,9 @@ impl Model<'_> {
                     continue;
                 }
                 let mut view = RankedValues::new();
-                incoming
-                    .iter()
-                    .for_each(|(from, _)| overlay(&mut view, &views[from]));
+                for (from, _) in incoming.iter() {
+                    overlay(&mut view, &views[from]);
+                }
                 let condition = graph.condition(number, node);
                 let mut is_reached =
                     join_succeeds(section.is_head(node), &incoming, &statuses, &bypassed);
@@ -170,7 +171,8 @@ impl Model<'_> {
         match &composite.mode {
             CompositeMode::Map { .. } => self.run_map(&composite.mode, &inputs, indices),
             CompositeMode::Parallel { branches, .. } => {
-                let (mut all_succeed, mut merged) = (true, Values::new());
+                let mut all_succeed = true;
+                let mut merged = Values::new();
                 for (number, branch) in (0..).zip(branches) {
                     let (succeeds, outputs) =
                         self.run_frame(branch.body, &inputs, &append_index(indices, number));
@@ -273,7 +275,8 @@ impl Model<'_> {
         let Some(items) = map_items(spec, inputs) else {
             return (Failed, Values::new());
         };
-        let (mut failed, mut merged) = (Vec::new(), BTreeMap::<String, (Vec<String>, bool)>::new());
+        let mut failed = Vec::new();
+        let mut merged = BTreeMap::<String, (Vec<String>, bool)>::new();
         for (index, item) in items.iter().enumerate() {
             let mut own = inputs.clone();
             if matches!(spec.source, ItemSource::Matrix(_)) {

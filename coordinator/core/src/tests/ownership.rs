@@ -16,10 +16,8 @@ use crate::state::budget::Threshold;
 use crate::state::footprint;
 
 fn two_teams() -> (Harness, [Namespace; 2]) {
-    let (mut harness, teams) = (
-        Harness::new(8),
-        ["ml", "etl"].map(|it| it.parse::<Namespace>().unwrap()),
-    );
+    let mut harness = Harness::new(8);
+    let teams = ["ml", "etl"].map(|it| it.parse::<Namespace>().unwrap());
     for namespace in teams.clone() {
         apply(
             &mut harness,
@@ -83,7 +81,8 @@ fn deploy(harness: &mut Harness, namespace: &Namespace, name: &str, upstream: &[
 
 #[test]
 fn run_ids_and_request_ids_do_not_collide() {
-    let ((mut harness, [ml, etl]), run) = (two_teams(), RunId::new("r"));
+    let (mut harness, [ml, etl]) = two_teams();
+    let run = RunId::new("r");
     for (number, namespace) in [(1, &ml), (2, &etl), (1, &ml)] {
         let submit = submission(
             &mut harness,
@@ -148,11 +147,13 @@ fn each_namespace_has_its_own_history() {
 
 #[test]
 fn staged_payloads_and_their_capacity_are_not_shared() {
-    let ((mut harness, [ml, etl]), steps) = (two_teams(), graph(&[task("a")]));
+    let (mut harness, [ml, etl]) = two_teams();
+    let steps = graph(&[task("a")]);
     let bytes = graph::encode(&steps);
     // A payload counts twice.
     let capacity = (Threshold::RefuseAll.bytes(&harness.state.ruleset) - footprint::PAYLOAD) / 2;
-    let (digest, total) = (Digest::of(&bytes), bytes.len() as u64);
+    let digest = Digest::of(&bytes);
+    let total = bytes.len() as u64;
     let stage = |namespace: &Namespace, digest, total| Command::Stage {
         namespace: namespace.clone(),
         part: if total == capacity {
@@ -302,7 +303,8 @@ fn a_run_cannot_be_the_child_of_one_in_another_namespace() {
 fn a_full_outbox_drops_only_its_own_alerts() {
     let (mut harness, [ml, etl]) = two_teams();
     for state in [&mut harness.state, &mut harness.replica] {
-        (state.ruleset.pending_alerts, state.ruleset.alerts_operator) = (1, true);
+        state.ruleset.pending_alerts = 1;
+        state.ruleset.alerts_operator = true;
     }
     for (namespace, id) in [(&ml, "a"), (&etl, "b"), (&etl, "c")] {
         submit(&mut harness, namespace, id, &graph(&[task("a")]));

@@ -56,9 +56,9 @@ fn steps_run_where_their_resources_and_labels_are() {
     let mut paths = harness.running_paths();
     paths.sort_unstable();
     assert_eq!(paths, ["a", "b", "d", "e"], "both GPUs are in use");
-    ["a", "b", "d"]
-        .iter()
-        .for_each(|path| assert_runs_on(&harness, path, "w8"));
+    for path in ["a", "b", "d"].iter() {
+        assert_runs_on(&harness, path, "w8");
+    }
     let none = UnschedulableReason::InsufficientResource {
         name: "gpus".to_owned(),
         amount: 0,

@@ -23,10 +23,8 @@ fn set_pool(harness: &mut Harness, size: Option<u32>) {
 }
 
 fn waits_for(pool: PoolId, size: Option<u32>, holders: &[&str]) -> WaitReason {
-    let (used, holders) = (
-        holders.len() as u32,
-        holders.iter().map(|it| it.to_string()).collect(),
-    );
+    let used = holders.len() as u32;
+    let holders = holders.iter().map(|it| it.to_string()).collect();
     WaitReason::Pool {
         pool,
         attempt: 1,
@@ -145,7 +143,8 @@ fn a_lease_is_reacquired_only_with_a_free_slot() {
     let mut harness = Harness::new(2);
     set_pool(&mut harness, Some(2));
     harness.submit(&graph(&[task("a").pool("db"), task("b").pool("db")]), &[]);
-    let (a, b) = (harness.fence("a"), harness.fence("b"));
+    let a = harness.fence("a");
+    let b = harness.fence("b");
     lose_worker(&mut harness, 1);
     set_pool(&mut harness, Some(1));
     assert_eq!(reconnect(&mut harness, 1, &[a.0, b.0]), [b]);

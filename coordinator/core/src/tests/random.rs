@@ -339,9 +339,9 @@ fn run_seed(seed: u64, ruleset: Ruleset) {
     while !harness.ended.contains_key(&run) {
         random_event(&mut harness, &mut rng, seed);
     }
-    records(&harness, run)
-        .iter()
-        .for_each(|record| check_parameters(&harness, record, seed));
+    for record in records(&harness, run).iter() {
+        check_parameters(&harness, record, seed);
+    }
     with_model_result(&graph, seed, false, |succeeds, outputs, model| {
         check_against_model(&harness, run, seed, succeeds, outputs, &model);
     });
@@ -527,7 +527,8 @@ fn check_same_run_log(harness: &mut Harness, run: RunNo, seed: u64) {
             .expect("the run is not archived")
             .collect()
     };
-    let (original_entry, restored_entry) = (reported(&harness.state), reported(&restored));
+    let original_entry = reported(&harness.state);
+    let restored_entry = reported(&restored);
     for (original_entry, restored_entry) in original_entry.iter().zip(&restored_entry) {
         assert_eq!(original_entry, restored_entry, "seed {seed}");
     }
@@ -544,9 +545,11 @@ fn a_restored_state_gives_the_same_run_log() {
         let mut harness = Harness::new(3);
         let run = harness.submit(&graph, &PARAMETERS);
         while let Some((fence, start)) = harness.running.first_key_value() {
-            let (fence, path) = (*fence, start.name.path.to_string());
+            let fence = *fence;
+            let path = start.name.path.to_string();
             let name = path.replace('.', "_");
-            let (short, long_name) = (format!("short_{name}"), format!("long_{name}"));
+            let short = format!("short_{name}");
+            let long_name = format!("long_{name}");
             let writes = [("same", "7"), (&*short, "\"by me\""), (&*long_name, &*long)];
             match rng.below(6) {
                 0 => harness.finish(fence, TrialStatus::Failed(ExitReason::Code(3)), &[]),

@@ -21,10 +21,12 @@ fn with_lost_worker() -> Harness {
 }
 
 pub(super) fn lose_worker(harness: &mut Harness, session: u64) {
-    let (worker, session) = (WORKER, Session(session));
+    let worker = WORKER;
+    let session = Session(session);
     harness.apply(vec![Command::WorkerSuspended { worker, session }]);
     harness.time += LOST_AFTER.0;
-    let (started, unsent) = (vec![Fence(1)], vec![]);
+    let started = vec![Fence(1)];
+    let unsent = vec![];
     harness.apply(vec![Command::WorkerLost {
         worker,
         started,
@@ -36,7 +38,8 @@ pub(super) fn lose_worker(harness: &mut Harness, session: u64) {
 /// Makes the lost worker ready again with these leases running; returns those it is asked to kill.
 pub(super) fn reconnect(harness: &mut Harness, incarnation: u64, running: &[u64]) -> Vec<Fence> {
     let reacquire = running.iter().copied().map(Fence).collect();
-    let (incarnation, session) = (nth_incarnation(incarnation), Session(9));
+    let incarnation = nth_incarnation(incarnation);
+    let session = Session(9);
     harness.apply(vec![Command::WorkerReady {
         worker: WORKER,
         incarnation,
@@ -65,7 +68,8 @@ fn usage(harness: &Harness, worker: u32) -> (u32, u64) {
 #[test]
 fn a_trial_that_is_still_held_continues_under_its_fence() {
     let mut harness = with_lost_worker();
-    let (a, b) = (harness.fence("a"), harness.fence("b"));
+    let a = harness.fence("a");
+    let b = harness.fence("b");
     assert_eq!(reconnect(&mut harness, 1, &[a.0, b.0]), []);
     assert_eq!(
         (usage(&harness, 0), harness.fence("a"), harness.fence("b")),
@@ -74,7 +78,8 @@ fn a_trial_that_is_still_held_continues_under_its_fence() {
     harness.run_to_end(&[], &[]);
     let run = dagmar_common::ids::RunNo(1);
     assert_eq!(harness.ended.get(&run), Some(&RunStatus::Succeeded));
-    let (lost, done) = (AttemptStatus::Lost, AttemptStatus::Succeeded);
+    let lost = AttemptStatus::Lost;
+    let done = AttemptStatus::Succeeded;
     assert_eq!(attempts(&harness, run), [lost, done, lost, done]);
     assert_eq!(usage(&harness, 0), (0, 0));
 }
@@ -83,7 +88,8 @@ fn a_trial_that_is_still_held_continues_under_its_fence() {
 fn a_reacquired_lease_without_free_cpus_counts_as_prefetched() {
     let mut harness = with_lost_worker();
     let mut smaller = hello(WORKER, 2, 1);
-    (smaller.local_session, smaller.held) = (None, vec![]);
+    smaller.local_session = None;
+    smaller.held = vec![];
     harness.apply(vec![Command::Hello(smaller)]);
     assert_eq!(reconnect(&mut harness, 2, &[1, 2]), []);
     assert_eq!(usage(&harness, 0), (2, 1_000));
@@ -139,8 +145,9 @@ fn another_incarnation_or_worker_reacquires_no_lease() {
     assert_eq!(usage(&harness, 0), (0, 0));
     let mut other = hello(WorkerId(8), 1, 2);
     other.local_session = None;
-    let (incarnation, session, reacquire) =
-        (nth_incarnation(1), Session(3), vec![Fence(1), Fence(7)]);
+    let incarnation = nth_incarnation(1);
+    let session = Session(3);
+    let reacquire = vec![Fence(1), Fence(7)];
     let worker = other.worker;
     let ready = Command::WorkerReady {
         worker,

@@ -85,7 +85,8 @@ fn a_large_graph_is_staged_in_chunks() {
     );
     for (number, chunk) in bytes.chunks(STAGE_CHUNK_BYTES).enumerate() {
         let offset = (number * STAGE_CHUNK_BYTES) as u64;
-        let (part, total) = (StagedPart::Graph, bytes.len() as u64);
+        let part = StagedPart::Graph;
+        let total = bytes.len() as u64;
         let stage = Command::Stage {
             namespace: Namespace::DEFAULT,
             part,
@@ -113,7 +114,8 @@ fn a_large_graph_is_staged_in_chunks() {
 fn validation_of_a_staged_graph_ignores_cached_graphs() {
     let built = graph(&[stub("a")]);
     let valid = graph::encode(&built);
-    let (digest, total) = (Digest::of(&valid), valid.len() as u64);
+    let digest = Digest::of(&valid);
+    let total = valid.len() as u64;
     let submit_staged = |bytes: &[u8], is_in_memory: bool| {
         let mut harness = Harness::new(1);
         let run = harness.submit(&built, &[]);
@@ -122,7 +124,8 @@ fn validation_of_a_staged_graph_ignores_cached_graphs() {
             namespace: Namespace::DEFAULT,
             runs: vec![run],
         }]);
-        let (part, bytes) = (StagedPart::Graph, bytes.to_vec());
+        let part = StagedPart::Graph;
+        let bytes = bytes.to_vec();
         harness.apply(vec![Command::Stage {
             namespace: Namespace::DEFAULT,
             part,
@@ -164,10 +167,12 @@ fn validation_of_a_staged_graph_ignores_cached_graphs() {
 fn an_abandoned_upload_can_be_restarted() {
     let built = graph(&[stub("a").next("b"), stub("b")]);
     let bytes = graph::encode(&built);
-    let (digest, total) = (Digest::of(&bytes), bytes.len() as u64);
+    let digest = Digest::of(&bytes);
+    let total = bytes.len() as u64;
     let mut harness = Harness::new(1);
     let stage = |from: usize, to: usize| {
-        let (part, offset) = (StagedPart::Graph, from as u64);
+        let part = StagedPart::Graph;
+        let offset = from as u64;
         Command::Stage {
             namespace: Namespace::DEFAULT,
             part,
@@ -352,14 +357,17 @@ fn lookup(batches: &[Vec<RunId>], position: usize, id: &str) -> HistoryLookup {
 #[test]
 fn ids_stay_unique_however_far_behind_the_proposers_are() {
     for seed in 0..seeds() {
-        let (mut harness, mut rng) = (Harness::new(1), Rng(seed << 32));
+        let mut harness = Harness::new(1);
+        let mut rng = Rng(seed << 32);
         let archived_summaries = 1 + rng.below(5) as u32;
         let ruleset = Ruleset {
             archived_summaries,
             ..Ruleset::current()
         };
         harness.apply(vec![Command::LeaderUp(Box::new(ruleset))]);
-        let (mut batches, mut ended, mut taken) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let mut batches = Vec::new();
+        let mut ended = Vec::new();
+        let mut taken = BTreeSet::new();
         for _ in 0..100 {
             if rng.chance(30) {
                 let (runs, ids) = ended
@@ -378,7 +386,8 @@ fn ids_stay_unique_however_far_behind_the_proposers_are() {
                 format!("a-{}", rng.below(40))
             };
             let position = batches.len().saturating_sub(rng.below(4) as usize);
-            let (history, is_generated_id) = (lookup(&batches, position, &id), rng.chance(50));
+            let history = lookup(&batches, position, &id);
+            let is_generated_id = rng.chance(50);
             let submit = harness.submission(&id, &graph(&[stub("a")]), &[]);
             let submit = Command::Submit(SubmitRun {
                 history,
@@ -415,7 +424,8 @@ fn ids_stay_unique_however_far_behind_the_proposers_are() {
 fn a_stale_submission_is_repeated_under_its_request_id() {
     let mut harness = after_four_archived_runs();
     let mut submit = harness.submission("run-1", &graph(&[stub("a")]), &[]);
-    (submit.is_generated_id, submit.history) = (true, HistoryLookup::default());
+    submit.is_generated_id = true;
+    submit.history = HistoryLookup::default();
     let stale = harness.apply(vec![Command::Submit(submit.clone())]);
     assert_eq!(stale, [Reply::Refused(Refusal::StaleHistory)]);
     let run = Some((RunStatus::Succeeded, Default::default()));

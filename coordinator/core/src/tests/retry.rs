@@ -37,18 +37,23 @@ pub fn imported_steps(
     };
     let mut planner = RetryPlanner::new(graph, selection);
     let folded = folded(run_log());
-    folded.iter().for_each(|entry| planner.push(entry));
+    for entry in folded.iter() {
+        planner.push(entry);
+    }
     let mut plan = planner.finish()?;
-    folded
-        .into_iter()
-        .for_each(|entry| plan.push(entry).expect("a record can be encoded"));
+    for entry in folded {
+        plan.push(entry).expect("a record can be encoded");
+    }
     Ok(plan.encode_steps())
 }
 
 /// The run log in its archived form.
 fn folded(run_log: impl Iterator<Item = RunLogEntry>) -> Vec<RunLogEntry> {
-    let (mut folder, mut entries) = (FrameFolder::default(), Vec::new());
-    run_log.for_each(|entry| folder.push(entry, &mut entries));
+    let mut folder = FrameFolder::default();
+    let mut entries = Vec::new();
+    for entry in run_log {
+        folder.push(entry, &mut entries);
+    }
     folder.finish(&mut entries);
     entries
 }

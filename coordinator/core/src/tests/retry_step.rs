@@ -191,7 +191,8 @@ fn a_cancel_after_a_retry_loses_no_result() {
         for path in ["m.0.t", "m.1.t", "m.2.t"] {
             harness.fail(path);
         }
-        let (run, path) = (RunId::new("run-1"), "m.1.t".to_owned());
+        let run = RunId::new("run-1");
+        let path = "m.1.t".to_owned();
         let retry = RetryStep {
             namespace: Namespace::DEFAULT,
             request: RequestId(100),
@@ -298,7 +299,8 @@ fn a_failure_with_consequences_cannot_be_retried() {
 /// Retries steps as soon as they fail, and the rest after the run has ended.
 #[test]
 fn failures_that_are_retried_at_once_leave_no_trace() {
-    let (mut retried, mut refused) = (0, 0);
+    let mut retried = 0;
+    let mut refused = 0;
     for seed in 0..seeds() {
         let mut rng = Rng(seed << 32);
         let graph: Graph = graph(&random::random_steps(&mut rng, 0));

@@ -43,7 +43,8 @@ struct UncheckedHarness {
 impl UncheckedHarness {
     /// A state with a leader and one ready worker.
     fn new(cpus: u32) -> Self {
-        let (state, applied) = (State::new(), ApplyOutput::default());
+        let state = State::new();
+        let applied = ApplyOutput::default();
         let mut harness = UncheckedHarness {
             state,
             applied,
@@ -61,7 +62,8 @@ impl UncheckedHarness {
     #[track_caller]
     fn apply(&mut self, mut commands: Vec<Command>) -> Vec<Reply> {
         self.entries += 1;
-        let (term, at) = (Term(1), LogTime(self.time));
+        let term = Term(1);
+        let at = LogTime(self.time);
         let position = LogPosition {
             index: LogIndex(self.entries),
             term,
@@ -128,7 +130,9 @@ impl UncheckedHarness {
 
     fn stage(&mut self, graph: &Graph) -> Payload {
         let bytes = graph::encode(graph);
-        let (part, digest, total) = (StagedPart::Graph, Digest::of(&bytes), bytes.len() as u64);
+        let part = StagedPart::Graph;
+        let digest = Digest::of(&bytes);
+        let total = bytes.len() as u64;
         for (position, chunk) in (0..).zip(bytes.chunks(STAGE_CHUNK_BYTES)) {
             let offset = position * STAGE_CHUNK_BYTES as u64;
             let stage = Command::Stage {
@@ -306,7 +310,8 @@ fn no_trial_of_a_run_that_is_being_stopped_is_granted() {
         .leases_of(WorkerNo(0))
         .next()
         .expect("one trial runs");
-    let (request, run) = (RequestId(9), RunId::new("large"));
+    let request = RequestId(9);
+    let run = RunId::new("large");
     let cancel = Command::Cancel {
         namespace: Namespace::DEFAULT,
         request,
@@ -448,7 +453,8 @@ fn a_first_step_gets_the_next_slot_while_another_namespace_has_100_000_queued() 
     }
     assert_eq!(harness.state.totals().ready, 99_999);
     let mut submit = Harness::empty().submission("first", &wide(1), &[]);
-    (submit.request, submit.context) = (RequestId(u128::MAX), context_in("ml"));
+    submit.request = RequestId(u128::MAX);
+    submit.context = context_in("ml");
     let change = NamespaceChange::Create(Vec::new());
     harness.apply(vec![
         Command::Namespace {

@@ -93,10 +93,12 @@ fn a_graph_with_a_new_key_needs_the_level_that_supports_it() {
         submit.graph = Payload::Inline(bytes.to_vec());
         let mut entries = vec![vec![Command::Submit(concurrent)]];
         if is_staged {
-            let (part, digest) = (StagedPart::Graph, Digest::of(bytes));
+            let part = StagedPart::Graph;
+            let digest = Digest::of(bytes);
             let total = bytes.len() as u64;
             for (number, chunk) in bytes.chunks(20).enumerate() {
-                let (offset, bytes) = (number as u64 * 20, chunk.to_vec());
+                let offset = number as u64 * 20;
+                let bytes = chunk.to_vec();
                 entries.push(vec![Command::Stage {
                     namespace: Namespace::DEFAULT,
                     part,

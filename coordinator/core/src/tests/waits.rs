@@ -75,7 +75,8 @@ fn submit_with(harness: &mut Harness, graph: &Graph, context: &RunContext) -> Op
 }
 
 pub fn submit_child(harness: &mut Harness, graph: &Graph, parent: &ParentRun) -> Option<RunNo> {
-    let (pipeline, parent) = ("report".to_owned(), Some(parent.clone()));
+    let pipeline = "report".to_owned();
+    let parent = Some(parent.clone());
     let deployment = Some(RunDeployment {
         pipeline,
         parent,
@@ -326,7 +327,8 @@ fn a_parent_learns_of_a_child_that_ended_after_the_backup() {
 
 #[test]
 fn the_nesting_of_runs_is_bounded() {
-    let (mut harness, graph) = (Harness::new(1), graph(&[child_step()]));
+    let mut harness = Harness::new(1);
+    let graph = graph(&[child_step()]);
     let first = harness.submit(&graph, &[("target", "prod")]);
     let mut last = first;
     while let Some(request) = child_request(&harness, last) {

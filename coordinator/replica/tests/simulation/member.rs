@@ -262,7 +262,8 @@ impl Member {
             }
         }
         for committed in work.committed {
-            let (index, term) = (committed.index, committed.term);
+            let index = committed.index;
+            let term = committed.term;
             if index.0 != process.applied.0.0 + 1 {
                 return Err(format!("{index} is applied after {}", process.applied.0));
             }

@@ -161,7 +161,9 @@ impl Simulation {
 
     /// Stops all faults, and checks that the replicas converge and make progress.
     pub fn heal(&mut self) -> Result<(), String> {
-        (self.has_faults, self.loss_percent, self.delay_max) = (false, 0, 2);
+        self.has_faults = false;
+        self.loss_percent = 0;
+        self.delay_max = 2;
         self.partitions.clear();
         let goal = self.totals.acknowledged + 20;
         for _ in 0..6_000 {
@@ -211,13 +213,16 @@ impl Simulation {
     }
 
     fn inject_faults(&mut self) {
-        let (now, members) = (self.now, self.members.len() as u64);
+        let now = self.now;
+        let members = self.members.len() as u64;
         if self.rng.one_in(400) {
             let member_index = self.rng.below(members) as usize;
             self.crash(member_index);
         }
         if self.rng.one_in(3_000) {
-            (0..self.members.len()).for_each(|member_index| self.crash(member_index));
+            for member_index in (0..self.members.len()) {
+                self.crash(member_index);
+            }
         }
         if self.partitioned_until <= now {
             self.partitions.clear();
@@ -256,7 +261,8 @@ impl Simulation {
     fn deliver(&mut self) -> Result<(), String> {
         let later = self.network.split_off(&(self.now + 1, 0));
         for (from, message) in std::mem::replace(&mut self.network, later).into_values() {
-            let (sender, to) = (from.0 as usize - 1, message.to);
+            let sender = from.0 as usize - 1;
+            let to = message.to;
             let is_delivered = if self.partitions.contains(&(from, to)) {
                 false
             } else {
@@ -275,7 +281,8 @@ impl Simulation {
         let now = self.now;
         let output = self.members[member_index].turn(now, &mut self.rng)?;
         for outgoing in output.sent {
-            let (from, loss_percent) = (self.members[member_index].id, self.loss_percent);
+            let from = self.members[member_index].id;
+            let loss_percent = self.loss_percent;
             let copies = if self.has_faults && self.rng.one_in(20) {
                 2
             } else {

@@ -69,7 +69,8 @@ pub fn download_reference(
     into: &Path,
 ) -> Result<PathBuf, Error> {
     files::create_dir_all(into)?;
-    let (source, name) = (ServiceBlobs::new(service, into), data.name());
+    let source = ServiceBlobs::new(service, into);
+    let name = data.name();
     let layer = Layer {
         path: name.unwrap_or(Path::new("object")).into(),
         content: data.into(),
@@ -155,7 +156,8 @@ fn write(
     overwrite: bool,
 ) -> Result<DownloadReport, Error> {
     check_listing(&mut entries)?;
-    let (mut report, mut target) = (DownloadReport::default(), Destination::new(into, overwrite));
+    let mut report = DownloadReport::default();
+    let mut target = Destination::new(into, overwrite);
     entries.retain(|entry| {
         let is_present = target.has(entry);
         let Some(content) = entry.content() else {
@@ -225,7 +227,8 @@ fn blob_of(entry: &Entry) -> Option<Digest> {
 }
 
 fn batch_length(entries: &[Entry]) -> usize {
-    let (mut length, mut bytes) = (0, 0_u64);
+    let mut length = 0;
+    let mut bytes = 0_u64;
     for files in entries
         .chunk_by(|a, b| blob_of(a) == blob_of(b))
         .take(BATCH_BLOBS_MAX)
@@ -341,10 +344,8 @@ impl Destination {
         if self.conflicts == 0 {
             return Ok(());
         }
-        let (count, root) = (
-            format_count(self.conflicts, "conflict"),
-            display_path(&self.root),
-        );
+        let count = format_count(self.conflicts, "conflict");
+        let root = display_path(&self.root);
         let error = Error::new(
             Code::Usage,
             format!("nothing was downloaded: {count} in {root}"),

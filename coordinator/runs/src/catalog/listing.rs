@@ -158,7 +158,8 @@ mod tests {
     fn rows_continue_across_leaves_and_pages() {
         let dir = tempfile::tempdir().unwrap();
         let store = BlobStore::open(dir.path()).unwrap();
-        let (hash, location) = (Digest::of(b"xy"), FileLocation::Blob);
+        let hash = Digest::of(b"xy");
+        let location = FileLocation::Blob;
         let content = FileContent {
             hash,
             size: 2,

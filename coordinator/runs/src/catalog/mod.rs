@@ -46,10 +46,8 @@ pub(crate) fn list<B: RunBackend>(
     runs: &Runs<B>,
     request: v1::ListArtifactsRequest,
 ) -> Result<ArtifactPages, Error> {
-    let (selection, source) = (
-        Selection::parse(&request.selector.unwrap_or_default())?,
-        &runs.0,
-    );
+    let selection = Selection::parse(&request.selector.unwrap_or_default())?;
+    let source = &runs.0;
     let glob = PathFilter::glob(&selection.path);
     let namespace = selection.load(
         runs,
@@ -73,10 +71,8 @@ pub(crate) fn find<B: RunBackend>(
     selector: &v1::ArtifactSelector,
 ) -> Result<v1::Artifact, Error> {
     let selection = Selection::parse(selector)?;
-    let (mut namespace, mut path) = (
-        selection.load(runs, &selection.path)?,
-        selection.path.clone(),
-    );
+    let mut namespace = selection.load(runs, &selection.path)?;
+    let mut path = selection.path.clone();
     if let Some(file) = namespace.file_parameters.get(&path) {
         path.clone_from(file);
     }
@@ -118,10 +114,8 @@ pub(crate) fn read<B: RunBackend>(
     request: v1::ReadArtifactRequest,
 ) -> Result<ArtifactChunks, Error> {
     let artifact = find(runs, &request.selector.unwrap_or_default())?;
-    let (content, path) = (
-        artifacts::stored_content(&artifact)?,
-        PathBuf::from(&artifact.path),
-    );
+    let content = artifacts::stored_content(&artifact)?;
+    let path = PathBuf::from(&artifact.path);
     let start = request.offset.min(content.size);
     let length = request.length.unwrap_or(u64::MAX).min(content.size - start);
     let is_large =
@@ -137,9 +131,11 @@ pub(crate) fn read<B: RunBackend>(
     let to_error = move |error| Error::storage("read", &path, &error);
     let mut file = ContentReader::new(&runs.0).open(&content)?;
     file.seek(SeekFrom::Start(start)).map_err(&to_error)?;
-    let (mut rest, mut artifact) = (file.take(length), Some(artifact));
+    let mut rest = file.take(length);
+    let mut artifact = Some(artifact);
     Ok(Box::new(std::iter::from_fn(move || {
-        let (mut data, artifact) = (Vec::new(), artifact.take());
+        let mut data = Vec::new();
+        let artifact = artifact.take();
         match rest.by_ref().take(CHUNK_BYTES).read_to_end(&mut data) {
             Ok(0) if artifact.is_none() => None,
             Ok(_) => Some(Ok(v1::ReadArtifactResponse { artifact, data })),
@@ -154,7 +150,8 @@ fn read_range(
     blob: Digest,
     range: Range<u64>,
 ) -> ArtifactChunks {
-    let (mut artifact, end) = (Some(artifact), range.end);
+    let mut artifact = Some(artifact);
+    let end = range.end;
     Box::new(range.step_by(PART_BYTES as usize).flat_map(move |start| {
         let message = |data: &[u8]| {
             Ok(v1::ReadArtifactResponse {
@@ -171,10 +168,8 @@ fn read_range(
 
 impl Selection {
     fn parse(selector: &v1::ArtifactSelector) -> Result<Selection, Error> {
-        let (run, step) = (
-            check_run_id(&selector.run_id)?,
-            parse_step_path(&selector.step)?,
-        );
+        let run = check_run_id(&selector.run_id)?;
+        let step = parse_step_path(&selector.step)?;
         let given = artifacts::path_from_wire(&selector.path, &selector.raw_path);
         let names = given
             .components()

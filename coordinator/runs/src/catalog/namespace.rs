@@ -82,7 +82,8 @@ impl Namespace {
         steps.extend(steps_with_data(run_log, step)?);
         steps.sort_by(|a, b| a.place.order.cmp(&b.place.order));
 
-        let (mut artifacts, mut parameters) = (Vec::new(), BTreeMap::<_, Parameter>::new());
+        let mut artifacts = Vec::new();
+        let mut parameters = BTreeMap::<_, Parameter>::new();
         for StepData { place, mut outputs } in steps {
             outputs.sort_by_cached_key(|(name, value)| (artifact::position(value), name.clone()));
             for (name, value) in outputs {
@@ -94,7 +95,8 @@ impl Namespace {
             }
         }
 
-        let (mut namespace, mut finder) = (Namespace::default(), DataFinder::new(source));
+        let mut namespace = Namespace::default();
+        let mut finder = DataFinder::new(source);
         for (name, parameter) in parameters {
             for (items, value) in parameter.values {
                 let place: PathBuf = directory_name(&name).iter().chain(&items).collect();
@@ -121,7 +123,8 @@ impl Namespace {
                 .iter()
                 .any(|it| place.starts_with(it) || it.starts_with(place))
         };
-        let (mut namespace, mut finder) = (Namespace::default(), DataFinder::new(source));
+        let mut namespace = Namespace::default();
+        let mut finder = DataFinder::new(source);
         for (name, value) in scope.flatten() {
             let place = directory_name(&name);
             if is_wanted(&place) && may_hold_data(&name, &value) {
@@ -189,10 +192,9 @@ impl Parameter {
             };
         }
         // An inner map comes before its items, which replace its list.
-        place
-            .items
-            .ancestors()
-            .for_each(|above| _ = self.values.remove(above));
+        for above in place.items.ancestors() {
+            self.values.remove(above);
+        }
         let below = self
             .values
             .range(place.items.clone()..)
@@ -200,7 +202,9 @@ impl Parameter {
         let below: Vec<PathBuf> = below
             .take_while(|it| it.starts_with(&place.items))
             .collect();
-        below.iter().for_each(|items| _ = self.values.remove(items));
+        for items in below.iter() {
+            self.values.remove(items);
+        }
         self.values.insert(place.items.clone(), value);
     }
 }
@@ -208,7 +212,8 @@ impl Parameter {
 /// Values come from the steps that returned them, so that those of a map's finished items are there
 /// while the map runs, and after it has failed.
 fn steps_with_data(run_log: RunLog, selected: Option<&str>) -> Result<Vec<StepData>, Error> {
-    let (graph, mut steps) = (run_log.decode_graph()?, Vec::new());
+    let graph = run_log.decode_graph()?;
+    let mut steps = Vec::new();
     let mut filter = StepFilter::new(selected.map(str::to_owned), None);
     // The items on the selected path itself get no directories.
     let depth = selected.map_or(0, |path| path.split('.').count() / 2);
@@ -256,7 +261,8 @@ impl StepPlace {
             .iter()
             .rev()
             .find_map(|end| graph.resolve_path(&path[..*end]));
-        let (components, mut place) = (components.unwrap_or_default(), StepPlace::default());
+        let components = components.unwrap_or_default();
+        let mut place = StepPlace::default();
         for (depth, component) in components.iter().enumerate() {
             let section = graph.section(component.section);
             place.order.push(section.rank(component.node));
@@ -477,7 +483,8 @@ mod tests {
         };
         let object = object.to_value().to_json();
         let text = Value::from_json(&json!([1, object])).raw_json().to_owned();
-        let (blob, mut writer) = (Digest::of(text.as_bytes()), store.writer().unwrap());
+        let blob = Digest::of(text.as_bytes());
+        let mut writer = store.writer().unwrap();
         writer.put_bytes(blob, text.clone().into_bytes()).unwrap();
         writer.commit().unwrap();
         let large = large_value::reference(blob, text.len()).to_json();

@@ -78,7 +78,8 @@ fn add_files(
         .map(|it| Path::new(it.base()))
         .collect();
     let namespace = Namespace::of_scope(source, &request.scope, &bases)?;
-    let (budget, mut lists) = (SEARCHED_ENTRIES_MAX / patterns.len().max(1), Vec::new());
+    let budget = SEARCHED_ENTRIES_MAX / patterns.len().max(1);
+    let mut lists = Vec::new();
     for (text, pattern) in request.patterns.iter().zip(&patterns) {
         let Matches { files, is_complete } = match pattern {
             Some(pattern) => search(source, &namespace, pattern, budget)?,
@@ -120,7 +121,8 @@ fn search(
 ) -> Result<Matches, Error> {
     let base = Path::new(pattern.base());
     let layers = namespace.layers.iter().cloned();
-    let (mut overlay, mut files) = (Overlay::new(source, layers, base)?, Vec::new());
+    let mut overlay = Overlay::new(source, layers, base)?;
+    let mut files = Vec::new();
     for _ in 0..entries_max {
         let Some(entry) = overlay.next(source)? else {
             return Ok(Matches {
@@ -139,10 +141,8 @@ fn search(
             if files.len() == SHOWN_FILES_MAX {
                 break;
             }
-            let (path, is_object) = (
-                entry.path.to_path_buf(),
-                namespace.objects.contains(&content.hash),
-            );
+            let path = entry.path.to_path_buf();
+            let is_object = namespace.objects.contains(&content.hash);
             files.push(ShownFile {
                 path,
                 content: content.clone(),
@@ -200,7 +200,8 @@ mod tests {
                 base: None,
             },
         };
-        let (dir, mut prompt) = (tempfile::tempdir().unwrap(), ApprovalPrompt::default());
+        let dir = tempfile::tempdir().unwrap();
+        let mut prompt = ApprovalPrompt::default();
         add_files(&BlobStore::open(dir.path()).unwrap(), &request, &mut prompt).unwrap();
         (
             prompt

@@ -253,7 +253,8 @@ impl<'a> Search<'a> {
         };
         match [self.load(steps[0])?, self.load(steps[1])?] {
             [Some(left), Some(right)] => {
-                let (traces, reads) = ([&left.0, &right.0], [&left.1, &right.1]);
+                let traces = [&left.0, &right.0];
+                let reads = [&left.1, &right.1];
                 self.traced_step(&Traced {
                     index,
                     steps,
@@ -346,7 +347,8 @@ impl<'a> Search<'a> {
 
     /// Any earlier step without a trace may have written a file that this one has read.
     fn untraced_predecessors(&mut self, index: usize) -> Result<(), Error> {
-        let (graph, path) = (&self.sides[1].graph, self.pairs[index].0);
+        let graph = &self.sides[1].graph;
+        let path = self.pairs[index].0;
         let mut seen = HashSet::new();
         for earlier in (0..index).rev().take(PREDECESSORS_MAX) {
             let Some(steps) = self.executions(earlier) else {
@@ -372,7 +374,8 @@ impl<'a> Search<'a> {
             step: &step.steps[0].path,
             relevance: Relevance::Input,
         };
-        let (candidate, before) = (blame.with(Relevance::Candidate), self.causes.explanations);
+        let candidate = blame.with(Relevance::Candidate);
+        let before = self.causes.explanations;
         let keys = step.traces.map(|trace| &trace.key);
         let parts: BTreeSet<&KeyPart> = keys[0].differences(keys[1]).collect();
         let sees_all = keys
@@ -522,9 +525,9 @@ impl<'a> Search<'a> {
             relevance: Relevance::Unrelated,
         };
         self.initial_parameters(blame)?;
-        self.definitions
-            .iter()
-            .for_each(|change| self.definition(blame, change));
+        for change in self.definitions.iter() {
+            self.definition(blame, change);
+        }
         self.snapshots(blame, [None, None], None)?;
         self.commit(blame, [None, None]);
         Ok(())
@@ -545,9 +548,9 @@ impl<'a> Search<'a> {
             .filter(|it| is_selected(it));
         let mut changes = Vec::from_iter(changes);
         changes.sort_by_key(|change| std::cmp::Reverse(change.step.len()));
-        changes
-            .into_iter()
-            .for_each(|change| self.definition(blame, change));
+        for change in changes {
+            self.definition(blame, change);
+        }
     }
 
     fn definition(&mut self, blame: Blame<'_>, change: &DefinitionChange) {
@@ -555,13 +558,11 @@ impl<'a> Search<'a> {
             name: change.subject(),
             values: change.values.clone(),
         };
-        let (blame, name) = (
-            Blame {
-                step: &change.step,
-                ..blame
-            },
-            change.key.as_deref(),
-        );
+        let blame = Blame {
+            step: &change.step,
+            ..blame
+        };
+        let name = change.key.as_deref();
         let cause = self.causes.add(
             blame,
             CauseKind::Definition,
@@ -606,10 +607,8 @@ impl<'a> Search<'a> {
         parts: &BTreeSet<&KeyPart>,
     ) -> Result<(), Error> {
         let differs = |name: &str| parts.contains(&KeyPart::Value(name.to_owned()));
-        let (before, task) = (
-            self.causes.explanations,
-            self.sides[1].graph.task_at(blame.step),
-        );
+        let before = self.causes.explanations;
+        let task = self.sides[1].graph.task_at(blame.step);
         let sources = |name: &str| {
             let arguments = task
                 .into_iter()
@@ -660,7 +659,8 @@ impl<'a> Search<'a> {
             )
         });
         let all = BTreeMap::from_iter(given.iter().flatten().map(|(name, it)| (name, &it.source)));
-        let (mut common, mut one_sided) = (Vec::new(), Vec::new());
+        let mut common = Vec::new();
+        let mut one_sided = Vec::new();
         for (name, source) in all.into_iter().filter(|(name, _)| is_selected(name)) {
             let values = given
                 .each_ref()
@@ -780,7 +780,8 @@ impl<'a> Search<'a> {
             self.commit(blame, steps);
             return Ok(());
         };
-        let (mut changes, outputs) = (changed_entries([&left, &right]), self.declared_outputs());
+        let mut changes = changed_entries([&left, &right]);
+        let outputs = self.declared_outputs();
         // A run in place finds the outputs of the one before in its project.
         changes.retain(|(path, _)| {
             let is_output = |(dir, pattern): &(PathBuf, PathPattern)| {
@@ -808,7 +809,8 @@ impl<'a> Search<'a> {
 
     /// The patterns of `put`, each with the directory of its step.
     fn declared_outputs(&self) -> Vec<(PathBuf, PathPattern)> {
-        let (graph, mut outputs) = (&self.sides[0].graph, Vec::new());
+        let graph = &self.sides[0].graph;
+        let mut outputs = Vec::new();
         for (path, task) in graph
             .steps()
             .filter(|(_, task)| !task.catalog.put.is_empty())
@@ -941,10 +943,8 @@ impl<'a> Search<'a> {
         let snapshots = self.snapshots_of(step.steps.map(Some));
         let mut has_unknown_origin = false;
         for (number, change) in changes.iter().enumerate() {
-            let (path, writer) = (
-                change.path.as_path(),
-                self.results.writers.get(&change.path),
-            );
+            let path = change.path.as_path();
+            let writer = self.results.writers.get(&change.path);
             let mut locations: Locations = [0, 1].map(|side| {
                 snapshots[side]
                     .into_iter()
@@ -957,7 +957,8 @@ impl<'a> Search<'a> {
                     None => has_unknown_origin |= !self.is_in_snapshots(change, snapshots)?,
                 }
             }
-            let (blobs, kind) = (self.blobs, file_kind(change));
+            let blobs = self.blobs;
+            let kind = file_kind(change);
             let read = |side: usize, hash| text::find(blobs, &locations[side], path, hash);
             self.file(blame, kind, &change.path.to_string(), change, &read)?;
         }

@@ -38,12 +38,14 @@ pub(crate) fn diff(
     request: &v1::DiffRunsRequest,
 ) -> Result<v1::DiffRunsResponse, Error> {
     let load = |run: &str| load_side(runs.run_log(&check_run_id(run)?)?);
-    let (left, right) = (load(&request.left_run_id)?, load(&request.right_run_id)?);
+    let left = load(&request.left_run_id)?;
+    let right = load(&request.right_run_id)?;
     let max_steps = match request.max_steps {
         0 => DEFAULT_STEPS,
         requested => ITEMS_MAX.min(requested as usize),
     };
-    let (sides, pairs) = ([&left, &right], pair_steps(&left, &right));
+    let sides = [&left, &right];
+    let pairs = pair_steps(&left, &right);
     let results = results::compare(&runs.0, sides, &pairs, max_steps)?;
     let explanation = causes::explain(&runs.0, sides, &pairs, &results)?;
     let steps = results

@@ -195,7 +195,8 @@ mod tests {
     use super::*;
 
     fn file(text: &str) -> Observation {
-        let (hash, size) = (Digest::of(text.as_bytes()), text.len() as u64);
+        let hash = Digest::of(text.as_bytes());
+        let size = text.len() as u64;
         Observation::State(FileState::File {
             hash,
             size,
@@ -209,7 +210,8 @@ mod tests {
                 .map(|it| EntryName::new(it.as_ref(), false))
                 .collect()
         };
-        let (names, ignored) = (entries(names), entries(ignored));
+        let names = entries(names);
+        let ignored = entries(ignored);
         Observation::Listing(Listing {
             names,
             ignored,

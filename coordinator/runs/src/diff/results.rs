@@ -40,7 +40,9 @@ pub(super) fn compare(
     pairs: &[StepPair<'_>],
     max_steps: usize,
 ) -> Result<Results, Error> {
-    let (lister, mut results, mut loaded) = (StoreLister::new(blobs), Results::default(), 0);
+    let lister = StoreLister::new(blobs);
+    let mut results = Results::default();
+    let mut loaded = 0;
     let credentials = CredentialPaths::of(sides.map(|side| &side.graph));
     for (index, pair) in pairs.iter().enumerate() {
         let mut differences = result_differences(sides, *pair, &lister)?;
@@ -113,7 +115,8 @@ impl Results {
             .map(|side| varying_outputs(&side.graph, step.path))
             .concat();
         let dir = working_dir(&sides[1].graph, step.path);
-        let (mut named, mut unnamed) = (0, [0, 0]);
+        let mut named = 0;
+        let mut unnamed = [0, 0];
         for (path, states) in changed {
             let own = path.as_path().strip_prefix(&dir).unwrap_or(path.as_path());
             if !path.is_in_project() || varies.iter().any(|pattern| pattern.matches(own)) {

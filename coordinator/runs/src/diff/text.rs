@@ -91,7 +91,8 @@ pub(super) fn unified_diff(left: &str, right: &str) -> String {
         .context_radius(CONTEXT_LINES)
         .missing_newline_hint(has_hint)
         .to_string();
-    let (mut lines, mut text) = (hunks.lines(), String::new());
+    let mut lines = hunks.lines();
+    let mut text = String::new();
     for line in lines.by_ref().take(DIFF_LINES_MAX) {
         text.extend(line.chars().take(LINE_CHARS_MAX));
         text += if line.chars().count() > LINE_CHARS_MAX {

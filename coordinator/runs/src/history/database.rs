@@ -89,7 +89,9 @@ impl Database {
         schema: String,
     ) -> Result<Database, Error> {
         let writer = Mutex::new(writer.map_err(|error| storage_error(path, &error))?);
-        let (path, readers, is_corrupt) = (path.to_owned(), Mutex::default(), false.into());
+        let path = path.to_owned();
+        let readers = Mutex::default();
+        let is_corrupt = false.into();
         let database = Database {
             path,
             sharing,

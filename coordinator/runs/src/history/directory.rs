@@ -100,7 +100,8 @@ impl ArchiveDirectory {
         let present: HashSet<RunId> = directories
             .filter_map(|it| check_run_id(it.file_name().to_str()?).ok())
             .collect();
-        let (mut found, mut unreadable) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut unreadable = Vec::new();
         for run in present.difference(&indexed) {
             match Archive::newest(self, run) {
                 Ok(archive) => found.extend(archive.map(|it| IndexedRun::of(&it.manifest))),

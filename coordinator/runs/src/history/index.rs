@@ -153,7 +153,8 @@ impl RunIndex {
         before: Option<&SortKey>,
         limit: usize,
     ) -> Result<Scan, Error> {
-        let (mut scan, mut rows) = (Scan::default(), 0);
+        let mut scan = Scan::default();
+        let mut rows = 0;
         let parameters = ParameterFilter::new(&filter.parameters);
         self.visit(filter, before, |run| {
             rows += 1;
@@ -177,7 +178,8 @@ impl RunIndex {
         filter: ListRunsQuery,
     ) -> impl Iterator<Item = Result<RunSummary, Error>> + use<> {
         const PAGE_RUNS: usize = 1_000;
-        let (index, mut next) = (self.clone(), Some(None));
+        let index = self.clone();
+        let mut next = Some(None);
         let pages = std::iter::from_fn(move || {
             let before: Option<SortKey> = next.take()?;
             Some(match index.scan(&filter, before.as_ref(), PAGE_RUNS) {
@@ -197,7 +199,8 @@ impl RunIndex {
     pub fn all_ids(&self) -> impl Iterator<Item = Result<RunId, Error>> + use<> {
         let sql = "SELECT number, id FROM runs WHERE number > ? ORDER BY number LIMIT 1000";
         let instance = self.database.read(database::instance);
-        let (index, mut next) = (self.clone(), Some(0_i64));
+        let index = self.clone();
+        let mut next = Some(0_i64);
         let pages = std::iter::from_fn(move || {
             let after = next.take()?;
             let page = index.database.read(|connection| {
@@ -239,7 +242,8 @@ impl RunIndex {
             [_] => ("by_status WHERE status = :status", ""),
             _ => ("by_time WHERE true", ""),
         };
-        let (since, until) = (filter.since.map_or(i64::MIN, |it| it.0), filter.until);
+        let since = filter.since.map_or(i64::MIN, |it| it.0);
+        let until = filter.until;
         // A retried run also matches by its first submission, which is earlier than its place.
         let retried = until.map(|until| ("retried WHERE generation > 0", until.0, i64::MAX));
         let rest = (
@@ -290,7 +294,8 @@ impl RunIndex {
             ORDER BY submitted DESC, id DESC";
         self.database.read(|connection| {
             let mut statement = connection.prepare_cached(sql)?;
-            let (mut runs, mut never_retried) = (Vec::new(), 0);
+            let mut runs = Vec::new();
+            let mut never_retried = 0;
             for run in statement.query_map([pipeline], summary)? {
                 let run = run?;
                 never_retried += usize::from(run.generation == 0);
@@ -315,7 +320,8 @@ impl RunIndex {
                 EXISTS (SELECT 1 FROM runs AS later INDEXED BY by_partition
                         WHERE later.partition_key != '' AND {later_result}))"
         );
-        let (failed, cancelled) = (RunStatus::Failed as u8, RunStatus::Cancelled as u8);
+        let failed = RunStatus::Failed as u8;
+        let cancelled = RunStatus::Cancelled as u8;
         let values = named_params! {":failed": failed, ":cancelled": cancelled, ":since": since.0};
         self.database.read(|it| query(it, &sql, values, summary))
     }
@@ -332,7 +338,8 @@ impl RunIndex {
 }
 
 pub(super) fn put(connection: &Connection, run: &IndexedRun) -> DatabaseResult<()> {
-    let (id, data) = (run.summary.run_id.as_str(), seal(run));
+    let id = run.summary.run_id.as_str();
+    let data = seal(run);
     execute(
         connection,
         "DELETE FROM runs WHERE id = ? AND data != ?",
@@ -357,8 +364,10 @@ pub(super) fn insert(connection: &Connection, run: &RunSummary, data: &[u8]) -> 
         submitted_at,
         ..
     } = run;
-    let (id, ended) = (run_id.as_str(), run.ended_at.unwrap_or(*submitted_at));
-    let (stem, status) = (stem(pipeline), run.status as u8);
+    let id = run_id.as_str();
+    let ended = run.ended_at.unwrap_or(*submitted_at);
+    let stem = stem(pipeline);
+    let status = run.status as u8;
     execute(
         connection,
         "INSERT OR IGNORE INTO runs VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",

@@ -152,13 +152,15 @@ impl HistorySegmentWriter {
         lacks_output: bool,
         write: impl FnOnce(&mut PutFile<'_>) -> Result<ArchiveManifest, Error>,
     ) -> Result<ArchiveManifest, Error> {
-        let (mut body, mut listing) = (self.next_body(), Listing::new());
+        let mut body = self.next_body();
+        let mut listing = Listing::new();
         let manifest = write(&mut |name, bytes| {
             listing.push((name.to_owned(), bytes.len() as u64));
             body.write(bytes)
         })?;
         body.write_table(EnvelopeKind::ArchiveListing, &listing)?;
-        let (run, generation) = (manifest.record.run_id.clone(), manifest.record.generation);
+        let run = manifest.record.run_id.clone();
+        let generation = manifest.record.generation;
         let kind = EntryKind::Archive {
             run: Box::new(IndexedRun::of(&manifest)),
             lacks_output,
@@ -317,7 +319,8 @@ impl PackedArchive {
     }
 
     pub fn read(&self, file: &str) -> Result<Vec<u8>, Error> {
-        let (mut start, tail_start) = (0_u64, self.bytes - self.tail.len() as u64);
+        let mut start = 0_u64;
+        let tail_start = self.bytes - self.tail.len() as u64;
         for (name, length) in &self.listing {
             let end = start.saturating_add(*length);
             if name == file && end <= self.bytes {

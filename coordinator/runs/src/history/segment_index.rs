@@ -330,7 +330,8 @@ impl SegmentIndex {
         };
         let (first, last) = fences.unzip();
         let location = |row: &Row<'_>| {
-            let (start, length) = (unsigned(row, 2)?, unsigned(row, 3)?);
+            let start = unsigned(row, 2)?;
+            let length = unsigned(row, 3)?;
             Ok(BodyLocation {
                 segment: segment(row)?,
                 range: start..start + length,
@@ -488,7 +489,8 @@ fn add_segment(
 
 /// Updates the tables that are derived from the entries, which already have this one.
 fn apply_entry(connection: &Connection, entry: &HistoryEntry) -> DatabaseResult<()> {
-    let (known, generation) = (Known::of(connection, &entry.run)?, entry.generation);
+    let known = Known::of(connection, &entry.run)?;
+    let generation = entry.generation;
     let change = |sql| execute(connection, sql, params![entry.run.as_str(), generation]);
     let mark_segments = || {
         change(

@@ -48,9 +48,11 @@ pub fn stream(
     request: &v1::GetMetricsRequest,
 ) -> Result<MetricPages, Error> {
     let path = Some(parse_step_path(&request.path)?).filter(|path| !path.is_empty());
-    let (request, (sender, receiver)) = (request.clone(), bounded(PAGES_MAX));
+    let request = request.clone();
+    let (sender, receiver) = bounded(PAGES_MAX);
     spawn_thread("metrics", move || {
-        let (page, since) = (v1::GetMetricsResponse::default(), Instant::now());
+        let page = v1::GetMetricsResponse::default();
+        let since = Instant::now();
         let mut pages = Pages {
             sender,
             page,
@@ -83,7 +85,8 @@ fn send_rows(
         let json = arguments::for_display(&describe_references(value));
         pages.page.parameters_json.insert(name.to_string(), json);
     }
-    let (tasks, mut arguments) = (TaskIndex::new(&graph), Arguments::new(&graph, &record));
+    let tasks = TaskIndex::new(&graph);
+    let mut arguments = Arguments::new(&graph, &record);
     let mut visit = |entry| {
         let node = match entry {
             RunLogEntry::Node(node) if path.is_none_or(|path| is_inside(&node.path, path)) => node,
@@ -159,7 +162,8 @@ fn read_row(
     };
     let mut all = BTreeMap::<String, Series>::new();
     if request.include_series || source.summary.as_ref().is_none_or(|it| it.is_partial) {
-        let (mut bytes, mut sent) = (0, Ok(()));
+        let mut bytes = 0;
+        let mut sent = Ok(());
         let read_log = |attempt: &AttemptRecord, visit: &mut dyn FnMut(LogText<&[u8]>)| {
             read_attempt(logs, attempt, visit)
         };
@@ -178,7 +182,8 @@ fn read_row(
                     has_more: true,
                     ..row.clone()
                 });
-                (bytes, sent) = (0, pages.send_if_due());
+                bytes = 0;
+                sent = pages.send_if_due();
             }
         });
         sent?;
@@ -255,7 +260,8 @@ impl Pages {
             return Ok(());
         }
         let sent = self.sender.send(Ok(std::mem::take(&mut self.page)));
-        (self.bytes, self.since) = (0, Instant::now());
+        self.bytes = 0;
+        self.since = Instant::now();
         sent.map_err(|_| Error::new(Code::Interrupted, "the client has disconnected"))
     }
 }

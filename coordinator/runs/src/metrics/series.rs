@@ -31,7 +31,8 @@ impl Series {
             index,
             ..
         } = value;
-        let (time, value_json) = (Some(timestamp(time)), json.to_owned());
+        let time = Some(timestamp(time));
+        let value_json = json.to_owned();
         self.points.push(v1::MetricPoint {
             step,
             time,
@@ -46,7 +47,8 @@ impl Series {
     /// The metric with the points that were added since the last call.
     pub fn take(&mut self, name: &str, max_points: u32) -> v1::Metric {
         self.downsample(limit(max_points));
-        let (last_json, points) = (self.last_json.clone(), std::mem::take(&mut self.points));
+        let last_json = self.last_json.clone();
+        let points = std::mem::take(&mut self.points);
         v1::Metric {
             name: name.to_owned(),
             last_json,
@@ -57,7 +59,8 @@ impl Series {
 
     fn downsample(&mut self, limit: usize) {
         while self.points.len() > limit {
-            let (bits, mut keep) = (self.interval_bits, Vec::with_capacity(self.points.len()));
+            let bits = self.interval_bits;
+            let mut keep = Vec::with_capacity(self.points.len());
             for interval in self
                 .points
                 .chunk_by(|a, b| a.index >> bits == b.index >> bits)
@@ -84,7 +87,9 @@ fn limit(max_points: u32) -> usize {
 
 /// The positions of the minimum, of the maximum, and of the first value that is no finite number.
 fn notable_points(points: &[v1::MetricPoint]) -> [Option<usize>; 3] {
-    let (mut low, mut high, mut other) = (None::<(usize, f64)>, None::<(usize, f64)>, None);
+    let mut low = None::<(usize, f64)>;
+    let mut high = None::<(usize, f64)>;
+    let mut other = None;
     for (at, point) in points.iter().enumerate() {
         let Some(number) = step_metrics::number(&point.value_json).filter(|it| it.is_finite())
         else {

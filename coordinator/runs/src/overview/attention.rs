@@ -44,7 +44,8 @@ struct Failure {
 
 impl<B: RunBackend> Overview<B> {
     pub fn attention(&self) -> Result<v1::ListAttentionItemsResponse, Error> {
-        let (now, mut live) = (clock::wall(), self.backend.live()?);
+        let now = clock::wall();
+        let mut live = self.backend.live()?;
         live.retain(|run| run.status == RunStatus::Running);
         live.sort_by_key(|run| Reverse(run.submitted_at));
         let in_state = |state| {
@@ -107,7 +108,8 @@ impl<B: RunBackend> Overview<B> {
         });
         let blocked = self.deployed_names()?.into_iter().filter_map(|name| {
             let message = self.deployed.as_ref()?.start_error(&name)?;
-            let (kind, pipeline) = (AttentionKind::Blocked.into(), name.to_string());
+            let kind = AttentionKind::Blocked.into();
+            let pipeline = name.to_string();
             Some(AttentionItem {
                 kind,
                 pipeline,
@@ -218,7 +220,9 @@ fn generation(run: &RunSummary) -> Generation {
 }
 
 fn item(kind: AttentionKind, run: &RunSummary, message: String) -> AttentionItem {
-    let (kind, pipeline, run) = (kind.into(), run.pipeline.clone(), Some(run.into()));
+    let kind = kind.into();
+    let pipeline = run.pipeline.clone();
+    let run = Some(run.into());
     AttentionItem {
         kind,
         pipeline,

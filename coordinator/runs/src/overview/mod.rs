@@ -75,10 +75,9 @@ impl<B: RunBackend> Overview<B> {
         let mut page: BTreeMap<String, Vec<RunSummary>> = BTreeMap::new();
         for name in following.by_ref().take(size) {
             let runs = page.entry(name.to_owned()).or_default();
-            index
-                .latest_of(name, RUNS_PER_PIPELINE)?
-                .into_iter()
-                .for_each(|it| insert_run(runs, it));
+            for it in index.latest_of(name, RUNS_PER_PIPELINE)? {
+                insert_run(runs, it);
+            }
         }
         let has_more = following.count() > 0;
         let next_page_token = page.keys().next_back().filter(|_| has_more).cloned();

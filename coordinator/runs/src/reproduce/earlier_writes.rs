@@ -35,13 +35,15 @@ pub(crate) fn record_writes(
     archive: &Archive,
     next: &mut RunContext,
 ) -> Result<(), Error> {
-    let (before, after) = (archive.manifest.record.context.snapshot(), next.snapshot());
+    let before = archive.manifest.record.context.snapshot();
+    let after = next.snapshot();
     let replaced = next.replaced_snapshots.last_mut();
     let replaced = replaced.filter(|it| before != after && before.is_some() && !it.has_all_writes);
     let (Some(replaced), Some(tree)) = (replaced, backend.working_tree()) else {
         return Ok(());
     };
-    let (mut periods, mut has_all) = (Vec::new(), true);
+    let mut periods = Vec::new();
+    let mut has_all = true;
     for_each_step(archive.run_log()?.entries, |step| {
         for attempt in step.attempts.iter().filter(|_| step.frame_count == 0) {
             has_all &= attempt.status != AttemptStatus::Lost;
@@ -74,7 +76,8 @@ pub(super) fn possible_writes(
     blobs: &dyn BlobSource,
     context: &RunContext,
 ) -> Result<HashSet<(PathBuf, Digest)>, Error> {
-    let (replaced, mut writes) = (&context.replaced_snapshots, HashSet::new());
+    let replaced = &context.replaced_snapshots;
+    let mut writes = HashSet::new();
     for (index, before) in replaced
         .iter()
         .enumerate()
@@ -100,7 +103,8 @@ fn changed_entries(
             if_available(Tree::load_root(blobs, root))
         })
     };
-    let (before, mut entries) = (load(before)?, load(after)?.into_entries());
+    let before = load(before)?;
+    let mut entries = load(after)?.into_entries();
     entries.retain(|new| {
         !before
             .get(&new.path)

@@ -125,8 +125,11 @@ pub(crate) fn reproduce(
     reproduction.recorded_results = Some(blob);
 
     let context = &mut submission.context;
-    (context.submitter, context.reproduction) = (submitter, Some(reproduction));
-    (context.tracker, context.notifier, context.transfer) = (None, None, None);
+    context.submitter = submitter;
+    context.reproduction = Some(reproduction);
+    context.tracker = None;
+    context.notifier = None;
+    context.transfer = None;
     context.validate()?;
     let graph = graph::encode(&graph).into();
     let submission = Submission {
@@ -157,8 +160,11 @@ fn restore_recorded(
     recording: &Recording,
     submission: &mut Submission,
 ) -> Result<Vec<String>, Error> {
-    let (record, graph) = (recording.record(), submission.decode_graph()?);
-    let (run, context, mut warnings) = (&record.run_id, &mut submission.context, Vec::new());
+    let record = recording.record();
+    let graph = submission.decode_graph()?;
+    let run = &record.run_id;
+    let context = &mut submission.context;
+    let mut warnings = Vec::new();
     let ran_in_copies = context.code_snapshot.is_some();
     if ran_in_copies && code_snapshots::pin_steps(context, archive.run_log()?)? {
         warnings.push(format!(
@@ -216,7 +222,8 @@ fn restore_changed(
         .iter()
         .map(parse)
         .collect::<Result<Vec<_>, _>>()?;
-    let (graph, context) = (submission.decode_graph()?, &mut submission.context);
+    let graph = submission.decode_graph()?;
+    let context = &mut submission.context;
     let Some(current) = context.snapshot() else {
         return Err(
             Error::new(Code::BadProject, "the working tree has no snapshot")
@@ -292,10 +299,8 @@ pub(crate) fn restore_for_retry(
     plan: &RetryPlan,
     submission: &mut Submission,
 ) -> Result<Vec<String>, Error> {
-    let (recording, graph) = (
-        Recording::load(backend, archive.run_log()?)?,
-        submission.decode_graph()?,
-    );
+    let recording = Recording::load(backend, archive.run_log()?)?;
+    let graph = submission.decode_graph()?;
     let mut files = ProjectFiles::of_run(backend, &recording, &submission.context)?;
     files.add_inputs(&recording, None)?;
     files.tolerate_missing();

@@ -67,8 +67,10 @@ impl<'a> OutsideFiles<'a> {
             stored,
             hashes,
         };
-        let (all_writes, mut written) = (recording.outside_writes(), HashSet::new());
-        let (mut visited, mut follows_untraced) = (HashSet::new(), false);
+        let all_writes = recording.outside_writes();
+        let mut written = HashSet::new();
+        let mut visited = HashSet::new();
+        let mut follows_untraced = false;
         for step in &recording.steps {
             follows_untraced |= step.complete_trace().is_none();
             let Some(trace) = &step.trace else { continue };
@@ -119,7 +121,8 @@ impl<'a> OutsideFiles<'a> {
 
     /// Refuses a run whose steps would find a file as that run has left it, or would lack one.
     pub fn check_inputs(&self, backend: &impl RunBackend) -> Result<(), Error> {
-        let (recording, record) = (self.recording, self.recording.record());
+        let recording = self.recording;
+        let record = self.recording.record();
         let run = &record.run_id;
         let seen = self
             .overwritten_inputs
@@ -195,7 +198,8 @@ impl<'a> OutsideFiles<'a> {
         let Some(directory) = &mut context.fresh_directory else {
             return Ok(None);
         };
-        let (mut restored, mut absent) = (BTreeMap::new(), Vec::new());
+        let mut restored = BTreeMap::new();
+        let mut absent = Vec::new();
         for (path, content) in self.data().filter(|(_, it)| self.stored.contains(&it.hash)) {
             if let Some(place) = self.beside(path).filter(|it| !self.has(it, content.hash)) {
                 if !path.as_path().exists() {

@@ -112,7 +112,8 @@ impl<'a> ProjectFiles<'a> {
         recording: &Recording,
         superseded: Option<&Tree>,
     ) -> Result<(), Error> {
-        let (mut written, mut wanted) = (HashSet::new(), BTreeMap::<PathBuf, EntryKind>::new());
+        let mut written = HashSet::new();
+        let mut wanted = BTreeMap::<PathBuf, EntryKind>::new();
         let mut snapshots = BTreeMap::new();
         for step in &recording.steps {
             if let (Some(trace), Some(task)) = (&step.trace, recording.task(step)) {
@@ -229,7 +230,8 @@ impl<'a> ProjectFiles<'a> {
             self.credentials.extend(self.credentials_in(root));
         }
 
-        let (mut entries, mut directory) = (Vec::new(), FreshDirectory::default());
+        let mut entries = Vec::new();
+        let mut directory = FreshDirectory::default();
         for (path, kind) in self.entries {
             match kind {
                 EntryKind::Link(target) if !stays_inside(&path, &target) => {
@@ -255,7 +257,8 @@ impl<'a> ProjectFiles<'a> {
             directory.credential_paths = paths.map(str::to_owned).collect();
             context.fresh_directory = Some(directory);
         } else {
-            (context.code_snapshot, context.fresh_directory) = (directory.files, None);
+            context.code_snapshot = directory.files;
+            context.fresh_directory = None;
         }
         Ok(warnings)
     }
@@ -283,7 +286,8 @@ impl<'a> ProjectFiles<'a> {
             .filter(|it| !absent.contains(it))
             .collect();
         let sizes: BTreeMap<Digest, u64> = backend.blob_sizes(&others)?.into_iter().collect();
-        let (hashes, mut unavailable) = (FileHashes::default(), Vec::new());
+        let hashes = FileHashes::default();
+        let mut unavailable = Vec::new();
         self.entries.retain(|path, kind| {
             let EntryKind::File(file) = kind else {
                 return true;
@@ -292,14 +296,16 @@ impl<'a> ProjectFiles<'a> {
                 return true;
             }
             if let Some(size) = sizes.get(&file.hash) {
-                (file.location, file.size) = (FileLocation::Blob, *size);
+                file.location = FileLocation::Blob;
+                file.size = *size;
                 return true;
             }
             let found = working_tree.and_then(|root| hashes.state(&root.join(path)).ok());
             if let Some((FileState::File { hash, size, .. }, _)) = found
                 && hash == file.hash
             {
-                (file.location, file.size) = (FileLocation::Unstored, size);
+                file.location = FileLocation::Unstored;
+                file.size = size;
                 return true;
             }
             unavailable.push(path.clone());
@@ -340,9 +346,9 @@ impl<'a> ProjectFiles<'a> {
             return;
         }
         self.remove(path);
-        path.ancestors()
-            .skip(1)
-            .for_each(|parent| _ = self.entries.remove(parent));
+        for parent in path.ancestors().skip(1) {
+            self.entries.remove(parent);
+        }
         self.entries.insert(path.to_owned(), kind);
     }
 

@@ -37,7 +37,8 @@ pub(super) struct RecordedTask {
 
 impl Recording {
     pub fn load(blobs: &dyn BlobSource, run_log: RunLog) -> Result<Recording, Error> {
-        let (run, mut steps) = (diff::load_side(run_log)?, Vec::new());
+        let run = diff::load_side(run_log)?;
+        let mut steps = Vec::new();
         let mut snapshots = BTreeMap::new();
         for node in run.steps.values() {
             let has_ended = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);

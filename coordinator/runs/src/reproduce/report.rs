@@ -116,7 +116,8 @@ impl<'a> Comparison<'a> {
         &mut self,
         working_tree: Option<&Path>,
     ) -> Result<BTreeMap<Arc<str>, bool>, Error> {
-        let (old, new) = (self.old, self.new);
+        let old = self.old;
+        let new = self.new;
         let originals: HashMap<_, _> = old.steps.iter().map(|it| (&it.node.path, it)).collect();
         let positions: HashMap<Arc<str>, usize> = self
             .outputs
@@ -130,9 +131,12 @@ impl<'a> Comparison<'a> {
             working_tree,
             self.settings.with_changes,
         )?;
-        let (mut printing, mut replayed, mut tasks) = (BTreeMap::new(), Vec::new(), HashSet::new());
+        let mut printing = BTreeMap::new();
+        let mut replayed = Vec::new();
+        let mut tasks = HashSet::new();
         for step in &new.steps {
-            let (path, original) = (&step.node.path, originals.get(&step.node.path).copied());
+            let path = &step.node.path;
+            let original = originals.get(&step.node.path).copied();
             let (Some(task), Some(&position)) = (new.task(step), positions.get(path)) else {
                 continue;
             };
@@ -150,10 +154,9 @@ impl<'a> Comparison<'a> {
                 continue;
             }
             self.report.executed_count += 1;
-            audit
-                .check(step, original)?
-                .into_iter()
-                .for_each(|caveat| self.add(path, caveat));
+            for caveat in audit.check(step, original)? {
+                self.add(path, caveat);
+            }
             let Some(original) = original else { continue };
             let files = self.compare_writes(task, original, step);
             let outputs = &mut self.outputs[position].1;
@@ -207,7 +210,9 @@ impl<'a> Comparison<'a> {
         let [before, after] =
             [recorded, Some(trace)].map(|it| it.map(written_files).unwrap_or_default());
         let mut outputs = Outputs::new();
-        let (mut unrecorded, mut unrepeated, mut added) = (Vec::new(), Vec::new(), Vec::new());
+        let mut unrecorded = Vec::new();
+        let mut unrepeated = Vec::new();
+        let mut added = Vec::new();
         for file in before
             .keys()
             .chain(after.keys())
@@ -263,7 +268,8 @@ impl<'a> Comparison<'a> {
             let host = if_available(environments::of_step(self.blobs, run.record(), node))?;
             Ok::<_, Error>(software(host, node))
         };
-        let (before, after) = (load(self.old, &original.node)?, load(self.new, &step.node)?);
+        let before = load(self.old, &original.node)?;
+        let after = load(self.new, &step.node)?;
         if !before.is_empty() && !after.is_empty() {
             let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
             let changed = names
@@ -377,7 +383,8 @@ impl<'a> Comparison<'a> {
             self.add_list(path, Caveat::UnrestoredWrites, status.unrestored);
         }
         if with_changes {
-            let (old, new) = (&self.old.run, &self.new.run);
+            let old = &self.old.run;
+            let new = &self.new.run;
             let ignored = new.graph.parameters.iter().filter(|parameter| {
                 let name = parameter.name.as_str();
                 old.graph
@@ -399,7 +406,9 @@ impl<'a> Comparison<'a> {
     /// The files in which the projects of the two runs differ, apart from their results and from
     /// their pipeline files, whose changes show in the definitions of steps.
     fn changed_files(&self) -> Result<Vec<String>, Error> {
-        let (old, new, context) = (self.old, self.new, &self.new.record().context);
+        let old = self.old;
+        let new = self.new;
+        let context = &self.new.record().context;
         let fresh = context
             .fresh_directory
             .as_ref()
@@ -476,7 +485,8 @@ impl<'a> Comparison<'a> {
                 if *count <= ITEMS_MAX as u64 {
                     let truncated = |text: String| text.chars().take(VALUE_CHARS_MAX).collect();
                     let [original, reproduced] = values.map(|text| text.map(truncated));
-                    let (step, result) = (format_step_path(&path), result.into());
+                    let step = format_step_path(&path);
+                    let result = result.into();
                     report.outputs.push(v1::ReproducedOutput {
                         step,
                         name,
@@ -612,10 +622,8 @@ fn stdout_checksums(
         if is_last && stream == LogStream::Stdout && steps.contains_key(&path) && !bytes.is_empty()
         {
             let (length, checksum) = checksums.entry(path).or_default();
-            (*length, *checksum) = (
-                *length + bytes.len(),
-                crc32c::crc32c_append(*checksum, &bytes),
-            );
+            *length = *length + bytes.len();
+            *checksum = crc32c::crc32c_append(*checksum, &bytes);
         }
     }
     Ok(checksums)

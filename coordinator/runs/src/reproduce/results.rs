@@ -65,7 +65,8 @@ pub(super) fn collect(
     graph: &Graph,
     reproduction: &Reproduction,
 ) -> Result<RecordedResults, Error> {
-    let (record, labels) = (recording.record(), frame_labels(archive)?);
+    let record = recording.record();
+    let labels = frame_labels(archive)?;
     let mut recorded_graph = recording.run.graph.clone();
     remove_tracking(&mut recorded_graph, &record.context);
     let mut results = RecordedResults {

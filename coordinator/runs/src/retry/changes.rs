@@ -81,8 +81,10 @@ pub(crate) fn find(
     scope: InvalidationScope,
     secrets: SecretLookups,
 ) -> Result<(GraphChanges, Findings), Error> {
-    let (record, context) = (&archive.manifest.record, &submission.context);
-    let (tree, written) = (backend.working_tree(), WrittenFiles::of(archive, backend)?);
+    let record = &archive.manifest.record;
+    let context = &submission.context;
+    let tree = backend.working_tree();
+    let written = WrittenFiles::of(archive, backend)?;
     let mut snapshots = Snapshots {
         blobs: backend,
         loaded: HashMap::new(),
@@ -303,7 +305,8 @@ impl<'a> StepReview<'a> {
         trace: &Trace,
         root: Option<Digest>,
     ) -> Result<Vec<PlanReason>, Error> {
-        let (snapshot, started_at) = (self.snapshots.get(root)?, *period_of(step).start());
+        let snapshot = self.snapshots.get(root)?;
+        let started_at = *period_of(step).start();
         let attempt = TracedAttempt {
             step: &step.path,
             started_at,

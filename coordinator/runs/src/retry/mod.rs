@@ -150,11 +150,9 @@ impl NextGeneration {
                 (recorded, InvalidationScope::Definitions)
             }
         };
-        (
-            submission.request,
-            submission.run,
-            submission.is_id_generated,
-        ) = (request, run, false);
+        submission.request = request;
+        submission.run = run;
+        submission.is_id_generated = false;
         submission.tag.clone_from(&record.tag);
         submission.context.submitter = submitter;
         submission.context.rerun_steps = selection.named().into_iter().flatten().cloned().collect();
@@ -162,10 +160,8 @@ impl NextGeneration {
         check_same_partition(&submission.context, record)?;
         inherit(&mut submission.context, record);
 
-        let (recorded, mut graph) = (
-            archive.run_log()?.decode_graph()?,
-            submission.decode_graph()?,
-        );
+        let recorded = archive.run_log()?.decode_graph()?;
+        let mut graph = submission.decode_graph()?;
         if recorded.sections.len() > graph.sections.len() {
             // Keeps the sections that steps have written, and with them their results.
             let extended = recorded.with_descriptions_of(&graph);
@@ -270,7 +266,8 @@ fn check_same_partition(next: &RunContext, record: &RunRecord) -> Result<(), Err
     {
         return Ok(());
     }
-    let (run, key) = (&record.run_id, &partition.key);
+    let run = &record.run_id;
+    let key = &partition.key;
     let message = format!("{run} is for {key}, and a retry cannot change its partition");
     Err(Error::new(Code::Usage, message)
         .with_help(format!(
@@ -332,7 +329,8 @@ pub fn end_paused(
     check: impl FnOnce(&Archive) -> Result<(), Error>,
 ) -> Result<Archive, Error> {
     check(&draft_of_paused(backend, run)?)?;
-    let (request, reason) = (new_request_id()?, format!("ended while paused, {purpose}"));
+    let request = new_request_id()?;
+    let reason = format!("ended while paused, {purpose}");
     backend.with_run(run, |access| {
         let changes = access.watch(run, WatchDetail::Steps)?;
         access.cancel_without_finalizers(run, request, &Cancellation::automatic(&reason))?;

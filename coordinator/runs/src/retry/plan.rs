@@ -290,7 +290,8 @@ fn find_lost<'r>(
     let mut uses = BlobUses::collect(source, |references| follow_results(references, results))?;
     let mut budget = 0..blobs_max;
     uses.retain(|_| budget.next().is_some());
-    let (missing, mut lost) = (uses.unsatisfied(find_missing)?, Vec::new());
+    let missing = uses.unsatisfied(find_missing)?;
+    let mut lost = Vec::new();
     if missing.is_empty() {
         return Ok(lost);
     }
@@ -391,7 +392,8 @@ pub(super) fn outdated_error(run: &RunId, step: &OutdatedStep) -> Error {
 
 /// The error for a retry in which no step would run.
 pub(super) fn nothing_to_run_error(record: &RunRecord, plan: &ReusePlan) -> Error {
-    let (run, files) = (&record.run_id, &plan.findings.changed_files);
+    let run = &record.run_id;
+    let files = &plan.findings.changed_files;
     let mut error = retry_error(record, RetryError::NothingToRun);
     if files.is_empty() || plan.findings.untraced.is_empty() {
         return error;
@@ -415,7 +417,8 @@ pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {
         RetryError::CannotMark(error) => mark_error(run, &error),
         RetryError::NotIdempotent { path } => {
             let (outermost, _) = path.split_once('.').unwrap_or((&path, ""));
-            let (path, outermost) = (format_step_path(&path), format_step_path(outermost));
+            let path = format_step_path(&path);
+            let outermost = format_step_path(outermost);
             let message = format!("retrying {run} would rerun {path}, which must not run twice");
             Error::new(Code::NothingToRetry, message)
                 .with_detail(

@@ -54,7 +54,8 @@ impl FileView for CurrentFiles<'_> {
         if let Some(snapshot) = self.snapshot_for(path) {
             return Some(state_in(snapshot, path.as_path()));
         }
-        let (live, mut states) = (self.live?, self.states.borrow_mut());
+        let live = self.live?;
+        let mut states = self.states.borrow_mut();
         states
             .entry(path.clone())
             .or_insert_with(|| live.state(path))
@@ -286,7 +287,8 @@ mod tests {
 
     fn snapshot(files: &[(&str, &str)]) -> Tree {
         let entries = files.iter().map(|(path, text)| {
-            let (hash, location) = (Digest::of(text.as_bytes()), FileLocation::Blob);
+            let hash = Digest::of(text.as_bytes());
+            let location = FileLocation::Blob;
             Entry::file(
                 *path,
                 FileContent {
@@ -325,10 +327,8 @@ mod tests {
             ..Trace::default()
         };
         let compare = |new: &Tree| {
-            let (files, written) = (
-                CurrentFiles::new(&NoBlobs, Some(new), None),
-                WrittenFiles::default(),
-            );
+            let files = CurrentFiles::new(&NoBlobs, Some(new), None);
+            let written = WrittenFiles::default();
             let attempt = TracedAttempt {
                 step: "a",
                 started_at: WallTime(1),

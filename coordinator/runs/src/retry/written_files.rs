@@ -55,7 +55,8 @@ impl WrittenFiles {
     /// Skips the listings and traces that are unavailable, as after an import without files.
     pub fn of(archive: &Archive, blobs: &dyn BlobSource) -> Result<WrittenFiles, Error> {
         let graph = archive.run_log()?.decode_graph()?;
-        let (tasks, mut files) = (TaskIndex::new(&graph), WrittenFiles::default());
+        let tasks = TaskIndex::new(&graph);
+        let mut files = WrittenFiles::default();
         for_each_step(archive.entries(), |step| {
             // The outputs of a composite repeat those of its steps.
             if step.frame_count == 0 && !step.outputs.is_empty() {
@@ -106,10 +107,8 @@ impl WrittenFiles {
         let directory: Arc<Path> = task.map(working_directory).unwrap_or_default().into();
         let tree = if_available(tree::overlay(blobs, &artifacts, Path::new("")))?;
         for entry in tree.unwrap_or_default().into_entries() {
-            let (path, state) = (
-                TracedPath::new(directory.join(&entry.path)),
-                state_of(&entry),
-            );
+            let path = TracedPath::new(directory.join(&entry.path));
+            let state = state_of(&entry);
             self.add(
                 step,
                 path,

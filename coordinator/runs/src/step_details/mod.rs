@@ -40,10 +40,8 @@ pub(crate) fn get(
     blobs: &dyn BlobSource,
     request: &v1::GetStepRequest,
 ) -> Result<v1::GetStepResponse, Error> {
-    let (run, path) = (
-        check_run_id(&request.run_id)?,
-        parse_step_path(&request.path)?,
-    );
+    let run = check_run_id(&request.run_id)?;
+    let path = parse_step_path(&request.path)?;
     // The row comes first, so that the graph has its step even if that has just been generated.
     let row = row_at(service, &run, &path)?;
     let run_log = service.run_log(&run)?;
@@ -65,7 +63,8 @@ pub(crate) fn get(
         }
         return Ok(response);
     };
-    let (step, kind) = (record_of(row), graph.step_kind(last.section, last.node));
+    let step = record_of(row);
+    let kind = graph.step_kind(last.section, last.node);
     response.kind = step_kind_to_wire(kind);
     response.description = graph
         .step_description(last.section, last.node)
@@ -158,7 +157,8 @@ fn unreached_row(
         let Some(row) = row_at(service, run, outer)? else {
             continue;
         };
-        let (composite, has_ended) = (graph.composite(composite), row.status.has_ended());
+        let composite = graph.composite(composite);
+        let has_ended = row.status.has_ended();
         let is_counted =
             row.frame_count > 0 && (composite.is_map() || composite.is_loop() && has_ended);
         if is_counted && key.parse().is_ok_and(|index: u32| index >= row.frame_count) {
@@ -239,7 +239,8 @@ impl TaskStep<'_> {
             let run_log = self.with_relevant_entries(run_log)?;
             let (inputs, omitted) =
                 lineage::inputs_of(self.blobs, run_log, &step.path, trace.as_ref(), INPUTS_MAX)?;
-            (response.inputs, response.omitted_input_count) = (inputs, omitted as u64);
+            response.inputs = inputs;
+            response.omitted_input_count = omitted as u64;
         }
         Ok(())
     }
@@ -285,7 +286,8 @@ impl TaskStep<'_> {
         let reasons = match CacheStatus::find(&self.step.outputs) {
             Some(CacheStatus::Hit { from }) => {
                 let (run_id, step) = from.split_once('/').unwrap_or((&from, ""));
-                let (run_id, step) = (run_id.to_owned(), step.to_owned());
+                let run_id = run_id.to_owned();
+                let step = step.to_owned();
                 return Some(v1::CacheLookup {
                     is_hit: true,
                     run_id,
@@ -307,7 +309,8 @@ impl TaskStep<'_> {
 
     /// Reduces the log of a large run to this step, and the frames whose labels select its files.
     fn with_relevant_entries(&self, mut run_log: RunLog) -> Result<RunLog, Error> {
-        let (record, step) = (&run_log.record, &self.step);
+        let record = &run_log.record;
+        let step = &self.step;
         if record.counts.total() <= SEARCHED_STEPS_MAX {
             return Ok(run_log);
         }

@@ -81,7 +81,8 @@ pub(super) fn of_task(
             continue;
         }
         let line = definition.and_then(|name| definition_line(text.as_bytes(), name));
-        let (line, is_truncated) = (line.unwrap_or(0) as u32, content.size > SOURCE_BYTES_MAX);
+        let line = line.unwrap_or(0) as u32;
+        let is_truncated = content.size > SOURCE_BYTES_MAX;
         sources.push(v1::SourceFile {
             path: display_path(path),
             text,
@@ -102,7 +103,8 @@ fn named_paths<'a>(task: &Task, texts: impl IntoIterator<Item = &'a str>) -> Vec
     let words = texts
         .into_iter()
         .flat_map(|text| std::iter::once(text).chain(text.split(is_separator)));
-    let (directory, mut paths) = (working_directory(task), Vec::new());
+    let directory = working_directory(task);
+    let mut paths = Vec::new();
     let mut seen = std::collections::HashSet::new();
     for word in words.filter(|word| !word.is_empty()).take(WORDS_MAX) {
         let path = without_dots(&directory.join(word));
@@ -204,7 +206,8 @@ mod tests {
 
     #[test]
     fn the_search_path_decides_between_modules_of_one_name() {
-        let (hash, location) = (Digest::of(b"x"), FileLocation::Blob);
+        let hash = Digest::of(b"x");
+        let location = FileLocation::Blob;
         let content = FileContent {
             hash,
             size: 1,
@@ -212,7 +215,8 @@ mod tests {
             location,
         };
         let files = ["old/steps.py", "src/steps.py"].map(|it| Entry::file(it, content.clone()));
-        let (snapshot, mut task) = (Tree::new(files.into()).unwrap(), Task::default());
+        let snapshot = Tree::new(files.into()).unwrap();
+        let mut task = Task::default();
         assert_eq!(module_path(&task, "steps", &snapshot, None), None);
         task.environment
             .env

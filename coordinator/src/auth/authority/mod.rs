@@ -60,7 +60,8 @@ pub struct ServerIdentity {
 impl CertificateAuthority {
     /// Opens the CA in a data directory, creating it if necessary.
     pub fn open(data_dir: &Path) -> Result<CertificateAuthority, Error> {
-        let (certificate, key) = (data_dir.join(CERTIFICATE_FILE), data_dir.join(KEY_FILE));
+        let certificate = data_dir.join(CERTIFICATE_FILE);
+        let key = data_dir.join(KEY_FILE);
         if !certificate.exists() {
             let to_error = |error: io::Error| Error::storage("lock", data_dir, &error);
             // Two coordinators that start concurrently must not mix their keys.
@@ -75,7 +76,8 @@ impl CertificateAuthority {
         let read = |path: &PathBuf| {
             std::fs::read_to_string(path).map_err(|error| Error::storage("read", path, &error))
         };
-        let (pem, key_pem) = (read(&certificate)?, read(&key)?);
+        let pem = read(&certificate)?;
+        let key_pem = read(&key)?;
         let damaged = || {
             Error::new(
                 Code::Damaged,

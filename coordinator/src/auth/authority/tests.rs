@@ -104,7 +104,7 @@ fn expired_forged_and_foreign_tokens_are_refused() {
     let verify = |text: &str, now| {
         ours.tokens
             .verify_join_token(text, now)
-            .map_err(|it| it.message)
+            .map_err(|error| error.message)
     };
     assert_eq!(verify(&text, NOW), Ok(token.id));
     assert!(

@@ -45,9 +45,10 @@ fn view_of(table: &Mutex<MemberTable>) -> AccessView {
 
 impl Follower {
     fn new(has_leader: bool) -> Follower {
-        let ((driver, inputs), committed) =
-            (DriverHandle::new(), Arc::<Mutex<MemberTable>>::default());
-        let (access, table) = (driver.access().clone(), committed.clone());
+        let (driver, inputs) = DriverHandle::new();
+        let committed = Arc::<Mutex<MemberTable>>::default();
+        let access = driver.access().clone();
+        let table = committed.clone();
         if has_leader {
             std::thread::spawn(move || {
                 while let Ok(DriverInput::Read(read, _)) = inputs.recv() {
@@ -82,8 +83,10 @@ impl Follower {
 
     /// Returns the API token of a new viewer.
     fn invite(&self, name: &str, scope: NamespaceSet) -> String {
-        let (role, token) = (Role::Viewer, new_token(DAY).unwrap());
-        let (by, new_id) = (Caller::Local.administrator(), MemberId(token.id.0));
+        let role = Role::Viewer;
+        let token = new_token(DAY).unwrap();
+        let by = Caller::Local.administrator();
+        let new_id = MemberId(token.id.0);
         self.commit(MemberChange::Invite(Invitation {
             by,
             new_id,
@@ -113,15 +116,13 @@ impl Follower {
     /// A certificate as an external CA would sign it.
     fn certificate(&self, role: Role, name: &str) -> CertificateClaims {
         let cluster = self.authorizer.members.authority.cluster().to_owned();
-        let (member, now) = (
-            MemberName {
-                cluster,
-                role,
-                name: name.into(),
-                id: None,
-            },
-            clock::wall(),
-        );
+        let member = MemberName {
+            cluster,
+            role,
+            name: name.into(),
+            id: None,
+        };
+        let now = clock::wall();
         CertificateClaims {
             member: Some(member),
             not_before: now,
@@ -230,7 +231,8 @@ async fn a_signed_url_needs_no_credentials_but_ends_with_its_creator() {
         .await
         .unwrap();
     let url = |WallTime(created_at)| {
-        let (creator, namespace) = (Caller::of(&download).credential().to_string(), "ml".into());
+        let creator = Caller::of(&download).credential().to_string();
+        let namespace = "ml".into();
         let grant = web::ArtifactGrant {
             creator,
             created_at,

@@ -158,7 +158,8 @@ impl Claims {
                     provider.name
                 )));
         }
-        let (issuer, session_lifetime) = (provider.issuer.clone(), provider.session_lifetime);
+        let issuer = provider.issuer.clone();
+        let session_lifetime = provider.session_lifetime;
         Ok(SsoIdentity {
             name,
             issuer,

@@ -179,7 +179,8 @@ impl Provider {
     ) -> Result<Result<T, Rejection>, Error> {
         let response = request.header(ACCEPT, "application/json").send().await;
         let response = response.map_err(|error| self.unavailable(root_cause(&error)))?;
-        let (status, url) = (response.status(), response.url().clone());
+        let status = response.status();
+        let url = response.url().clone();
         let body = Limited::new(Body::from(response), RESPONSE_BYTES_MAX)
             .collect()
             .await;

@@ -51,7 +51,8 @@ impl Key {
 
     /// The header offers its own key, which a verifier must ignore.
     fn sign(&self, changes: Json) -> String {
-        let (kid, jwk) = (self.public.common.key_id.clone(), Some(self.public.clone()));
+        let kid = self.public.common.key_id.clone();
+        let jwk = Some(self.public.clone());
         let header = Header {
             kid,
             jwk,
@@ -86,7 +87,8 @@ fn assert_refused<T>(result: Result<T, Error>, reason: &str) {
 
 #[test]
 fn signed_tokens_with_wrong_claims_are_refused() {
-    let (key, now) = (Key::new("a"), get_current_timestamp());
+    let key = Key::new("a");
+    let now = get_current_timestamp();
     let anna = key.verify(USERS, &key.sign(json!({}))).unwrap();
     assert_eq!((&*anna.name, &*anna.subject), ("anna@example.com", "17"));
     for (changes, reason) in [
@@ -153,7 +155,8 @@ fn forged_tokens_are_refused() {
 
 #[test]
 fn matching_bindings_grant_their_highest_roles() {
-    let (key, ml) = (Key::new("a"), "ml".parse().unwrap());
+    let key = Key::new("a");
+    let ml = "ml".parse().unwrap();
     let roles = |changes| {
         let grants = key.verify(&jobs(), &key.sign(changes))?.grants;
         Ok::<_, Error>((grants.cluster, grants.namespaces.get(&ml).copied()))
@@ -281,7 +284,8 @@ impl FakeIssuer {
 
 #[tokio::test]
 async fn keys_are_refreshed_at_a_limited_rate_and_outlast_a_short_outage() {
-    let (old, new) = (Key::new("old"), Key::new("new"));
+    let old = Key::new("old");
+    let new = Key::new("new");
     let issuer = FakeIssuer::start(&old).await;
     let provider = issuer.provider(USERS);
     let verify = async |key: &Key, now| {

@@ -96,9 +96,11 @@ mod tests {
     #[test]
     fn a_renewal_takes_effect_once_both_files_are_replaced() {
         let dir = TempDir::new().unwrap();
-        let (chain, key) = (dir.path().join("chain.pem"), dir.path().join("key.pem"));
+        let chain = dir.path().join("chain.pem");
+        let key = dir.path().join("key.pem");
         let issue = || rcgen::generate_simple_self_signed(["example.com".to_owned()]).unwrap();
-        let (old, new) = (issue(), issue());
+        let old = issue();
+        let new = issue();
         fs::write(&chain, old.cert.pem()).unwrap();
         fs::write(&key, old.signing_key.serialize_pem()).unwrap();
         let public = PublicCertificate::open(&chain, &key).unwrap();

@@ -40,7 +40,8 @@ async fn handshake(data_dir: &Path, client: &Path) -> Result<String, Error> {
         let certificate = stream.get_ref().1.peer_certificates()?.first().cloned()?;
         CertificateClaims::from_der(&certificate)?.member
     };
-    let (client, addresses) = (Credentials::Certificate(client.to_owned()), address.into());
+    let client = Credentials::Certificate(client.to_owned());
+    let addresses = address.into();
     let (member, connected) = tokio::join!(accept, connect(&addresses, &client));
     connected?;
     Ok(member.map(|member| member.to_string()).unwrap_or_default())
@@ -48,7 +49,8 @@ async fn handshake(data_dir: &Path, client: &Path) -> Result<String, Error> {
 
 #[tokio::test]
 async fn external_certificates_work_if_both_ends_have_them() {
-    let (server, client) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let server = TempDir::new().unwrap();
+    let client = TempDir::new().unwrap();
     let authority = external_ca();
     let host = SanType::IpAddress([127, 0, 0, 1].into());
     write_certificate(

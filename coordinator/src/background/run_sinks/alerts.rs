@@ -109,10 +109,9 @@ impl AlertDispatcher {
             self.queued = 0;
         }
         if alerts.last_number() > self.queued && !matches!(self.sinks.alerts, AlertMode::Disabled) {
-            alerts
-                .pending_after(self.queued)
-                .into_iter()
-                .for_each(|it| self.dispatch(term, it));
+            for it in alerts.pending_after(self.queued) {
+                self.dispatch(term, it);
+            }
             self.queued = alerts.last_number();
         }
     }
@@ -122,7 +121,8 @@ impl AlertDispatcher {
     }
 
     fn dispatch(&mut self, term: Term, pending: PendingAlert) {
-        let (namespace, run) = (&pending.alert.namespace, pending.alert.run().cloned());
+        let namespace = &pending.alert.namespace;
+        let run = pending.alert.run().cloned();
         if run
             .as_ref()
             .is_some_and(|run| self.sinks.quarantine.contains(namespace, run))
@@ -153,7 +153,8 @@ impl AlertDispatcher {
                 None,
             ),
         };
-        let (driver, mode) = (self.driver.clone(), self.sinks.alerts.clone());
+        let driver = self.driver.clone();
+        let mode = self.sinks.alerts.clone();
         let leading_term = self.leading_term.clone();
         let attempt = move || {
             let number = pending.number;

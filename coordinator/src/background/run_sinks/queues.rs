@@ -61,7 +61,8 @@ impl DeliveryQueues {
         let name = key.shared.filter(|_| is_at_limit).unwrap_or(key.dedicated);
         if !by_name.contains_key(&name) {
             let (sender, deliveries) = unbounded();
-            let (queues, queue_name) = (self.clone(), name.clone());
+            let queues = self.clone();
+            let queue_name = name.clone();
             let work = move || queues.serve(&queue_name, &deliveries);
             if let Err(error) = std::thread::Builder::new()
                 .name("delivery".to_owned())
@@ -187,7 +188,8 @@ mod tests {
 
     #[test]
     fn a_panic_fails_one_delivery() {
-        let (queues, (done, result)) = (DeliveryQueues::default(), unbounded());
+        let queues = DeliveryQueues::default();
+        let (done, result) = unbounded();
         push(&queues, ("a", None), || panic!("a bug"));
         push(&queues, ("a", None), move || done.send(()).unwrap());
         result.recv().unwrap();
@@ -195,7 +197,8 @@ mod tests {
 
     #[test]
     fn unresponsive_destinations_use_bounded_resources_and_delay_no_other() {
-        let (queues, (_release, blocked)) = (DeliveryQueues::default(), unbounded::<()>());
+        let queues = DeliveryQueues::default();
+        let (_release, blocked) = unbounded::<()>();
         for number in 0..QUEUES_MAX + QUEUE_CAPACITY + 5 {
             let blocked = blocked.clone();
             push(

@@ -86,7 +86,8 @@ impl ClusterBlobs {
             .into_iter()
             .map(|(blob, _)| blob)
             .collect();
-        let (now, mut renewed) = (clock::wall(), self.renewed());
+        let now = clock::wall();
+        let mut renewed = self.renewed();
         renewed.retain(|_, at| u128::from(now.since(*at).0) < RECENT_REMOVAL_WINDOW.as_micros());
         renewed.extend(stored.iter().map(|blob| (*blob, now)));
         Ok(blobs_without(&|blob| stored.contains(&blob)))

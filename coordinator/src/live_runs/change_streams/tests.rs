@@ -25,7 +25,8 @@ fn apply(state: &mut State, command: Command, watcher: Option<&Sender<WatchItem>
 fn serve() -> LiveRuns {
     let (handle, inputs) = DriverHandle::new();
     std::thread::spawn(move || {
-        let (mut state, mut watcher) = (State::new(), None);
+        let mut state = State::new();
+        let mut watcher = None;
         while let Ok(input) = inputs.recv() {
             match input {
                 DriverInput::Propose(proposals) => {

@@ -77,7 +77,8 @@ fn submit_with_stolen_parts(times: u128) -> Result<RunId, Error> {
         };
         if thefts < times {
             thefts += 1;
-            let (request, run) = (RequestId(thefts), RunId::new(&format!("other-{thefts}")));
+            let request = RequestId(thefts);
+            let run = RunId::new(&format!("other-{thefts}"));
             let other = SubmitRun {
                 request,
                 run,

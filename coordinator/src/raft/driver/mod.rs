@@ -194,10 +194,8 @@ impl<L: WorkerTransport> Driver<L> {
 
     fn next_timeout(&mut self) -> Duration {
         let now = clock::boot();
-        let (transport, member) = (
-            self.parts.transport.next_wakeup(),
-            self.parts.member.next_wakeup(now),
-        );
+        let transport = self.parts.transport.next_wakeup();
+        let member = self.parts.member.next_wakeup(now);
         let deadline = transport.into_iter().fold(member, BootTime::min);
         let timeout = Duration::from_micros(deadline.0.saturating_sub(now.0));
         if self.watchers.send_resets() {
@@ -213,9 +211,9 @@ impl<L: WorkerTransport> Driver<L> {
         } = &mut self.parts;
         match input {
             DriverInput::Propose(proposals) => {
-                proposals
-                    .into_iter()
-                    .for_each(|proposal| member.propose(proposal.command, proposal.reply_to));
+                for proposal in proposals {
+                    member.propose(proposal.command, proposal.reply_to);
+                }
             }
             DriverInput::Read(read, Consistency::Linearizable) => member.read(read),
             DriverInput::Read(read, Consistency::Monotonic) => {
@@ -310,7 +308,8 @@ impl<L: WorkerTransport> Driver<L> {
                 transport.on_local_worker_ready(stream, session);
             }
             MemberOutput::ToWorker { stream, message } => {
-                let (sequence, kind) = (message.sequence, message.message.name());
+                let sequence = message.sequence;
+                let kind = message.message.name();
                 tracing::debug!(stream = stream.0, sequence, kind, "sending to worker");
                 transport.send(stream, message);
             }

@@ -167,7 +167,8 @@ mod tests {
 
     #[test]
     fn a_lagging_watcher_is_reset_once_it_has_capacity_and_then_continues() {
-        let ((events, watched), alive) = (unbounded(), Arc::new(()));
+        let (events, watched) = unbounded();
+        let alive = Arc::new(());
         let mut watchers = Watchers::default();
         watchers.add(WatchFilter::Lifecycle, events, Arc::downgrade(&alive));
         for run in 0..WATCHER_BACKLOG_MAX as u64 + 2 {
@@ -207,11 +208,9 @@ mod tests {
             watchers.add(filter, events, Arc::downgrade(&alive));
             watched
         };
-        let (one, ends, all) = (
-            watch(WatchFilter::Run(RunNo(1))),
-            watch(WatchFilter::Lifecycle),
-            watch(WatchFilter::All),
-        );
+        let one = watch(WatchFilter::Run(RunNo(1)));
+        let ends = watch(WatchFilter::Lifecycle);
+        let all = watch(WatchFilter::All);
         for event in [started(2), node(1), node(2), node(2), ended(1), node(2)] {
             watchers.publish(&event);
         }

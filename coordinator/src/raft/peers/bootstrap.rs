@@ -89,7 +89,9 @@ impl JoiningMember {
             };
             OpenLog::create_from(&self.log_dir, owner, recovered)
         };
-        let (mut logged, mut last, mut since) = (String::new(), String::new(), Instant::now());
+        let mut logged = String::new();
+        let mut last = String::new();
+        let mut since = Instant::now();
         while !self.is_stopping.load(Ordering::Relaxed) {
             let step = next_step(
                 &self.roster.handshake(),
@@ -115,7 +117,8 @@ impl JoiningMember {
                 BootstrapStep::Wait(reason) => reason,
             };
             if reason != last {
-                (last, since) = (reason, Instant::now());
+                last = reason;
+                since = Instant::now();
             } else if last != logged && since.elapsed() > LOG_DELAY {
                 tracing::info!("{last}");
                 logged.clone_from(&last);
@@ -203,7 +206,8 @@ fn next_step(
     let local_position = replicas
         .iter()
         .position(|(process, _)| *process == local.instance_id);
-    let (first, voters) = (&addresses[0], replicas.iter().map(|(_, replica)| *replica));
+    let first = &addresses[0];
+    let voters = replicas.iter().map(|(_, replica)| *replica);
     match local_position {
         Some(0) => BootstrapStep::Bootstrap(voters.collect()),
         Some(_) => BootstrapStep::Wait(format!("waiting for {first} to bootstrap the cluster")),

@@ -195,9 +195,11 @@ mod tests {
 
     #[test]
     fn a_new_disk_replaces_the_old_member_at_its_address_and_is_promoted() {
-        let (one, two) = ((1, "c1", true, true), (2, "c2", true, true));
+        let one = (1, "c1", true, true);
+        let two = (2, "c2", true, true);
         check(&[one, two, (3, "c3", true, true)], &[]);
-        let (old, new) = ((3, "c3", true, false), (4, "c3", false, true));
+        let old = (3, "c3", true, false);
+        let new = (4, "c3", false, true);
         check(
             &[one, two, old, new],
             &[MembershipChange::Remove(ReplicaId(3))],
@@ -213,15 +215,14 @@ mod tests {
 
     #[test]
     fn a_learner_is_not_promoted_until_it_is_reachable() {
-        let (one, two, old) = (
-            (1, "c1", true, true),
-            (2, "c2", true, true),
-            (3, "c3", true, false),
-        );
+        let one = (1, "c1", true, true);
+        let two = (2, "c2", true, true);
+        let old = (3, "c3", true, false);
         check(&[one, two, old, (4, "", false, false)], &[]);
         check(&[one, two, old, (4, "c3", false, false)], &[]);
         // An unreachable learner blocks no other.
-        let (dead, new) = ((4, "c4", false, false), (5, "c5", false, true));
+        let dead = (4, "c4", false, false);
+        let new = (5, "c5", false, true);
         check(
             &[one, two, dead, new],
             &[MembershipChange::Promote(ReplicaId(5))],

@@ -174,7 +174,8 @@ impl Peers {
     /// Starts the task that keeps a stream to this member open.
     fn open_stream(&self, to: ReplicaId) -> mpsc::Sender<Bytes> {
         let (messages, queue) = mpsc::channel(QUEUED_MESSAGES_MAX);
-        let (roster, network) = (self.roster.clone(), self.network.clone());
+        let roster = self.roster.clone();
+        let network = self.network.clone();
         let stream = PeerStream {
             to,
             header: self.header(to),

@@ -170,7 +170,8 @@ impl PeerNetwork {
         loop {
             let mut handshakes = JoinSet::new();
             for (peer, _) in roster.handshakes() {
-                let (network, roster) = (self.clone(), roster.clone());
+                let network = self.clone();
+                let roster = roster.clone();
                 let caller = roster.local_address().map(|address| v1::PeerAddress {
                     replica_id: roster.local_id().0,
                     address: address.to_string(),
@@ -246,10 +247,8 @@ fn decode_handshake(handshake: v1::HandshakeResponse) -> Option<PeerHandshake> {
             )
         })
         .collect();
-    let (instance_id, replica) = (
-        number(&handshake.instance_id)?,
-        ReplicaId(handshake.replica_id),
-    );
+    let instance_id = number(&handshake.instance_id)?;
+    let replica = ReplicaId(handshake.replica_id);
     Some(PeerHandshake {
         instance_id,
         replica,

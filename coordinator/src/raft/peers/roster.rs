@@ -351,9 +351,9 @@ impl Roster {
     /// Adds the addresses saved by an earlier process. Newer information takes precedence.
     pub fn restore_addresses(&self, addresses: impl IntoIterator<Item = (ReplicaId, Address)>) {
         let mut state = self.lock();
-        addresses
-            .into_iter()
-            .for_each(|(replica, address)| state.add_address(replica, &address));
+        for (replica, address) in addresses {
+            state.add_address(replica, &address);
+        }
     }
 
     /// The address at which this process has found itself.
@@ -405,8 +405,11 @@ impl Roster {
         let members = ids
             .map(|id| (*id, state.addresses.get(id).cloned()))
             .collect();
-        let (instance_id, replica, cluster) = (self.instance_id, self.local_id, state.cluster);
-        let (checksums, store_error) = (state.checksums.clone(), state.store_error.clone());
+        let instance_id = self.instance_id;
+        let replica = self.local_id;
+        let cluster = state.cluster;
+        let checksums = state.checksums.clone();
+        let store_error = state.store_error.clone();
         let report = MemberReport {
             rule_level: self.rule_level,
             checksums,

@@ -135,10 +135,8 @@ pub fn receive(
 ) -> Result<ReceivedSnapshot, Error> {
     let unreadable = || Error::new(Code::Usage, "the message does not describe a snapshot");
     let header = first.header.as_ref().ok_or_else(unreadable)?;
-    let (from, cluster) = (
-        ReplicaId(header.from),
-        cluster_of(header).ok_or_else(unreadable)?,
-    );
+    let from = ReplicaId(header.from);
+    let cluster = cluster_of(header).ok_or_else(unreadable)?;
     let meta = announced_snapshot(&first.raft_message).ok_or_else(unreadable)?;
     let mut is_complete = false;
     let mut chunks = std::iter::from_fn(|| {

@@ -86,7 +86,8 @@ impl Image {
     }
 
     fn write_at(&mut self, offset: u64, data: &[u8]) {
-        let (start, end) = (offset as usize, offset as usize + data.len());
+        let start = offset as usize;
+        let end = offset as usize + data.len();
         self.0.resize(self.0.len().max(end), 0);
         self.0[start..end].copy_from_slice(data);
     }
@@ -98,7 +99,8 @@ fn for_each_crash_image(
     operations: &[FileOperation],
     visit: &mut dyn FnMut(Image, String),
 ) {
-    let (mut synced, mut random) = (before.clone(), 1_u64);
+    let mut synced = before.clone();
+    let mut random = 1_u64;
     for (group, writes) in operations
         .split(|item| matches!(item, FileOperation::Sync))
         .enumerate()

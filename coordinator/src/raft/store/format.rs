@@ -111,7 +111,8 @@ impl StoredRecord for LogState {
             commit: LogIndex(reader.u64()?),
         };
         let sequence = reader.u64()?;
-        let (first, last) = (LogIndex(reader.u64()?), LogIndex(reader.u64()?));
+        let first = LogIndex(reader.u64()?);
+        let last = LogIndex(reader.u64()?);
         Some(LogState {
             hard_state,
             sequence,
@@ -165,7 +166,8 @@ impl StoredRecord for SnapshotFooter {
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
         let cluster = ClusterId(reader.u128()?);
         let meta = reader.meta()?;
-        let (chunks, bytes) = (reader.u32()?, reader.u64()?);
+        let chunks = reader.u32()?;
+        let bytes = reader.u64()?;
         Some(SnapshotFooter {
             cluster,
             meta,
@@ -213,7 +215,8 @@ pub(super) fn open_entry(bytes: &[u8]) -> Result<LogEntry, EnvelopeError> {
     let (_, body) = envelope::open(EnvelopeKind::LogEntry, VERSION, bytes)?;
     let mut reader = Reader(body);
     let read = |reader: &mut Reader<'_>| {
-        let (index, term) = (LogIndex(reader.u64()?), Term(reader.u64()?));
+        let index = LogIndex(reader.u64()?);
+        let term = Term(reader.u64()?);
         let kind = EntryKind::from_number(u8::from_le_bytes(reader.array()?))?;
         Some(LogEntry {
             index,
@@ -286,7 +289,8 @@ impl Reader<'_> {
     }
 
     fn meta(&mut self) -> Option<SnapshotMeta> {
-        let (index, term) = (LogIndex(self.u64()?), Term(self.u64()?));
+        let index = LogIndex(self.u64()?);
+        let term = Term(self.u64()?);
         let membership = Membership {
             voters: self.members()?,
             learners: self.members()?,
@@ -339,7 +343,8 @@ mod tests {
             vote,
             commit: LogIndex(0x1122),
         };
-        let (first, last) = (LogIndex(3), LogIndex(0x1133));
+        let first = LogIndex(3);
+        let last = LogIndex(0x1133);
         check(
             &LogState {
                 hard_state,
@@ -382,7 +387,8 @@ mod tests {
 
     #[test]
     fn the_watermark_matches_the_golden_file() {
-        let (storage, last) = (StorageId(6), LogIndex(0x1133));
+        let storage = StorageId(6);
+        let last = LogIndex(0x1133);
         check(
             &Watermark {
                 storage,
@@ -404,7 +410,8 @@ mod tests {
             kind: EntryKind::MembershipChange,
             data: Bytes::from_static(b"data"),
         };
-        let (mut body, mut sealed) = (Vec::new(), Vec::new());
+        let mut body = Vec::new();
+        let mut sealed = Vec::new();
         seal_entry(&entry, &mut body, &mut sealed);
         let golden = dagmar_golden::frozen("raft-entry-v1.bin", &sealed);
         assert_eq!(open_entry(&golden).unwrap(), entry);

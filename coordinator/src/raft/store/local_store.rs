@@ -128,7 +128,8 @@ impl LocalLogStore {
         if recovered.entries.len() < stored_entries || log.state().last < recovered.base.index {
             // The process died after a leader's snapshot was durable, but before the log was
             // rebased.
-            let (snapshot, hard_state) = (Some(recovered.base.clone()), recovered.hard_state);
+            let snapshot = Some(recovered.base.clone());
+            let hard_state = recovered.hard_state;
             let install = PersistRequest {
                 token: WriteToken::UNSOLICITED,
                 snapshot,
@@ -300,7 +301,9 @@ mod tests {
 
     #[test]
     fn a_failed_write_poisons_the_log() {
-        let (id, cluster, storage) = (ReplicaId(1), ClusterId(1), StorageId(1));
+        let id = ReplicaId(1);
+        let cluster = ClusterId(1);
+        let storage = StorageId(1);
         let owner = LogOwner {
             cluster,
             replica: id,

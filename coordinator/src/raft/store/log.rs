@@ -52,7 +52,8 @@ impl LogFile {
         log_base: &LogBase,
         first: &PersistRequest,
     ) -> Result<Self, StoreError> {
-        let (staging, path) = (directory.join(STAGING_FILE_NAME), directory.join(FILE_NAME));
+        let staging = directory.join(STAGING_FILE_NAME);
+        let path = directory.join(FILE_NAME);
         let backend =
             LogFileBackend::create(&staging).map_err(StoreError::io("create", &staging))?;
         let database = open_database(backend.clone(), &staging)?;
@@ -62,7 +63,9 @@ impl LogFile {
             last: base,
             ..LogState::default()
         };
-        let (owner, body, sealed) = (log_base.owner, Vec::new(), Vec::new());
+        let owner = log_base.owner;
+        let body = Vec::new();
+        let sealed = Vec::new();
         let mut log = LogFile {
             database,
             backend,
@@ -88,7 +91,10 @@ impl LogFile {
         let backend =
             LogFileBackend::create(&staging).map_err(StoreError::io("create", &staging))?;
         let database = open_database(backend.clone(), &staging)?;
-        let (path, owner, body, sealed) = (self.path.clone(), self.owner, Vec::new(), Vec::new());
+        let path = self.path.clone();
+        let owner = self.owner;
+        let body = Vec::new();
+        let sealed = Vec::new();
         let empty = LogState {
             last: LogIndex(state.first.0 - 1),
             ..state
@@ -149,8 +155,10 @@ impl LogFile {
             backend.close();
         }
         let (database, contents) = read?;
-        let (owner, state) = (contents.log_base.owner, contents.state);
-        let (body, sealed) = (Vec::new(), Vec::new());
+        let owner = contents.log_base.owner;
+        let state = contents.state;
+        let body = Vec::new();
+        let sealed = Vec::new();
         Ok((
             LogFile {
                 database,
@@ -244,7 +252,8 @@ impl LogFile {
             ..self.state
         };
         if let Some(base) = base {
-            (state.first, state.last) = (LogIndex(base.index.0 + 1), base.index);
+            state.first = LogIndex(base.index.0 + 1);
+            state.last = base.index;
         }
         if let (Some(first), Some(last)) = (persist.entries.first(), persist.entries.last()) {
             assert!(

@@ -219,7 +219,8 @@ impl PartialSnapshot<'_> {
 
     /// Counts the complete chunks of an earlier attempt, and truncates the rest.
     fn recover_chunks(&mut self) -> io::Result<()> {
-        let (mut valid_bytes, mut sealed) = (0, Vec::new());
+        let mut valid_bytes = 0;
+        let mut sealed = Vec::new();
         let mut reader = BufReader::with_capacity(1 << 16, &self.file);
         loop {
             next_envelope(&mut reader, &mut sealed)?;
@@ -238,7 +239,8 @@ impl PartialSnapshot<'_> {
         mut self,
         chunks: &mut dyn Iterator<Item = io::Result<Vec<u8>>>,
     ) -> Result<(), StoreError> {
-        let (mut body, mut sealed) = (Vec::new(), Vec::new());
+        let mut body = Vec::new();
+        let mut sealed = Vec::new();
         for chunk in chunks {
             let chunk = chunk.map_err(StoreError::io("receive", &self.path))?;
             assert!(

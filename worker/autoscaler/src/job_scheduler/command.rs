@@ -34,7 +34,8 @@ impl SchedulerCommand {
 
     /// Runs the command, and returns its standard output.
     pub(super) fn run(&self) -> Result<String, Error> {
-        let (name, stdin) = (&self.argv[0], self.stdin.as_bytes());
+        let name = &self.argv[0];
+        let stdin = self.stdin.as_bytes();
         let mut command = subprocess::command(name);
         let stdout = subprocess::run(command.args(&self.argv[1..]), stdin, subprocess::TIMEOUT)
             .map_err(|error| Error::new(Code::Unreachable, format!("`{name}` {error}")))?;

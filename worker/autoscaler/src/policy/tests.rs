@@ -35,7 +35,8 @@ struct Harness {
 
 impl Harness {
     fn new(pool: PoolConfig) -> Self {
-        let (policy, now) = (ScalingPolicy::new(pool), BootTime(0));
+        let policy = ScalingPolicy::new(pool);
+        let now = BootTime(0);
         let (observed, review, requested) = Default::default();
         Harness {
             policy,
@@ -183,11 +184,9 @@ fn jobs_that_can_never_start_free_their_slots() {
     let demand = [queued(2, 9_000), queued(1, 1_000)];
     assert_eq!(harness.poll(&demand), [9, 9]);
     let reason = "PartitionNodeLimit".to_owned();
-    harness
-        .observed
-        .jobs
-        .values_mut()
-        .for_each(|it| *it = Some(reason.clone()));
+    for it in harness.observed.jobs.values_mut() {
+        *it = Some(reason.clone());
+    }
     let cancelled: Vec<_> = harness.observed.jobs.clone().into_iter().collect();
     assert_eq!(harness.poll(&demand), [1], "the other class backs off");
     assert_eq!(harness.review.stuck_jobs, cancelled);
@@ -223,11 +222,9 @@ fn jobs_that_are_too_large_for_any_node_are_followed_by_smaller_ones() {
     assert_eq!(harness.poll(&demand), [12]);
     harness.now = harness.now + BACKOFF_INITIAL;
     assert_eq!(harness.poll(&demand), [6]);
-    harness
-        .observed
-        .jobs
-        .values_mut()
-        .for_each(|reason| *reason = Some("PartitionConfig".to_owned()));
+    for reason in harness.observed.jobs.values_mut() {
+        *reason = Some("PartitionConfig".to_owned());
+    }
     assert_eq!(harness.poll(&demand), [0; 0]);
     harness.now = harness.now + BACKOFF_INITIAL + BACKOFF_INITIAL;
     assert_eq!(harness.poll(&demand), [3]);

@@ -143,7 +143,8 @@ fn send_outcomes(stream: &mut Stream, outcomes: Vec<Outcome>, out: &mut Vec<Agen
         stream.send(FromWorker::Outcomes(outcomes), out);
         return;
     }
-    let (mut chunk, mut bytes) = (Vec::new(), 0);
+    let mut chunk = Vec::new();
+    let mut bytes = 0;
     for outcome in outcomes {
         let size = outcome.bytes();
         if bytes + size > limit && !chunk.is_empty() {

@@ -106,12 +106,13 @@ fn adopt(
     let environments = config.environments(&python, &mut hello);
     let mut running = HashMap::new();
     let mut gpus = GpuAllocator::new(config.gpus.clone(), config.gpu_claims.clone());
-    starts
-        .iter()
-        .for_each(|(fence, entry)| gpus.restore(*fence, entry.gpus.clone()));
+    for (fence, entry) in starts.iter() {
+        gpus.restore(*fence, entry.gpus.clone());
+    }
     gpus.update_claims();
     for fence in adopted.keys() {
-        let (trial, entry) = (&leftovers.open[fence], starts.get(fence));
+        let trial = &leftovers.open[fence];
+        let entry = starts.get(fence);
         if entry.is_none() {
             warn!("killing the step with lease {fence}: its start is not in the journal");
             hello.push(&Request::Kill { fence: fence.0 });
@@ -197,10 +198,8 @@ pub(in crate::executor) fn restore_running(
         .as_ref()
         .map_or(&*config.directory, Workspace::path);
     let secrets = |start: &StartTrial| {
-        let (secret_cache, environment) = (
-            config.secret_caches.for_trial(start),
-            config.secret_variables(),
-        );
+        let secret_cache = config.secret_caches.for_trial(start);
+        let environment = config.secret_variables();
         secret_cache.fetch_missing(&start.task, base, &environment);
         let roots = [base, &config.directory];
         let task_secrets = secrets::look_up(&start.task, &environment, &secret_cache, roots);

@@ -98,7 +98,8 @@ impl TrialRunner {
     /// Frees the resources of a trial, which idle resident processes may hold, and allocates its
     /// GPUs. Returns false if too few are free.
     pub(super) fn allocate(&self, trials: &mut Trials, start: &StartTrial) -> bool {
-        let (fence, task) = (start.fence, &*start.task);
+        let fence = start.fence;
+        let task = &*start.task;
         if task.placement.amounts.is_empty() {
             return true;
         }

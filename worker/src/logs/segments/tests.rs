@@ -152,7 +152,8 @@ fn a_follower_sees_each_byte_once_and_detects_the_end() {
     let directory = TempDir::new().unwrap();
     let segments = LogStore::open(directory.path()).unwrap();
     segments.start(Fence(1));
-    let (mut from, mut seen) = (0, Vec::new());
+    let mut from = 0;
+    let mut seen = Vec::new();
     let mut written = Vec::new();
     for step in 0..200_u32 {
         let bytes = step.to_string().repeat(400);
@@ -186,9 +187,9 @@ fn last_lines_span_the_last_chunk_boundary() {
     let lines: Vec<String> = (0..20_000)
         .map(|number| format!("line {number}\n"))
         .collect();
-    lines
-        .iter()
-        .for_each(|line| segments.append(Fence(1), text(LogStream::Stdout, line.as_bytes())));
+    for line in lines.iter() {
+        segments.append(Fence(1), text(LogStream::Stdout, line.as_bytes()));
+    }
     let last = segments.finish(Fence(1), 0, true).last_lines;
     assert_eq!(last, lines[19_980..].concat().trim_end());
 }
@@ -299,7 +300,8 @@ fn every_bit_flip_and_truncation_is_detected() {
 #[test]
 fn an_attempt_resumes_where_its_daemon_died() {
     let directory = TempDir::new().unwrap();
-    let (fence, other) = (Fence(1), Fence(2));
+    let fence = Fence(1);
+    let other = Fence(2);
     let segments = LogStore::open(directory.path()).unwrap();
     let first = segments.current();
     segments.start(fence);
@@ -384,7 +386,8 @@ fn output_of_removed_runs_is_deleted_and_active_output_stays() {
 #[test]
 fn metrics_are_not_output() {
     let directory = TempDir::new().unwrap();
-    let (segments, fence) = (LogStore::open(directory.path()).unwrap(), Fence(1));
+    let segments = LogStore::open(directory.path()).unwrap();
+    let fence = Fence(1);
     let metrics = vec![b'm'; 3 * CHUNK_BYTES];
     segments.start(fence);
     segments.append_at(fence, 0, text(LogStream::Stdout, b"one li"));

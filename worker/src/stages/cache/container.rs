@@ -37,7 +37,8 @@ struct ScannedFile {
 
 impl MountedFiles {
     pub fn scan(trial: &Trial<'_>) -> io::Result<MountedFiles> {
-        let (project, hashes) = (trial.project, trial.workspaces.file_hashes());
+        let project = trial.project;
+        let hashes = trial.workspaces.file_hashes();
         run_as::impersonate(|| {
             let hidden = hidden_paths(&trial.start.task, project);
             let entries = WalkDir::new(project)
@@ -63,10 +64,8 @@ impl MountedFiles {
                     continue;
                 };
                 let stamp = (metadata.ino(), metadata.mtime(), metadata.mtime_nsec());
-                let (mode, stamp) = (
-                    (metadata.mode() & 0o777) as u16,
-                    metadata.is_file().then_some(stamp),
-                );
+                let mode = (metadata.mode() & 0o777) as u16;
+                let stamp = metadata.is_file().then_some(stamp);
                 let path = TracedPath::within(project, entry.path());
                 files.insert(path, ScannedFile { state, mode, stamp });
             }
@@ -89,7 +88,8 @@ impl MountedFiles {
         let mut listings: BTreeMap<TracedPath, Listing> = BTreeMap::new();
         let paths: BTreeSet<&TracedPath> = self.files.keys().chain(after.files.keys()).collect();
         for path in paths {
-            let (old, new) = (self.files.get(path), after.files.get(path));
+            let old = self.files.get(path);
+            let new = after.files.get(path);
             let state = new.map_or(FileState::Absent, |file| file.state.clone());
             let is_output = old != new && old.is_none_or(|old| was_created(previous, path, old));
             if old != new {

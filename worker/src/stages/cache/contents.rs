@@ -282,7 +282,8 @@ impl Trial<'_> {
 
     /// The files in the artifacts and values of a step, by hash.
     fn contents_of(&self, outputs: &[OutputValue]) -> Result<HashMap<Digest, FileContent>, Error> {
-        let (mut files, mut trees) = (Vec::new(), Vec::new());
+        let mut files = Vec::new();
+        let mut trees = Vec::new();
         for OutputValue { key, value, .. } in outputs {
             match Artifact::from_output(key, value) {
                 Some(Artifact::File(file)) => files.push(file.content()),

@@ -71,7 +71,8 @@ impl CacheForecaster {
         start: &StartTrial,
         recorded: &StepKey,
     ) -> Result<Vec<KeyPart>, Error> {
-        let (workspaces, root) = (&self.workspaces, &self.workspaces.root);
+        let workspaces = &self.workspaces;
+        let root = &self.workspaces.root;
         if ResultCache::next_to(&workspaces.blobs)
             .existing_salt()?
             .is_none()
@@ -97,7 +98,8 @@ impl CacheForecaster {
         {
             return Ok(CachePrediction::Miss(Vec::new()));
         }
-        let (root, task) = (&workspaces.root, &start.task);
+        let root = &workspaces.root;
+        let task = &start.task;
         if secrets_in_key(task).next().is_some() {
             return Ok(CachePrediction::NeedsSecret);
         }
@@ -117,14 +119,14 @@ impl CacheForecaster {
         }
         let directory = trial.traced_directory();
         if !project.is_copy {
-            artifacts
-                .drain(..)
-                .for_each(|tree| project.unpack(&tree, directory.as_path()));
+            for tree in artifacts.drain(..) {
+                project.unpack(&tree, directory.as_path());
+            }
         }
         let mut files = Cow::Borrowed(&*project);
-        artifacts
-            .iter()
-            .for_each(|tree| files.to_mut().unpack(tree, directory.as_path()));
+        for tree in artifacts.iter() {
+            files.to_mut().unpack(tree, directory.as_path());
+        }
 
         let hit = match trial.look_up(&*trial.fixed_key()?, &StepView::of(&trial, Some(&files)))? {
             Lookup::Hit(hit) => hit,

@@ -340,7 +340,8 @@ impl<'a> Trial<'a> {
     /// The hashes of the parts that a selector names. `outputs` are those of the attempt, if it has
     /// run.
     pub fn select(&self, selector: &Selector, outputs: &[OutputValue]) -> Result<StepKey, Error> {
-        let (scope, mut parts) = (&self.start.scope, BTreeMap::new());
+        let scope = &self.start.scope;
+        let mut parts = BTreeMap::new();
         for part in &selector.0 {
             let hash = match part {
                 KeyPart::Value(name) => scope
@@ -512,7 +513,8 @@ fn definition(task: &Task) -> BTreeMap<KeyPart, Digest> {
         "convert_values",
         json!(task.conversion().and_then(ValueConversion::to_key)),
     );
-    let (environment, catalog) = (&task.environment, &task.catalog);
+    let environment = &task.environment;
+    let catalog = &task.catalog;
     for (name, value) in &environment.env {
         if !INJECTED_VARIABLES.contains(&name.as_str()) && !is_ignored(task, name) {
             add(&format!("env.{name}"), json!(value));

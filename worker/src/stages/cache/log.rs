@@ -21,11 +21,10 @@ const BLOB_BYTES_MAX: u64 = 2 * METRICS_BYTES_MAX;
 
 /// The blob for the output of an attempt.
 pub fn capture(logs: &LogStore, range: &LogRange) -> Result<Vec<u8>, Error> {
-    let (mut body, mut tail) = (
-        ChunkBuilder::new(Fence(0)),
-        VecDeque::<LogText<Vec<u8>>>::new(),
-    );
-    let (mut tail_bytes, mut omitted) = (0, 0);
+    let mut body = ChunkBuilder::new(Fence(0));
+    let mut tail = VecDeque::<LogText<Vec<u8>>>::new();
+    let mut tail_bytes = 0;
+    let mut omitted = 0;
     let read = log_segments::read(&logs.directory(), range.fence, range, &mut |text| {
         let text = LogText { at: None, ..text };
         let output_bytes = body.len() - body.payload.metrics as usize;
@@ -78,7 +77,9 @@ pub fn replay(logs: &LogStore, fence: Fence, blob: &[u8]) -> Result<Option<LogRa
         opened.map_err(|error| Error::new(Code::Damaged, format!("the stored log {error}")))?;
     let at = Some(clock::wall());
     logs.start(fence);
-    texts.for_each(|text| logs.append(fence, LogText { at, ..text }));
+    for text in texts {
+        logs.append(fence, LogText { at, ..text });
+    }
     let range = logs.finish(fence, 0, false).location;
     logs.flush_sealed();
     Ok(range)

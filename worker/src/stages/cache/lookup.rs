@@ -163,7 +163,8 @@ impl Trial<'_> {
             return Ok(None);
         }
         self.check_allowed(&key)?;
-        let (written, has_refused) = (OnceCell::new(), &Cell::new(false));
+        let written = OnceCell::new();
+        let has_refused = &Cell::new(false);
         let held = HeldContents {
             trial: self,
             results: &results,
@@ -259,7 +260,8 @@ impl Trial<'_> {
     }
 
     pub fn selectors(&self, fixed: &FixedKey) -> Result<Arc<[Selector]>, Error> {
-        let (key, now) = (fixed.selectors_entry, self.workspaces.cache.memos.now());
+        let key = fixed.selectors_entry;
+        let now = self.workspaces.cache.memos.now();
         let known = lock(&self.step.selectors)
             .as_ref()
             .and_then(|it| it.get(now))
@@ -303,7 +305,8 @@ impl Trial<'_> {
         view: &StepView<'_>,
         has_candidate: bool,
     ) -> Result<Option<(CachedResult, Reasons)>, Error> {
-        let (path, any_item) = (&*self.start.name.path, wildcard_path(&self.start.name.path));
+        let path = &*self.start.name.path;
+        let any_item = wildcard_path(&self.start.name.path);
         // An index may have held another item, whereas a candidate is for this one.
         if has_candidate && any_item != path {
             return Ok(None);
@@ -384,7 +387,7 @@ impl Trial<'_> {
                     let stored = trace.load_written_files(self.workspaces);
                     plan(
                         &trace.writes,
-                        &stored.map_err(|it| vec![error_text(NOT_RESTORED, &it)])?,
+                        &stored.map_err(|error| vec![error_text(NOT_RESTORED, &error)])?,
                     )
                 }
                 planned => planned,
@@ -419,7 +422,8 @@ impl Trial<'_> {
         let mut shared = Arc::default();
         if let Some(blob) = trace.shared_inputs {
             let verdict = self.compare_shared(blob, view);
-            let verdict = verdict.map_err(|it| vec![error_text("the trace is incomplete", &it)])?;
+            let verdict =
+                verdict.map_err(|error| vec![error_text("the trace is incomplete", &error)])?;
             comparison.merge(verdict.1);
             shared = verdict.0;
         }
@@ -523,7 +527,8 @@ impl Trial<'_> {
         }
 
         let mut outcome = spawn_failure_outcome(self.start.fence, "", 0);
-        (outcome.status, outcome.outputs) = (TrialStatus::Succeeded, traced.outputs);
+        outcome.status = TrialStatus::Succeeded;
+        outcome.outputs = traced.outputs;
         if self.is_in_place() {
             outcome
                 .outputs

@@ -138,7 +138,8 @@ impl Workspaces {
 
 impl Trial<'_> {
     fn observe(&self, outcome: &Outcome, ended: &EndedTrial, miss: Option<&Miss>) -> Observed {
-        let (workspaces, task) = (self.workspaces, &*self.start.task);
+        let workspaces = self.workspaces;
+        let task = &*self.start.task;
         let mut observed = if workspaces
             .cache
             .executor
@@ -174,7 +175,8 @@ impl Trial<'_> {
                 private,
                 state: state.filter(|state| state.starts_with(self.project)),
             };
-            let (report, hashes) = (report_path(&ended.output), workspaces.file_hashes());
+            let report = report_path(&ended.output);
+            let hashes = workspaces.file_hashes();
             run_as::impersonate(|| dagmar_tracer::observe(&report, &layout, hashes))
         };
         let requested = outcome.outputs.iter();
@@ -224,10 +226,13 @@ impl Recorder<'_> {
         miss: Option<&Miss>,
         outcome: &mut Outcome,
     ) -> Result<Option<String>, Error> {
-        let (trial, workspaces) = (self.trial, self.trial.workspaces);
-        let (task, name) = (&trial.start.task, &trial.start.name);
+        let trial = self.trial;
+        let workspaces = self.trial.workspaces;
+        let task = &trial.start.task;
+        let name = &trial.start.name;
         let has_succeeded = outcome.status == TrialStatus::Succeeded;
-        let (fixed, selector) = (trial.fixed_key()?, trial.selector(self.attempt, &observed));
+        let fixed = trial.fixed_key()?;
+        let selector = trial.selector(self.attempt, &observed);
         let selected = trial.select(&selector, &outcome.outputs)?;
         let results_entry = fixed.results_entry(&selected);
 
@@ -254,7 +259,8 @@ impl Recorder<'_> {
             .key
             .parts
             .extend(types.filter_map(|(part, hash)| Some((part, hash?))));
-        let (secret_files, last_shared) = (SecretFiles::new(trial, self.masks), self.last_shared());
+        let secret_files = SecretFiles::new(trial, self.masks);
+        let last_shared = self.last_shared();
         self.protect_secrets(&mut trace, &secret_files, &last_shared);
         trace.code = self.code(&trace.inputs, called);
 
@@ -483,7 +489,8 @@ impl Recorder<'_> {
 
     /// Takes out the inputs that other attempts of the step probably have, too.
     fn split_shared(&self, inputs: &mut Vec<Input>, last: &SharedInputs) -> Arc<SharedInputs> {
-        let (is_in_place, project) = (self.trial.is_in_place(), self.trial.project);
+        let is_in_place = self.trial.is_in_place();
+        let project = self.trial.project;
         let mut installations = Installations::new(project);
         let is_shareable = |input: &mut Input| {
             // Python looks for every library in the project first.

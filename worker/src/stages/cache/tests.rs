@@ -89,11 +89,13 @@ fn a_star_matches_any_text() {
 
 #[test]
 fn a_key_has_the_definition_and_not_the_policy() {
-    let (dir, nothing) = (TempDir::new().unwrap(), Observed::default());
+    let dir = TempDir::new().unwrap();
+    let nothing = Observed::default();
     let workspaces = worker(&dir, &[]);
     let plain = key(&workspaces, &cached(|_| ()), &nothing);
     let mut renamed = cached(|task| {
-        (task.max_attempts, task.resources.cpu_millis) = (9, 4_000);
+        task.max_attempts = 9;
+        task.resources.cpu_millis = 4_000;
         task.environment.env = vec![("MLFLOW_RUN_ID".into(), "1".into())];
     });
     renamed.name.path = "other".into();
@@ -145,10 +147,8 @@ fn the_results_of_a_call_are_matched_by_position() {
             source: OutputSource::File,
         }))
     };
-    let (stored, returns) = (
-        outputs([("a", "first"), ("b", "second")]),
-        vec!["a".into(), "b".into()],
-    );
+    let stored = outputs([("a", "first"), ("b", "second")]);
+    let returns = vec!["a".into(), "b".into()];
     let trace = Trace {
         result: Some(TracedResult {
             outputs: stored,
@@ -294,7 +294,8 @@ fn shared_inputs_shrink_to_what_attempts_have_in_common() {
 #[test]
 fn a_container_depends_on_all_files_except_those_that_it_created() {
     let dir = TempDir::new().unwrap();
-    let (workspaces, start) = (worker(&dir, &[]), cached(|_| ()));
+    let workspaces = worker(&dir, &[]);
+    let start = cached(|_| ());
     let trial = Trial::new(&workspaces, &start, dir.path()).unwrap();
     let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
     let run = |(name, text), previous: Option<&Trace>| {
@@ -340,12 +341,13 @@ fn a_container_depends_on_all_files_except_those_that_it_created() {
 #[test]
 fn a_dry_run_sees_the_writes_of_predicted_hits() {
     let dir = TempDir::new().unwrap();
-    let (workspaces, start) = (worker(&dir, &[]), cached(|_| ()));
+    let workspaces = worker(&dir, &[]);
+    let start = cached(|_| ());
     let trial = Trial::new(&workspaces, &start, dir.path()).unwrap();
     fs::create_dir(dir.path().join("d")).unwrap();
-    ["d/kept", "d/old"]
-        .iter()
-        .for_each(|name| fs::write(dir.path().join(name), "").unwrap());
+    for name in ["d/kept", "d/old"].iter() {
+        fs::write(dir.path().join(name), "").unwrap();
+    }
     let file = FileState::File {
         hash: Digest::of(b"x"),
         size: 1,
@@ -392,7 +394,8 @@ fn a_long_log_is_replayed_without_its_middle() {
 
     let blob = log::capture(&logs, &range).unwrap();
     let range = log::replay(&logs, Fence(2), &blob).unwrap().unwrap();
-    let (mut replayed, mut omitted) = (Vec::new(), 0);
+    let mut replayed = Vec::new();
+    let mut omitted = 0;
     let mut visit = |text: LogText<&[u8]>| {
         assert_eq!(text.stream, LogStream::Stderr);
         replayed.extend_from_slice(text.bytes);

@@ -182,7 +182,8 @@ mod tests {
 
     #[test]
     fn a_trace_replaces_the_suspicion_and_covers_the_preparation() {
-        let (mut writers, trace) = (Writers::default(), Digest::of(b"trace"));
+        let mut writers = Writers::default();
+        let trace = Digest::of(b"trace");
         writers.begin(Fence(1), "make".into(), 5);
         writers.may_write(Fence(1), "make".into(), 10);
         writers.end(Fence(1), Some(trace), 20);

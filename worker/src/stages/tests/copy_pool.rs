@@ -30,7 +30,8 @@ fn pooled_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
         confinement: None,
     })
     .enter();
-    let (remote, directory) = (MemoryStore::default(), TempDir::new().unwrap());
+    let remote = MemoryStore::default();
+    let directory = TempDir::new().unwrap();
     let start = StartTrial {
         code_snapshot: Some(project(&remote)),
         ..testing::start(1, "true")
@@ -42,13 +43,12 @@ fn pooled_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
         StorageSettings::single_user(),
     )
     .unwrap();
-    let ((job_queue, _), workspaces) = (
-        stages.unstarted_channels.take().unwrap(),
-        &stages.workspaces,
-    );
+    let (job_queue, _) = stages.unstarted_channels.take().unwrap();
+    let workspaces = &stages.workspaces;
     let mut workspace = stages.workspace(workspaces.prepare(&start).unwrap().unwrap(), None);
     workspace.is_reusable = true;
-    let (path, task) = (workspace.path().to_owned(), start.task.clone());
+    let path = workspace.path().to_owned();
+    let task = start.task.clone();
     fs::write(path.join("a/secret"), "").unwrap();
     let (directory, output) = (path.clone(), directory.path().join("output"));
     let ended = EndedTrial {
@@ -58,7 +58,8 @@ fn pooled_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
         workspace: Some(workspace),
         masks: None,
     };
-    let (outcome, is_awaited) = (outcome(start.fence, status), Arc::default());
+    let outcome = outcome(start.fence, status);
+    let is_awaited = Arc::default();
     drop(run_job(
         workspaces,
         Job::Publish {
@@ -103,9 +104,9 @@ fn an_idle_pool_shrinks_to_two_copies() {
     let copies =
         [1, 2, 3, 4].map(|fence| workspaces.copy_to(code, &workspaces.workspace_of(Fence(fence))));
     let started_at = Instant::now();
-    copies
-        .into_iter()
-        .for_each(|copy| workspaces.recycle(copy.unwrap()));
+    for copy in copies {
+        workspaces.recycle(copy.unwrap());
+    }
     workspaces.remove_surplus(started_at);
     assert_eq!(workspaces.list().len(), 4);
     while let Some(due) = workspaces.copy_pool.next_expiry() {

@@ -56,7 +56,8 @@ fn a_modified_input_fails_all_its_users_and_is_unpacked_again() {
     // The larger directory is watched.
     for files in [2, 300] {
         let fixture = Fixture::in_place();
-        let (reference, workspaces) = (directory(&fixture, files), &fixture.stages.workspaces);
+        let reference = directory(&fixture, files);
+        let workspaces = &fixture.stages.workspaces;
         for edit in edits {
             let [first, second] =
                 [(); 2].map(|()| workspaces.acquire_input(&reference).unwrap().unwrap());
@@ -98,7 +99,8 @@ fn the_path_of_an_input_is_recorded_as_its_reference() {
 #[test]
 fn only_unused_inputs_are_evicted() {
     let fixture = Fixture::in_place();
-    let (reference, workspaces) = (directory(&fixture, 2), &fixture.stages.workspaces);
+    let reference = directory(&fixture, 2);
+    let workspaces = &fixture.stages.workspaces;
     let guard = workspaces.acquire_input(&reference).unwrap().unwrap();
     let path = guard.path.clone();
     workspaces.inputs.evict(u64::MAX);
@@ -145,7 +147,8 @@ fn a_false_hash_cannot_poison_an_input() {
 
 #[test]
 fn the_path_of_an_input_is_text() {
-    let (hash, location) = (Digest::of(b""), FileLocation::Unstored);
+    let hash = Digest::of(b"");
+    let location = FileLocation::Unstored;
     let content = FileContent {
         hash,
         size: 0,
@@ -216,8 +219,11 @@ fn an_input_of_an_earlier_daemon_does_not_bypass_the_allow_list() {
 
 #[test]
 fn a_write_to_a_linked_blob_is_noticed_whatever_its_modification_time() {
-    let (remote, bytes) = (MemoryStore::default(), vec![1; 2 << 20]);
-    let (hash, size, location) = (remote.add(&bytes), bytes.len() as u64, FileLocation::Blob);
+    let remote = MemoryStore::default();
+    let bytes = vec![1; 2 << 20];
+    let hash = remote.add(&bytes);
+    let size = bytes.len() as u64;
+    let location = FileLocation::Blob;
     let content = FileContent {
         hash,
         size,
@@ -225,13 +231,11 @@ fn a_write_to_a_linked_blob_is_noticed_whatever_its_modification_time() {
         location,
     };
     let fixture = Fixture::isolated(&remote);
-    let (reference, workspaces) = (
-        DataRef::File {
-            name: "a".into(),
-            content,
-        },
-        &fixture.stages.workspaces,
-    );
+    let reference = DataRef::File {
+        name: "a".into(),
+        content,
+    };
+    let workspaces = &fixture.stages.workspaces;
     let input = workspaces.acquire_input(&reference).unwrap().unwrap();
     let modified = fs::metadata(&input.path).unwrap().modified().unwrap();
     fs::set_permissions(&input.path, fs::Permissions::from_mode(0o644)).unwrap();
@@ -249,7 +253,8 @@ fn a_write_to_a_linked_blob_is_noticed_whatever_its_modification_time() {
 #[test]
 fn the_step_of_a_plugin_finds_its_data_without_the_socket() {
     let remote = MemoryStore::default();
-    let (fixture, blob) = (Fixture::isolated(&remote), remote.add(TEXT));
+    let fixture = Fixture::isolated(&remote);
+    let blob = remote.add(TEXT);
     let content = FileContent {
         hash: blob,
         size: 4,

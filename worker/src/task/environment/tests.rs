@@ -468,7 +468,8 @@ fn the_sdk_comes_after_the_users_python_path() {
 /// Of two entries with one name, a shell takes the last and Python the first.
 #[test]
 fn the_python_path_of_a_traced_step_replaces_the_inherited_one() {
-    let (directory, mut batch) = (TempDir::new().unwrap(), RequestBatch::default());
+    let directory = TempDir::new().unwrap();
+    let mut batch = RequestBatch::default();
     let inherited = [("PYTHONPATH".into(), "a".into())];
     let mut environments = Environments::new(
         directory.path().into(),
@@ -493,12 +494,14 @@ fn the_python_path_of_a_traced_step_replaces_the_inherited_one() {
 
 #[test]
 fn a_cached_function_gets_no_parameter_variables() {
-    let (directory, mut batch) = (TempDir::new().unwrap(), RequestBatch::default());
+    let directory = TempDir::new().unwrap();
+    let mut batch = RequestBatch::default();
     let mut environments =
         Environments::new(directory.path().into(), [], LIBRARY.as_ref(), &mut batch);
     let shared = scope("x", 1);
     for (fence, cache) in [(1, None), (2, Some(Default::default()))] {
-        let (function, is_cached) = (TaskCommand::Python(Default::default()), cache.is_some());
+        let function = TaskCommand::Python(Default::default());
+        let is_cached = cache.is_some();
         let task = Arc::new(Task {
             function: Function::Process(function),
             cache,

@@ -241,7 +241,8 @@ fn base64_at_offset(text: &[u8], offset: usize) -> Option<Vec<u8>> {
     // A letter has six bits; those that it shares with other bytes are left out.
     let letters = (offset * 8).div_ceil(6)..bits / 6;
     let letter = |at: usize| {
-        let (first, shift) = (at * 6 / 8, at * 6 % 8);
+        let first = at * 6 / 8;
+        let shift = at * 6 % 8;
         let two = u16::from(byte(first)) << 8 | u16::from(byte(first + 1));
         ALPHABET[usize::from(two >> (10 - shift) & 63)]
     };

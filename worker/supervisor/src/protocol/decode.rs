@@ -118,8 +118,10 @@ fn read_secrets<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
 }
 
 fn read_fork<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
-    let (fence, environment) = (fields.u64()?, fields.u32()?);
-    let (changes, argv) = (fields.strings()?, fields.strings()?);
+    let fence = fields.u64()?;
+    let environment = fields.u32()?;
+    let changes = fields.strings()?;
+    let argv = fields.strings()?;
     Some(Request::Fork {
         fence,
         environment,
@@ -192,7 +194,8 @@ fn read_output<'a>(fields: &mut Fields<'a>) -> Option<Event<'a>> {
         2 => Stream::Stderr,
         _ => return None,
     };
-    let (at_us, omitted) = (fields.u64()? as i64, fields.u64()?);
+    let at_us = fields.u64()? as i64;
+    let omitted = fields.u64()?;
     let position = fields.u64()?;
     let header = OutputHeader {
         fence,
@@ -215,7 +218,8 @@ fn read_exited(fields: &mut Fields<'_>) -> Option<Exited> {
         _ => return None,
     };
     let cause = fields.cause()?;
-    let (duration_us, omitted) = (fields.u64()?, fields.u64()?);
+    let duration_us = fields.u64()?;
+    let omitted = fields.u64()?;
     let usage = Usage {
         cpu_us: fields.u64()?,
         peak_memory: fields.u64()?,
@@ -257,8 +261,10 @@ fn read_task_list(fields: &mut Fields<'_>) -> Option<Vec<ListedTask>> {
     let mut tasks = Vec::new();
     while !fields.0.is_empty() {
         let fence = fields.u64()?;
-        let (has_started, cause) = (fields.flag()?, fields.cause()?);
-        let (pid, wall_us) = (fields.u32()?, fields.u64()? as i64);
+        let has_started = fields.flag()?;
+        let cause = fields.cause()?;
+        let pid = fields.u32()?;
+        let wall_us = fields.u64()? as i64;
         let started = Started {
             fence,
             pid,

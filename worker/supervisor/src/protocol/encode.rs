@@ -231,7 +231,8 @@ impl EventBatch {
     /// Empties the batch and returns its outputs.
     pub fn take_outputs(&mut self) -> EventBatch {
         let bytes = std::mem::take(&mut self.0);
-        let (mut outputs, mut rest) = (EventBatch::default(), &bytes[..]);
+        let mut outputs = EventBatch::default();
+        let mut rest = &bytes[..];
         while let Some(head) = rest.first_chunk::<4>() {
             let (frame, remainder) = rest.split_at(4 + u32::from_le_bytes(*head) as usize);
             if frame.get(5) == Some(&kind::OUTPUT) {

@@ -12,7 +12,8 @@ fn packed(texts: &[&str]) -> PackedStrings {
 }
 
 fn with_requests(check: impl FnOnce(&[Request<'_>])) {
-    let (entries, directory) = (packed(&["A=1", "B="]), packed(&["/tmp"]));
+    let entries = packed(&["A=1", "B="]);
+    let directory = packed(&["/tmp"]);
     let argv = packed(&["/bin/echo", "", "two words"]);
     let lock = packed(&["/tmp/lock", "run/step"]);
     let spawn = Spawn {
@@ -102,7 +103,8 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
 }
 
 fn output(stream: Stream, bytes: &[u8]) -> Event<'_> {
-    let (omitted, position) = (1 << 40, 1 << 41);
+    let omitted = 1 << 40;
+    let position = 1 << 41;
     Event::Output {
         header: OutputHeader {
             fence: 9,
@@ -201,10 +203,13 @@ fn events() -> Vec<Event<'static>> {
 fn golden_requests_decode_wherever_the_stream_is_split() {
     with_requests(|requests| {
         let mut batch = RequestBatch::default();
-        requests.iter().for_each(|request| batch.push(request));
+        for request in requests.iter() {
+            batch.push(request);
+        }
         let golden = dagmar_golden::frozen("supervisor-requests-v1.bin", batch.bytes());
         for chunk_size in 1..40 {
-            let (mut frames, mut seen) = (FrameReader::default(), 0);
+            let mut frames = FrameReader::default();
+            let mut seen = 0;
             for bytes in golden.chunks(chunk_size) {
                 frames.extend(bytes);
                 while let Some(body) = frames.next_body().unwrap() {
@@ -220,7 +225,9 @@ fn golden_requests_decode_wherever_the_stream_is_split() {
 #[test]
 fn events_match_the_golden_file() {
     let mut batch = EventBatch::default();
-    events().iter().for_each(|event| batch.push(event));
+    for event in events().iter() {
+        batch.push(event);
+    }
     let mut frames = FrameReader::default();
     frames.extend(&dagmar_golden::frozen(
         "supervisor-events-v1.bin",
@@ -307,7 +314,8 @@ fn decoding_arbitrary_bytes_never_panics() {
             .wrapping_add(1442695040888963407);
         (seed >> 33) as usize % bound
     };
-    let (mut decoded, mut rejected) = (0, 0);
+    let mut decoded = 0;
+    let mut rejected = 0;
     for _ in 0..200_000 {
         let mut body = bodies[random(bodies.len())].clone();
         for _ in 0..random(4) {

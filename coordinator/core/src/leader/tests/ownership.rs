@@ -117,7 +117,9 @@ fn outcomes_from_before_a_restore_are_accepted() {
         );
         harness.send_hello_as(worker, stream, 1, &[(1, LeaseState::Finished)]);
         harness.confirm();
-        (0..3).for_each(|_| harness.apply());
+        for _ in (0..3) {
+            harness.apply();
+        }
         harness.actions.clear();
     }
     let worker = harness

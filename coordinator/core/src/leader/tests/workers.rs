@@ -332,7 +332,8 @@ fn reconnect(harness: &mut Harness, stream: u64, change: impl FnOnce(&mut Hello)
         number: 1,
         nonce: 1,
     };
-    let (worker, name) = (WORKER, "w".into());
+    let worker = WORKER;
+    let name = "w".into();
     let mut hello = Hello {
         worker,
         incarnation,

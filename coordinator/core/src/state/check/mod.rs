@@ -86,7 +86,8 @@ impl State {
                     usage.leases == leases,
                     "the {pool} is held by {leases:?}, not as recorded"
                 );
-                let (used, limit) = (usage.used(), self.scheduler.pools.limit(namespace, pool));
+                let used = usage.used();
+                let limit = self.scheduler.pools.limit(namespace, pool);
                 holds!(
                     used <= limit || usage.was_resized,
                     "{used} of {limit} slots of the {pool}"
@@ -230,8 +231,13 @@ impl State {
 
     fn check_worker(&self, number: WorkerNo) -> Result<(), String> {
         let worker = self.workers.get(number);
-        let (mut leases, mut charged, mut recalled, mut used) = (0, 0, 0, 0);
-        let (mut previous, mut first_prefetched, mut has_isolated) = (0, 0, false);
+        let mut leases = 0;
+        let mut charged = 0;
+        let mut recalled = 0;
+        let mut used = 0;
+        let mut previous = 0;
+        let mut first_prefetched = 0;
+        let mut has_isolated = false;
         let mut fence = worker.first_lease;
         while fence != 0 {
             let Some(lease) = self.leases.live(Fence(fence)) else {

@@ -18,7 +18,8 @@ impl State {
                 "fence {fence} counts for another namespace"
             );
             let (used, leases) = held.entry(namespace).or_default();
-            (*used, *leases) = (used.plus(class.allocation()), *leases + 1);
+            *used = used.plus(class.allocation());
+            *leases = *leases + 1;
             // Quotas and workers may have changed since older leases were granted.
             if lease.granted_at == self.last_applied.0 {
                 let is_served = self

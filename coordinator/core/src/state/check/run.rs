@@ -14,7 +14,8 @@ impl RunRow {
         let mut nested_counts = vec![NodeCounts::default(); self.groups.len()];
         let mut open = vec![0_u32; self.groups.len()];
         let mut total = NodeCounts::default();
-        let (mut ready, mut has_pending_work) = (0, false);
+        let mut ready = 0;
+        let mut has_pending_work = false;
         for (number, frame) in (0..).zip(self.frames.iter()) {
             if frame.is_free() {
                 continue;
@@ -68,7 +69,9 @@ impl RunRow {
             self.frames.get(self.nodes.get(group.node).frame).is_root()
                 && self.is_group_of(group.node, *number)
         });
-        root.for_each(|(number, _)| total += ended[number as usize]);
+        for (number, _) in root {
+            total += ended[number as usize];
+        }
         holds!(
             self.counts == total,
             "it counts {:?} and has {total:?}",
@@ -93,7 +96,8 @@ impl RunRow {
 
     fn check_frame(&self, number: u32, frame: &FrameRow) -> Result<(FrameCounts, u32), String> {
         let section = self.graph.graph.section(frame.section);
-        let (mut frame_counts, mut remaining) = (FrameCounts::default(), 0);
+        let mut frame_counts = FrameCounts::default();
+        let mut remaining = 0;
         for no in section.nodes() {
             let row = frame.row(no);
             let node = self.nodes.get(row);
@@ -142,7 +146,10 @@ impl RunRow {
     fn check_queues(&self, ready: u32) -> Result<(), String> {
         let mut queued = 0;
         for queue in &self.queues {
-            let (mut row, mut previous, mut sequence, mut length) = (queue.head, NONE, 0, 0);
+            let mut row = queue.head;
+            let mut previous = NONE;
+            let mut sequence = 0;
+            let mut length = 0;
             while row != NONE {
                 let node = self.nodes.get(row);
                 holds!(
@@ -151,7 +158,9 @@ impl RunRow {
                 );
                 holds!(node.back_link == previous, "row {row} is linked wrongly");
                 holds!(node.at > sequence, "row {row} is queued out of order");
-                (sequence, previous, row) = (node.at, row, node.link);
+                sequence = node.at;
+                previous = row;
+                row = node.link;
                 length += 1;
             }
             holds!(queue.tail == previous, "the tail of a queue is wrong");

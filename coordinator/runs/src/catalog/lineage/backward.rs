@@ -45,7 +45,8 @@ pub(super) fn search(search: &mut Search<'_>, runs: &[RunId], origin: &str) -> R
             .position(|it| it.as_str() == origin)
             .unwrap_or(0),
     );
-    let (files, values) = (HashMap::new(), HashMap::new());
+    let files = HashMap::new();
+    let values = HashMap::new();
     let mut backward = Backward {
         search,
         files,
@@ -97,17 +98,20 @@ impl Backward<'_, '_> {
     }
 
     fn step(&mut self, run: &RunSteps, index: usize) -> Result<(), Error> {
-        let (step, id) = (&run.steps[index], &run.record.run_id);
+        let step = &run.steps[index];
+        let id = &run.record.run_id;
         let trace = self.search.reader.trace(step)?;
         let outputs = self.search.reader.outputs(&step.outputs, trace.as_ref())?;
-        let (found, values) = (self.matching(outputs)?, self.values.remove(&index));
+        let found = self.matching(outputs)?;
+        let values = self.values.remove(&index);
         if found.is_empty() && values.is_none() {
             return Ok(());
         }
         self.note_location(&found);
         let inputs = self.search.reader.inputs(run, index, trace.as_ref())?;
         let read = BTreeSet::from_iter(inputs.data.iter().map(Data::hash));
-        let (reference, mut outputs) = (run.reference(index), Vec::new());
+        let reference = run.reference(index);
+        let mut outputs = Vec::new();
         for data in found {
             let mut is_needed = false;
             if self.search.is_searched(data.hash()) {
@@ -129,9 +133,9 @@ impl Backward<'_, '_> {
             let wanted = self.files.remove(&data.hash()).unwrap_or_default();
             self.search.reader.charge(wanted.len());
             let (provided, open): (Vec<_>, Vec<_>) = wanted.into_iter().partition(is_provided);
-            provided
-                .iter()
-                .for_each(|wanted| self.link(wanted.input, &reference));
+            for wanted in provided.iter() {
+                self.link(wanted.input, &reference);
+            }
             if !open.is_empty() {
                 self.files.insert(data.hash(), open);
             }
@@ -209,7 +213,8 @@ impl Backward<'_, '_> {
         inputs: Inputs,
         trace: Option<&Trace>,
     ) -> Result<Vec<v1::LineageItem>, Error> {
-        let (listed, mut items) = (self.search.response.steps.len(), Vec::new());
+        let listed = self.search.response.steps.len();
+        let mut items = Vec::new();
         for (item, origin) in self.search.reader.describe(run, index, inputs, trace)? {
             let input = (listed, items.len());
             items.push(item);

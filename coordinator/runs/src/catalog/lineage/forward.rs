@@ -91,7 +91,8 @@ impl Forward<'_, '_> {
     fn step(&mut self, run: &RunSteps, index: usize, trace: Option<&Trace>) -> Result<(), Error> {
         let step = &run.steps[index];
         let inputs = self.search.reader.inputs(run, index, trace)?;
-        let (mut read, mut items) = (self.with_files(run, inputs.data)?, Vec::new());
+        let mut read = self.with_files(run, inputs.data)?;
+        let mut items = Vec::new();
         if let Some(blob) = trace.and_then(|trace| trace.shared_inputs) {
             let files = self.search.reader.shared_inputs(blob)?;
             read.extend(
@@ -103,7 +104,8 @@ impl Forward<'_, '_> {
         }
         let mut listed = HashSet::new();
         for data in &read {
-            let (hash, is_searched) = (data.hash(), self.search.is_searched(data.hash()));
+            let hash = data.hash();
+            let is_searched = self.search.is_searched(data.hash());
             let derived = self.derived.get(&hash).filter(|derived| {
                 derived
                     .path
@@ -118,8 +120,8 @@ impl Forward<'_, '_> {
             } else if self.is_at_path(run, data) && self.versions.insert(hash) {
                 let versions = &mut self.search.response.other_versions;
                 if versions.len() < STEPS_MAX && !run.credentials.contains(self.path) {
-                    let (run_id, step) =
-                        (run.record.run_id.to_string(), format_step_path(&step.path));
+                    let run_id = run.record.run_id.to_string();
+                    let step = format_step_path(&step.path);
                     versions.push(v1::FileVersion {
                         run_id,
                         step,
@@ -129,9 +131,9 @@ impl Forward<'_, '_> {
             }
             if (is_searched || derived.is_some()) && listed.insert((hash, &data.layer.path)) {
                 let mut item = data.to_item(&run.credentials);
-                derived
-                    .into_iter()
-                    .for_each(|it| add_producer(&mut item, &it.producer));
+                for it in derived {
+                    add_producer(&mut item, &it.producer);
+                }
                 items.push(item);
             }
         }
@@ -208,7 +210,8 @@ impl Forward<'_, '_> {
         trace: Option<&Trace>,
         read: &HashSet<Digest>,
     ) -> Result<Vec<v1::LineageItem>, Error> {
-        let (step, producer) = (&run.steps[index], Rc::<str>::from(run.reference(index)));
+        let step = &run.steps[index];
+        let producer = Rc::<str>::from(run.reference(index));
         let outputs = self.search.reader.outputs(&step.outputs, trace)?;
         for data in &outputs {
             self.add_derived(data, &producer, read);
@@ -299,10 +302,8 @@ fn project_path(run: &RunSteps, data: &Data) -> PathBuf {
         .iter()
         .filter(|_| data.kind == Kind::Data);
     let found = origins.find_map(|(name, origin)| {
-        let (inner, origin) = (
-            data.layer.path.strip_prefix(directory_name(name)).ok()?,
-            Path::new(origin),
-        );
+        let inner = data.layer.path.strip_prefix(directory_name(name)).ok()?;
+        let origin = Path::new(origin);
         // A file has its own name below that of its parameter.
         Some(if origin.ends_with(inner) {
             origin.to_owned()

@@ -67,7 +67,8 @@ pub fn hash_local(path: &Path) -> Result<Digest, Error> {
     let content_of = |path: &Path| {
         let read = File::open(path).and_then(|file| Ok((file.metadata()?, hash(file)?)));
         let (metadata, hash) = read.map_err(|error| Error::storage("read", path, &error))?;
-        let (size, is_executable) = (metadata.len(), metadata.mode() & 0o100 != 0);
+        let size = metadata.len();
+        let is_executable = metadata.mode() & 0o100 != 0;
         Ok::<_, Error>(FileContent {
             hash,
             size,
@@ -78,7 +79,8 @@ pub fn hash_local(path: &Path) -> Result<Digest, Error> {
     if !path.is_dir() {
         return Ok(content_of(path)?.hash);
     }
-    let (mut walk, mut entries) = (Walk::new(path), Vec::new());
+    let mut walk = Walk::new(path);
+    let mut entries = Vec::new();
     walk.excluded = &CONTROL_DIRS;
     walk.may_follow = Box::new(|_| true);
     for found in walk {
@@ -147,10 +149,8 @@ pub(crate) fn inputs_of(
     let inputs = reader.inputs(&run, index, trace)?;
     let mut inputs = reader.describe(&run, index, inputs, trace)?;
     inputs.sort_by_key(|(_, origin)| !matches!(origin, Origin::Parameter(_)));
-    let (omitted, artifacts) = (
-        inputs.len().saturating_sub(limit),
-        run.artifact_producers(index),
-    );
+    let omitted = inputs.len().saturating_sub(limit);
+    let artifacts = run.artifact_producers(index);
     let items = inputs.into_iter().take(limit).map(|(mut item, origin)| {
         let producer = match origin {
             Origin::Data(data) if data.kind == v1::LineageItemKind::Artifact => artifacts
@@ -168,7 +168,8 @@ pub(crate) fn inputs_of(
 
 /// Newest first, with the token of the older ones.
 fn list_runs(service: &dyn RunService, token: &str) -> Result<(Vec<RunId>, String), Error> {
-    let (mut runs, mut page_token) = (Vec::new(), token.to_owned());
+    let mut runs = Vec::new();
+    let mut page_token = token.to_owned();
     loop {
         let query = ListRunsQuery {
             limit: RUNS_PER_PAGE,

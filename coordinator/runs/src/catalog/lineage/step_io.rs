@@ -321,7 +321,9 @@ fn add_traced(data: &mut Vec<Data>, files: impl Iterator<Item = Layer>) {
 
 impl<'a> Reader<'a> {
     pub fn new(source: &'a dyn BlobSource) -> Self {
-        let (finder, files, values) = (DataFinder::new(source), HashMap::new(), HashMap::new());
+        let finder = DataFinder::new(source);
+        let files = HashMap::new();
+        let values = HashMap::new();
         Reader {
             source,
             finder,
@@ -343,7 +345,9 @@ impl<'a> Reader<'a> {
     /// None if the run has too many steps.
     pub fn load(&mut self, run_log: RunLog) -> Result<Option<RunSteps>, Error> {
         self.values.clear();
-        let (graph, mut steps, mut labels) = (run_log.decode_graph()?, Vec::new(), HashMap::new());
+        let graph = run_log.decode_graph()?;
+        let mut steps = Vec::new();
+        let mut labels = HashMap::new();
         for entry in run_log.entries {
             unfold(entry?, &mut |entry| {
                 match entry {
@@ -440,7 +444,8 @@ impl<'a> Reader<'a> {
         index: usize,
         trace: Option<&Trace>,
     ) -> Result<Inputs, Error> {
-        let (step, mut inputs) = (&run.steps[index], Inputs::default());
+        let step = &run.steps[index];
+        let mut inputs = Inputs::default();
         let given = given_values(&run.graph, &run.record, step);
         self.charge(given.len() * WORK_PER_ENTRY);
         let is_used = |name: &str| {
@@ -533,7 +538,9 @@ impl<'a> Reader<'a> {
         // A resident process and its step can both have read a file.
         let mut seen = HashSet::new();
         data.retain(|it| seen.insert((it.kind, it.layer.path.clone(), it.hash())));
-        let (mut items, mut packages, mut system_files) = (Vec::new(), BTreeSet::new(), 0);
+        let mut items = Vec::new();
+        let mut packages = BTreeSet::new();
+        let mut system_files = 0;
         for data in data {
             let is_traced = matches!(data.kind, Kind::ProjectFile | Kind::ExternalFile);
             match PathOwner::of(&data.layer.path) {
@@ -559,10 +566,9 @@ impl<'a> Reader<'a> {
                 );
             }
         }
-        trace
-            .connections
-            .iter()
-            .for_each(|it| add(Kind::Network, it.clone(), String::new()));
+        for it in trace.connections.iter() {
+            add(Kind::Network, it.clone(), String::new());
+        }
         let environment = environments::of_step(self.source, &run.record, &run.steps[index]);
         let environment = if_available(environment)?.flatten().unwrap_or_default();
         for name in packages {
@@ -660,7 +666,8 @@ impl<'a> Reader<'a> {
             let mut names = layer.path.iter();
             match (names.nth(1), &layer.content) {
                 (Some(index), _) => {
-                    let (index, name) = (index.to_string_lossy(), display_path(names.as_path()));
+                    let index = index.to_string_lossy();
+                    let name = display_path(names.as_path());
                     items
                         .by_index
                         .entry(index.into_owned())

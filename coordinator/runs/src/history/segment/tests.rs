@@ -9,7 +9,8 @@ use crate::archive::{self, Archive};
 use crate::testing;
 
 fn add_archive(writer: &mut HistorySegmentWriter) {
-    let (record, entries) = (testing::record(), testing::entries().into_iter().map(Ok));
+    let record = testing::record();
+    let entries = testing::entries().into_iter().map(Ok);
     let write =
         |put: &mut PutFile<'_>| archive::encode(record, testing::GRAPH, entries, "hello.yaml", put);
     writer.add_archive(true, write).unwrap();
@@ -72,7 +73,8 @@ fn a_failed_entry_leaves_no_bytes() {
 #[test]
 fn a_corrupt_entry_is_not_copied() {
     let new_writer = || HistorySegmentWriter::new_in(&std::env::temp_dir()).unwrap();
-    let (mut writer, mut copy) = (new_writer(), new_writer());
+    let mut writer = new_writer();
+    let mut copy = new_writer();
     add_archive(&mut writer);
     let mut bytes = bytes_of(writer);
     let entry = read_contents("segment", bytes.len() as u64, &*reader(&bytes))

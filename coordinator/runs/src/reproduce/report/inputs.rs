@@ -307,7 +307,8 @@ impl<'a> InputAudit<'a> {
     }
 
     fn examine_outside(&self, input: &Input, baseline: &Baseline<'_>) -> Option<Finding> {
-        let (path, hash) = (input.path.as_path(), content_hash(&input.observed)?);
+        let path = input.path.as_path();
+        let hash = content_hash(&input.observed)?;
         // A relative path is in the original's project, wherever that is.
         let mut writes = self.original_writes.get(&hash).into_iter().flatten();
         let was_input = baseline.has_observed(input) == Some(true);
@@ -321,7 +322,8 @@ impl<'a> InputAudit<'a> {
                 .iter()
                 .any(|step| step.complete_trace().is_none())
         };
-        let (record, root) = (self.old.record(), self.working_tree?);
+        let record = self.old.record();
+        let root = self.working_tree?;
         // What is left of the working tree here is the state directory.
         if path.starts_with(root) {
             return None;
